@@ -21,10 +21,11 @@ from pathlib import Path
 
 import redis
 from tests.compatibility.reasons import reason_of
-from tests.compatibility.valkey_page import page, units_of
+from tests.compatibility.valkey_page import page, stored, units_of
 from tests.compatibility.valkey_units import UNTAGGED, Unit, run
 
 PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
+RESULTS = Path(__file__).with_name("valkey_results.json")
 TYPES = ("incr", "string", "hash", "list", "list-2", "list-3", "set", "zset", "stream", "stream-cgroups")
 OTHERS = ("expire", "keyspace", "scan", "sort", "bitops", "bitfield", "geo", "hyperloglog", "dump", "multi")
 NODE = ("scripting", "functions", "pubsub", "tracking", "introspection", "info", "querybuf")
@@ -97,8 +98,9 @@ def main() -> int:
         for finished in as_completed(runs):
             unit = finished.result()
             print(f"{unit.name}: {unit.passed} of {unit.total} passed {unit.broken}", flush=True)
-            units = units_of(PAGE.read_text(encoding="utf-8")) | {unit.name: unit}
+            units = units_of(RESULTS.read_text(encoding="utf-8")) | {unit.name: unit}
             shown = [units[name] for name in UNITS if name in units]
+            RESULTS.write_text(stored(shown), encoding="utf-8")
             PAGE.write_text(page(shown), encoding="utf-8")
     print(PAGE)
     unknown = [name for unit in shown for name in unit.failed if not reason_of(name)]

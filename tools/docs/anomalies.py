@@ -4,7 +4,7 @@
     python tools/docs/anomalies.py --check    # list outdated files and exit with 1
 
 Only the text between markers is generated. Each picture takes the title of the section that contains its
-marker. The output shown is that of `comity check`, without timings.
+marker. The verdict shown is the one that `comity check` prints.
 """
 
 from __future__ import annotations
@@ -29,9 +29,8 @@ PAGE = Path("docs/learning/consistency-anomalies.md")
 ABOUT = {"05-answer-before-question": "causal"}
 """The violated model that a history's picture illustrates, if it is not the weakest one."""
 
-TABLE = "all of them"
 BLOCK = re.compile(
-    r"(?P<begin><!-- make docs: (?P<name>[^>]+?) -->\n).*?(?P<end><!-- end of what make docs made -->\n)",
+    r"(?P<begin><!-- make docs: (?P<name>[^>]+?) -->\n).*?(?P<end><!-- end -->\n)",
     re.DOTALL,
 )
 HEADING = re.compile(r"^## (?P<title>.+)$", re.MULTILINE)
@@ -46,15 +45,12 @@ def made() -> dict[Path, str]:
         text = PAGE.read_text(encoding="utf-8")
         names = sorted(path.stem for path in HISTORIES.glob("*.jsonl"))
         marked = [match["name"] for match in BLOCK.finditer(text)]
-        if sorted(marked) != sorted([*names, TABLE]):
+        if sorted(marked) != names:
             raise ValueError(f"{PAGE} has markers for {marked}, there are histories {names}")
         files: dict[Path, str] = {}
-        rows = []
         blocks = {}
         for match in BLOCK.finditer(text):
             name = match["name"]
-            if name == TABLE:
-                continue
             title = HEADING.findall(text, 0, match.start())[-1]
             reading, analysis = judged(name)
             files[PICTURES / f"{name}.svg"] = picture(
@@ -65,8 +61,6 @@ def made() -> dict[Path, str]:
                 semantics=reading.semantics,
             )
             blocks[name] = block(name, title)
-            rows.append(row(title, analysis))
-        blocks[TABLE] = "\n".join(["", *HEAD, *rows, "", ""])
         files[PAGE] = BLOCK.sub(lambda match: match["begin"] + blocks[match["name"]] + match["end"], text)
         return files
 
@@ -84,53 +78,22 @@ def about(name: str, analysis: Analysis) -> Verdict | None:
     return next((verdict for verdict in analysis.verdicts if verdict.model == model), None)
 
 
-HEAD = ("| History | Strongest models satisfied | Anomalies |", "|---|---|---|")
-
-
-def row(title: str, analysis: Analysis) -> str:
-    """Return a history's row in the summary table."""
-    holds = ", ".join(f"`{model}`" for model in analysis.strongest)
-    anchor = re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-")
-    return f"| [{title}](#{anchor}) | {holds} | {', '.join(analysis.anomalies) or 'none'} |"
-
-
 def block(name: str, title: str) -> str:
-    """Return the Markdown for a history: its picture, and the check command with its output."""
+    """Return the Markdown for a history: its picture, and the check command with its verdict."""
     history = HISTORIES / f"{name}.jsonl"
-    status, output = run("check", str(history))
+    output = run("check", str(history))
     verdict = next(line for line in reversed(output) if line.startswith(("valid:", "violation:", "unknown:")))
     there = os.path.relpath(PICTURES / f"{name}.svg", PAGE.parent)
-    return "\n".join(
-        [
-            "",
-            f"![{title}]({there})",
-            "",
-            f"<details><summary><code>comity check {history}</code> → {verdict}</summary>",
-            "",
-            "```console",
-            f"$ comity check {history}",
-            *output,
-            "$ echo $?",
-            str(status),
-            "```",
-            "",
-            "</details>",
-            "",
-            "",
-        ]
-    )
+    console = f"```console\n$ comity check {history}\n...\n{verdict}\n```"
+    return f"\n![{title}]({there})\n\n{console}\n\n"
 
 
-def run(*arguments: str) -> tuple[int, list[str]]:
-    """Run a comity command in this process, and return its exit code and output lines without timings."""
+def run(*arguments: str) -> list[str]:
+    """Run a comity command in this process, and return its output lines without timings."""
     printed = io.StringIO()
-    status = 0
-    with plain_terminal(), contextlib.redirect_stdout(printed):
-        try:
-            comity(arguments)
-        except SystemExit as ended:
-            status = int(ended.code or 0)
-    return status, [line.rstrip() for line in TIME.sub("", printed.getvalue()).splitlines()]
+    with plain_terminal(), contextlib.redirect_stdout(printed), contextlib.suppress(SystemExit):
+        comity(arguments)
+    return [line.rstrip() for line in TIME.sub("", printed.getvalue()).splitlines()]
 
 
 @contextlib.contextmanager

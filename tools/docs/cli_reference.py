@@ -14,75 +14,122 @@ import sys
 import textwrap
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, get_args
+from typing import Any
 
+from msgspec.structs import fields
 from typer.main import get_command
 
 from comity.cli.main import COMMANDS, SECTIONS, application
-from comity.cli.options import AsJson, Url
+from comity.server.config import ALIASES, ServerConfig
 
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 MARKER = "<!-- make docs: everything below is made from the command line -->\n"
-COMMON = {
-    "--url": (get_args(Url)[1].help, ""),
-    "--json": (get_args(AsJson)[1].help, False),
+GUIDES = {
+    "probe": "operating/monitoring.md#consistency-probe",
+    "check": "verifying/history-checker.md",
+    "simulate": "verifying/simulator.md",
+    "measure": "verifying/measurements.md",
+    "chaos": "verifying/chaos-testing.md",
+    "explore": "verifying/model-checker.md",
+    "workbench": "verifying/workbench.md",
+    "tour": "learning/tour.md",
+    "demo": "verifying/chaos-testing.md#demo",
+    "lab": "learning/laboratory.md",
+    "new": "course/README.md",
+    "grade": "course/grading.md",
 }
-"""Options that the page describes once, with their usual help and default."""
+"""The commands that have a page of their own. The reference only links to it."""
+SETTINGS = {field.name.replace("_", "-") for field in fields(ServerConfig)} | {
+    name.replace("_", "-") for name in ALIASES
+}
+"""The flags of `comity serve` that configuration.md describes as settings."""
+
+Row = tuple[str, str]
+"""The names of an option and its description."""
 
 
 def written() -> str:
     """Return the up-to-date text of the page."""
     by_hand = PAGE.read_text().partition(MARKER)[0]
     root: Any = get_command(application(COMMANDS))
-    lines = [line for heading, section in SECTIONS.items() for line in _section(heading, section, root)]
+    described: dict[Row, str] = {}
+    lines = []
+    for heading, section in SECTIONS.items():
+        lines += [f"## {heading}", ""]
+        if linked := [name for name in section if name in GUIDES]:
+            rows = [(f"[`comity {name}`](../{GUIDES[name]})", section[name][1]) for name in linked]
+            lines += _table("Command", rows)
+        for name, command in _commands(section, root).items():
+            lines += _command(name, command, described)
     return by_hand + MARKER + "\n".join(["", *lines]).rstrip() + "\n"
 
 
-def _section(heading: str, section: Mapping[str, tuple[str, str]], root: Any) -> Iterator[str]:
-    """Yield one section of `comity --help`: a table of its commands, then each command."""
-    yield from (f"## {heading}", "", "| Command | Summary |", "|---|---|")
+def _commands(section: Mapping[str, object], root: Any) -> dict[str, Any]:
+    """Return the commands and subcommands of a section of `comity --help` that the page describes."""
     commands = {}
-    for name, (_, summary) in section.items():
-        inner = getattr(root.commands[name], "commands", {})
-        found = {f"{name} {part}": each for part, each in inner.items() if not each.hidden}
-        found = found or {name: root.commands[name]}
-        yield f"| [`{name}`](#comity-{next(iter(found)).replace(' ', '-')}) | {summary} |"
-        commands |= found
-    yield ""
-    for name, command in commands.items():
-        yield from _command(name, command)
+    for name in section:
+        if name not in GUIDES:
+            inner = getattr(root.commands[name], "commands", {})
+            found = {f"{name} {part}": each for part, each in inner.items() if not each.hidden}
+            commands |= found or {name: root.commands[name]}
+    return commands
 
 
-def _command(name: str, command: Any) -> Iterator[str]:
-    """Yield the heading, description, examples and options of a command."""
+def _command(name: str, command: Any, described: dict[Row, str]) -> Iterator[str]:
+    """Yield the heading, description, examples and options of a command.
+
+    `described` maps each option that the page has described so far to the command where it stands.
+    """
     yield from (f"### `comity {name}`", "")
     for paragraph in inspect.cleandoc(command.help).split("\n\n"):
-        if paragraph.startswith("\b\n"):
-            literal = re.sub(r"\AExamples?:\n", "", paragraph.removeprefix("\b\n"))
-            yield from ("```text", textwrap.dedent(literal), "```", "")
-        else:
+        if not paragraph.startswith("\b\n"):
             yield from (paragraph, "")
-    shown = [each for each in command.params if each.name != "help" and not getattr(each, "hidden", False)]
-    common = [each for each in shown if COMMON.get(each.opts[0]) == (each.help or "", each.default)]
-    if rows := [_row(each) for each in shown if each not in common]:
-        yield from ("| Option | Default | Description |", "|---|---|---|", *rows, "")
-    if common:
-        yield from (f"Common options: {', '.join(f'`{each.opts[0]}`' for each in common)}.", "")
+            continue
+        literal = textwrap.dedent(re.sub(r"\AExamples?:\n", "", paragraph.removeprefix("\b\n")))
+        if examples := [line for line in literal.splitlines() if line != f"comity {name}"]:
+            yield from ("```text", *examples, "```", "")
+    if name == "serve":
+        yield from (
+            "Most [settings](configuration.md#settings) are also flags, with `-` in place of `_`.",
+            "",
+        )
+    by_owner: dict[str, list[Row]] = {}
+    for row in _rows(name, command):
+        by_owner.setdefault(described.setdefault(row, name), []).append(row)
+    if own := by_owner.pop(name, None):
+        yield from _table("Option", own)
+    taken = [
+        f"{', '.join(names for names, _ in rows)} as for [`{owner}`](#comity-{owner.replace(' ', '-')})"
+        for owner, rows in by_owner.items()
+    ]
+    if taken:
+        yield from (f"Takes {'; '.join(taken)}.", "")
 
 
-def _row(parameter: Any) -> str:
-    names = [*parameter.opts, *parameter.secondary_opts]
+def _rows(name: str, command: Any) -> list[Row]:
+    """Return the options of a command, without those that the top of the page describes."""
+    return [
+        _row(each)
+        for each in command.params
+        if each.opts[0] not in ("--help", "--url", "--json")
+        and not getattr(each, "hidden", False)
+        and not (name == "serve" and each.opts[0].removeprefix("--") in SETTINGS)
+    ]
+
+
+def _row(parameter: Any) -> Row:
+    names = list(dict.fromkeys([*parameter.opts, *parameter.secondary_opts]))
     if parameter.param_type_name == "argument":
         names = [name.upper() for name in names]
-    default = parameter.default
-    if default is True:
-        default = "on"
-    unsaid = default is None or default is False or default == "" or parameter.show_default is False
-    shown = "" if unsaid else f"`{default}`"
+    default = "on" if parameter.default is True else getattr(parameter.default, "value", parameter.default)
     text = " ".join((parameter.help or "").split()).replace("|", "\\|")
-    if parameter.envvar:
-        text += f" Environment variable: `{parameter.envvar}`."
-    return f"| {', '.join(f'`{name}`' for name in names)} | {shown} | {text} |"
+    if not (default is None or default is False or default == "" or parameter.show_default is False):
+        text += f" Default: `{default}`."
+    return ", ".join(f"`{name}`" for name in names), text
+
+
+def _table(heading: str, rows: list[Row]) -> list[str]:
+    return [f"| {heading} | Description |", "|---|---|", *(f"| {name} | {text} |" for name, text in rows), ""]
 
 
 def main() -> int:

@@ -36,7 +36,7 @@ comity simulate --mutants --json"""
 
 HEAD = f"""# Test evidence
 
-This page lists the recorded results of [simulation testing](../verifying/simulator-design.md) for each
+This page lists the recorded results of [simulation testing](../verifying/simulator.md) for each
 replication mode. These are randomized tests, not formal proofs. `tools/docs/evidence.py` generates the page
 from the output of these commands, which may come from separate runs:
 
@@ -60,8 +60,11 @@ includes the mutants of shared code, such as storage, transactions and migration
 
 ## Mutants
 
-A mutant is a deliberate bug that the simulator must detect. The tables give the check that caught each mutant
-and the first seed that failed. `comity simulate --mutants` also prints the rule that each one violates.
+A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` lists each one
+with the rule that it violates, and `tools/docs/evidence.json` records the first seed that caught it.
+
+| Check | Mutants caught | Most seeds needed |
+|---|--:|--:|
 """
 
 
@@ -98,13 +101,18 @@ def _mode_row(mode: str, found: dict[str, Any]) -> str:
 def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
     text = HEAD + "".join(_mode_row(mode, found) for mode in sorted(MODES)) + MUTANT_HEAD
-    known = [mutant for mutant in MUTANTS if mutant.name in found["mutants"]]
-    for protocol in dict.fromkeys(mutant.protocol for mutant in known):
-        text += f"\n### `{protocol}`\n\n| Mutant | Bug | Caught by | Seed |\n|---|---|---|--:|\n"
-        for mutant in (each for each in known if each.protocol == protocol):
-            row = found["mutants"][mutant.name]
-            how = "SURVIVED | " if row["seed"] is None else f"{row['kind']} | {row['seed']}"
-            text += f"| `{mutant.name}` | {mutant.wrong} | {how} |\n"
+    seeds: dict[str, list[int]] = {}
+    survivors = []
+    for mutant in MUTANTS:
+        if row := found["mutants"].get(mutant.name):
+            if row["seed"] is None:
+                survivors.append(f"`{mutant.name}`")
+            else:
+                seeds.setdefault(row["kind"], []).append(row["seeds"])
+    for kind, needed in sorted(seeds.items(), key=lambda item: (-len(item[1]), item[0])):
+        text += f"| `{kind}` | {len(needed)} | {max(needed)} |\n"
+    if survivors:
+        text += f"\nThese mutants survived: {', '.join(survivors)}.\n"
     return text
 
 

@@ -6,6 +6,8 @@ Run as `python -m comity.store.reference > docs/reference/commands.md`.
 from __future__ import annotations
 
 import sys
+import textwrap
+from collections.abc import Iterable
 
 from comity.store.command import Command
 from comity.store.command_table import TABLE
@@ -27,25 +29,51 @@ _GROUPS = {
     "scripting": "Scripting and functions",
     "pubsub": "Pub/Sub",
     "connection": "Connection management",
-    "comity": "comity extensions",
 }
+
+_EXTENSIONS = (
+    "COMITY.LASTID",
+    "CLIENT ONCE",
+    "CONFIG SETON",
+    "CONFIG RESET",
+    "CONFIG DESCRIBE",
+    "CONFIG HISTORY",
+    "CONFIG UNDO",
+)
+"""The commands that comity adds to the groups of Redis."""
+
+_CHANGED = (
+    "CLIENT PAUSE",
+    "CLUSTER COUNTKEYSINSLOT",
+    "CLUSTER GETKEYSINSLOT",
+    "CONFIG SET",
+    "MONITOR",
+    "PSYNC",
+    "REPLICAOF",
+    "ROLE",
+    "SAVE",
+    "SCRIPT FLUSH",
+    "SCRIPT KILL",
+    "SCRIPT LOAD",
+    "SYNC",
+    "WAIT",
+    "WAITAOF",
+)
+"""The commands whose summary states a difference from Redis, besides those that `_INERT` finds."""
+
+_INERT = ("No effect", "Not supported")
 
 _INTRODUCTION = """\
 # Commands
 
-This page lists every command that comity supports. Any node accepts any command. Replies and errors match
-those of Redis in RESP2 and RESP3, except as noted under [Differences from Redis](#differences-from-redis).
-The command set is that of Redis 7.2, plus the hash field expiration commands of Redis 7.4.
+Any node accepts any command. Replies and errors match those of Redis in RESP2 and RESP3, except as noted
+under [Differences from Redis](#differences-from-redis), so the
+[Redis documentation](https://redis.io/docs/latest/commands/) applies. This page names every supported
+command, including those of Valkey 9 and Redis 8. `COMMAND DOCS name` returns its syntax and complexity.
 
-The page is generated from the command table by `python -m comity.store.reference`. *Since* is the Redis
-version that introduced the command; comity's own commands report 7.0.0. *Path* shows how a command runs:
-
-| Path | Meaning |
-|---|---|
-| log | Replicated before the reply. This includes `TTL` and similar reads, which use the leader's time |
-| read | Read at the connection's consistency level; see `COMITY.CONSISTENCY` |
-| script | Executed on one replica. The log validates its reads and replicates its writes before the reply |
-| node | Handled by the node that the client is connected to |
+Writes are replicated before the reply, and so are `TTL` and similar reads, which use the leader's time. Other
+reads use the connection's [consistency level](../concepts/consistency.md). Some replication modes support
+[fewer features](features.md).
 """
 
 _DIFFERENCES = """\
@@ -84,6 +112,26 @@ tag, such as `{7}:a` and `{7}:b`, are in the same shard when the keyspace is par
 - `KEYSPACE INFO name` reports in `keys` how many keys the node stores. In leaderless keyspaces the count is
   an estimate above 2,000 keys, and `keys_exact` is then false.
 
+### Expiration and deletion
+
+- `DBSIZE` counts expired keys until they are reclaimed. No other command sees them. Setting an expiration
+  time in the past deletes the key immediately.
+- In `paxos`, `quorum` and `gossip` keyspaces, expired keys and hash fields are reclaimed in the background,
+  starting two seconds after they expire by the clocks of a majority of the replicas. `gossip` waits until
+  every replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs
+  cluster format version 8 and pauses during a migration.
+- `FLUSHDB` spares named keyspaces, and so does `FLUSHALL` unless `flushall-keyspaces` is `yes`.
+
+### Other differences
+
+- Values, keys, patterns and replies have [size limits](limits.md).
+- In a transaction, commands without keys apply to `default`, which must then have only one shard.
+- `WATCH` on a missing key can abort a transaction that Redis would execute. This happens if, before `EXEC`,
+  a client flushes the keyspace or deletes another key in the same one of 1,024 hash buckets.
+- `INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
+"""
+
+_RANGE_SCANS = """\
 ### Range scans
 
 `COMITY.RANGE` lists keys in byte order, from the first argument (inclusive) to the second (exclusive). The
@@ -103,36 +151,6 @@ upper bound. The cursor is null at the end.
 
 Keys are read at the connection's consistency level, and the shards are not read as one snapshot. A range in
 `default` can briefly include keys that have migrated to a new keyspace.
-
-### Expiration and deletion
-
-- `DBSIZE` counts expired keys until they are reclaimed. No other command sees them. Setting an expiration
-  time in the past deletes the key immediately.
-- In `paxos`, `quorum` and `gossip` keyspaces, expired keys and hash fields are reclaimed in the background,
-  starting two seconds after they expire by the clocks of a majority of the replicas. `gossip` waits until
-  every replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs
-  cluster format version 8 and pauses during a migration.
-- `FLUSHDB` spares named keyspaces, and so does `FLUSHALL` unless `flushall-keyspaces` is `yes`.
-
-### Size limits
-
-| Item | Limit |
-|---|---|
-| Value | 100 MB [by default](limits.md) |
-| Value in a `paxos` or `quorum` keyspace, where each write replicates the whole value | 16 MB |
-| Value in a `gossip` keyspace | 4 MB |
-| New key in a leaderless keyspace | 4,096 bytes |
-| Pattern | 4,096 bytes |
-| Reply proxied through a node that has no replica of the keyspace | 128 MB |
-
-### Other differences
-
-- `SAVE` and `BGSAVE` write a file only if the node has an `export_dir`, and `BGREWRITEAOF` never does. See
-  [Exporting data](../operating/exporting-data.md).
-- In a transaction, commands without keys apply to `default`, which must then have only one shard.
-- `WATCH` on a missing key can abort a transaction that Redis would execute. This happens if, before `EXEC`,
-  a client flushes the keyspace or deletes another key in the same one of 1,024 hash buckets.
-- `INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
 """
 
 _GOSSIP_INTRODUCTION = """\
@@ -148,18 +166,49 @@ value, in whatever order the writes arrive. Each element of a hash, set or sorte
 
 def render() -> str:
     """Return the whole page as Markdown."""
-    parts = [_INTRODUCTION]
-    for group, title in _GROUPS.items():
-        entries = [entry for entry in TABLE.values() if entry.group == group]
-        lines = [
-            f"## {title}\n",
-            "| Command | Path | Since | Complexity | Description |",
-            "|---|---|---|---|---|",
+    leaves = {each.title: each for entry in TABLE.values() for each in (entry.subcommands or (entry,))}
+    own = [each for entry in TABLE.values() if entry.group == "comity" for each in _documented(entry)]
+    own += [leaves[title] for title in _EXTENSIONS]
+    changed = {*_CHANGED, *(title for title, each in leaves.items() if each.summary.startswith(_INERT))}
+    return "\n".join(
+        [
+            _INTRODUCTION,
+            "## Redis commands\n",
+            *(_group(group, title) for group, title in _GROUPS.items()),
+            "## comity extensions\n",
+            _table("Description", ((f"{each.title} {each.syntax}".strip(), each.summary) for each in own)),
+            _RANGE_SCANS,
+            _DIFFERENCES,
+            _table("In comity", ((title, leaves[title].summary) for title in sorted(changed))),
+            _slow_section(leaves.values()),
+            _gossip_section(),
         ]
-        for entry in entries:
-            lines += [_row(each) for each in (entry.subcommands or (entry,))]
-        parts.append("\n".join(lines) + "\n")
-    return "\n".join([*parts, _DIFFERENCES, _gossip_section()])
+    )
+
+
+def _documented(entry: Command) -> list[Command]:
+    """Return the command itself, or its subcommands other than HELP."""
+    return [each for each in (entry.subcommands or (entry,)) if not each.title.endswith(" HELP")]
+
+
+def _group(group: str, title: str) -> str:
+    """Return a paragraph that names the commands of a group, with their subcommands in parentheses."""
+    names = []
+    for entry in sorted(TABLE.values(), key=lambda entry: entry.title):
+        if entry.group == group and entry.title not in _EXTENSIONS:
+            inner = [each.title.partition(" ")[2] for each in _documented(entry)]
+            names.append(f"`{entry.title}`" + (f" ({_listed(inner)})" if entry.subcommands else ""))
+    return _wrapped(f"**{title}:** {', '.join(names)}.")
+
+
+def _slow_section(commands: Iterable[Command]) -> str:
+    """Return the section that says when each command is slow."""
+    alike: dict[str, list[str]] = {}
+    for each in commands:
+        if each.slow_on:
+            alike.setdefault(each.slow_on, []).append(each.title)
+    rows = "".join(f"| {_listed(names)} | {condition} |\n" for condition, names in alike.items())
+    return f"## Slow commands\n\n| Commands | Slow when |\n|---|---|\n{rows}"
 
 
 def _gossip_section() -> str:
@@ -167,26 +216,26 @@ def _gossip_section() -> str:
     alike: dict[str, list[str]] = {}
     for entry in TABLE.values():
         if entry.first_key and "write" in entry.flags and not entry.subcommands:
-            alike.setdefault(merge_rule(entry.name), []).append(f"`{entry.title}`")
-    return _GOSSIP_INTRODUCTION + "".join(
-        f"| {' '.join(names)} | {text} |\n" for text, names in alike.items()
+            alike.setdefault(merge_rule(entry.name), []).append(entry.title)
+    rows = "".join(
+        f"| {_listed(names)} | {rule} |\n" for rule, names in alike.items() if not rule.startswith(_INERT)
     )
+    others = "Other writes return an error that gives the reason and an alternative.\n"
+    return f"{_GOSSIP_INTRODUCTION}{rows}\n{others}"
 
 
-def _row(entry: Command) -> str:
-    usage = f"{entry.title} {entry.syntax}".strip().replace("|", "\\|")
-    summary = entry.summary + "."
-    if entry.slow_on:
-        summary += f" Slow when {entry.slow_on}."
-    return f"| `{usage}` | {_execution_path(entry)} | {entry.since} | {entry.complexity} | {summary} |"
+def _table(heading: str, rows: Iterable[tuple[str, str]]) -> str:
+    escaped = ((usage.replace("|", "\\|"), summary) for usage, summary in rows)
+    lines = "".join(f"| `{usage}` | {summary}. |\n" for usage, summary in escaped)
+    return f"| Command | {heading} |\n|---|---|\n{lines}"
 
 
-def _execution_path(entry: Command) -> str:
-    if "script" in entry.flags:
-        return "script"
-    if entry.name in (b"EXEC", b"CLIENT|ONCE") or "write" in entry.flags or "timed" in entry.flags:
-        return "log"
-    return "node" if "connection" in entry.flags else "read"
+def _listed(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def _wrapped(text: str) -> str:
+    return textwrap.fill(text, 120, break_on_hyphens=False) + "\n"
 
 
 if __name__ == "__main__":
