@@ -1,0 +1,228 @@
+"""Compares replies. `ALLOWED` is the one table of the ways in which two correct replies may differ."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from comity.simulator.generated import programs
+from comity.simulator.generated.replies import Reply, parse
+from comity.simulator.generated.steps import Words, without_once
+from comity.simulator.generated.values import ALL
+
+CLOCK_SLACK_S = 1000
+"""How far two clocks may be apart. Generated TTLs are further apart than this, or absolute."""
+
+_HIDDEN = Reply("?")
+
+
+class Mismatch(NamedTuple):
+    """The innermost command whose replies differ in a way that is not allowed."""
+
+    words: Words
+    got: Reply
+    wanted: Reply
+
+    def __str__(self) -> str:
+        words = " ".join(repr(word[:30])[2:-1] or '""' for word in self.words[:16])
+        return f"{words} returned {self.got!s:.600}, and not {self.wanted!s:.600}"
+
+
+class Difference(NamedTuple):
+    """An allowed difference between replies that are not errors."""
+
+    commands: str
+    agree: Callable[[Words, Reply, Reply], bool]
+    reason: str
+
+
+def _after(normalize: Callable[[Words, Reply], object]) -> Callable[[Words, Reply, Reply], bool]:
+    return lambda words, got, wanted: normalize(words, got) == normalize(words, wanted)
+
+
+def _options(words: Words) -> set[bytes]:
+    return {word.upper() for word in words}
+
+
+def _sorted(reply: Reply, width: int = 1) -> tuple[object, ...]:
+    groups = [reply.items[at : at + width] for at in range(0, len(reply.items), width)]
+    return reply.kind, reply.text, sorted(groups)
+
+
+def _unordered(words: Words, reply: Reply) -> object:
+    return _sorted(reply, 2 if words[0].upper() == b"HGETALL" else 1)
+
+
+def _shape(reply: Reply) -> object:
+    return reply.kind, [_shape(item) for item in reply.items]
+
+
+def _sampled(words: Words, reply: Reply) -> object:
+    if words[2:3] != [ALL.encode()]:
+        return _shape(reply)
+    return _sorted(reply, 2 if len(words) > 3 and reply.items and not reply.items[0].items else 1)
+
+
+def _same_scan(words: Words, got: Reply, wanted: Reply) -> bool:
+    if len(got.items) != 2 or len(wanted.items) != 2:
+        return False
+    paired = words[0].upper() in (b"HSCAN", b"ZSCAN") and _options(words).isdisjoint(
+        {b"NOVALUES", b"NOSCORES"}
+    )
+    width = 2 if paired else 1
+    ours, theirs = (
+        {page.items[at : at + width] for at in range(0, len(page.items), width)}
+        for page in (got.items[1], wanted.items[1])
+    )
+    return (got.items[0].text != b"0" or theirs <= ours) and (wanted.items[0].text != b"0" or ours <= theirs)
+
+
+def _by_distance(words: Words, reply: Reply) -> object:
+    return reply if _options(words) & {b"ASC", b"DESC"} else _sorted(reply)
+
+
+def _close_in_time(words: Words, got: Reply, wanted: Reply) -> bool:
+    if got.kind == wanted.kind == ":":
+        slack = CLOCK_SLACK_S * (1000 if b"P" in words[0][:2].upper() else 1)
+        ours, theirs = int(got.text), int(wanted.text)
+        absolute = theirs // (slack // CLOCK_SLACK_S) >= 4_000_000_000
+        return ours == theirs or (min(ours, theirs) >= 0 and not absolute and abs(ours - theirs) <= slack)
+    return _shape(got) == _shape(wanted) and all(
+        _close_in_time(words, ours, theirs) for ours, theirs in zip(got.items, wanted.items, strict=True)
+    )
+
+
+def _hide(reply: Reply, *positions: int) -> Reply:
+    items = (_HIDDEN if at in positions else item for at, item in enumerate(reply.items))
+    return reply._replace(items=tuple(items))
+
+
+def _hide_in_each(reply: Reply, *positions: int) -> Reply:
+    return reply._replace(items=tuple(_hide(item, *positions) for item in reply.items))
+
+
+def _without_idle_times(words: Words, reply: Reply) -> object:
+    return _hide_in_each(reply, 2) if len(words) > 3 else reply
+
+
+def _without_claim_times(words: Words, reply: Reply) -> Reply:
+    if len(reply.items) == 4 and reply.items[2].kind == ":":
+        return _hide(reply, 2)
+    return reply._replace(items=tuple(_without_claim_times(words, item) for item in reply.items))
+
+
+_VARYING_FIELDS = frozenset(b"idle inactive seen-time active-time radix-tree-keys radix-tree-nodes".split())
+
+
+def _stream_info(words: Words, reply: Reply) -> Reply:
+    items = list(reply.items)
+    for at, item in enumerate(items):
+        field = reply.items[at - 1].text if at % 2 else b""
+        if field in _VARYING_FIELDS:
+            items[at] = Reply("?", b"never" if item.text == b"-1" else b"")
+        elif field == b"pending":
+            items[at] = item._replace(items=tuple(_hide(each, len(each.items) - 2) for each in item.items))
+        else:
+            items[at] = _stream_info(words, item)
+    return reply._replace(items=tuple(items))
+
+
+def _only_type(words: Words, reply: Reply) -> object:
+    return reply.kind
+
+
+ALLOWED = (
+    Difference(
+        "KEYS HKEYS HVALS HGETALL SMEMBERS SUNION SINTER SDIFF SPOP",
+        _after(_unordered),
+        "The order of keys, fields and set members is unspecified.",
+    ),
+    Difference(
+        "SCAN HSCAN SSCAN ZSCAN",
+        _same_scan,
+        "Cursors, order and page sizes are unspecified. A complete scan has all that the other found.",
+    ),
+    Difference(
+        "GEOSEARCH GEORADIUS GEORADIUSBYMEMBER GEORADIUS_RO GEORADIUSBYMEMBER_RO",
+        _after(_by_distance),
+        "Without ASC or DESC, the order of places is unspecified.",
+    ),
+    Difference(
+        "RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER",
+        _after(_sampled),
+        "Chance picks the elements. Their number is the same, and so are they if the count covers all.",
+    ),
+    Difference(
+        "TTL PTTL EXPIRETIME PEXPIRETIME HTTL HPTTL HEXPIRETIME HPEXPIRETIME",
+        _close_in_time,
+        "The clock decides how much of a TTL is left, and when a relative TTL ends.",
+    ),
+    Difference(
+        "XADD",
+        lambda words, got, wanted: b"*" in words and got.kind == wanted.kind,
+        "The clock chooses the ID for `*`.",
+    ),
+    Difference("XPENDING", _after(_without_idle_times), "The clock decides how long an entry has been idle."),
+    Difference("XREADGROUP", _after(_without_claim_times), "The same holds for the idle times of CLAIM."),
+    Difference(
+        "XINFO",
+        _after(_stream_info),
+        "The clock decides the times of deliveries, and the radix tree's size describes Redis's memory.",
+    ),
+    Difference(
+        "OBJECT MEMORY DUMP",
+        _after(_only_type),
+        "Encodings, sizes and access statistics describe how a server stores a value.",
+    ),
+    Difference("HELLO", _after(_only_type), "The reply names the server and the connection."),
+)
+
+_BY_COMMAND = {name.encode(): each for each in ALLOWED for name in each.commands.split()}
+
+
+def mismatch(words: Words, got: bytes, wanted: bytes, queued: Sequence[Words] = ()) -> Mismatch | None:
+    """Compare two encoded replies to a command. For EXEC, pass the commands that were `queued`.
+
+    Errors agree if their codes do, because the wording depends on the version of Redis.
+    """
+    return None if got == wanted else _compare(without_once(words), parse(got), parse(wanted), queued)
+
+
+def first_mismatch(
+    commands: Sequence[Words], got: Sequence[bytes], wanted: Sequence[bytes]
+) -> Mismatch | None:
+    """Compare the replies to consecutive commands of a connection that include whole transactions."""
+    queued: list[Words] = []
+    for words, ours, theirs in zip(commands, got, wanted, strict=True):
+        if found := mismatch(words, ours, theirs, queued):
+            return found
+        queued = [*queued, words] if theirs == b"+QUEUED\r\n" else []
+    return None
+
+
+def _compare(words: Words, got: Reply, wanted: Reply, queued: Sequence[Words] = ()) -> Mismatch | None:
+    name = words[0].upper()
+    if got == wanted:
+        return None
+    if "-" in (got.kind, wanted.kind):
+        return None if _error_code(got) == _error_code(wanted) else Mismatch(words, got, wanted)
+    if name == b"EXEC":
+        return _compare_each(words, queued, got, wanted)
+    if name.decode("latin-1") in programs.NAMES and got.items[:1] == wanted.items[:1] and got.items:
+        return _compare_each(words, programs.calls_of(words), got.items[1], wanted.items[1])
+    allowed = _BY_COMMAND.get(name)
+    return None if allowed and allowed.agree(words, got, wanted) else Mismatch(words, got, wanted)
+
+
+def _compare_each(words: Words, inner: Sequence[Words], got: Reply, wanted: Reply) -> Mismatch | None:
+    if got.kind != wanted.kind or not len(inner) == len(got.items) == len(wanted.items):
+        return Mismatch(words, got, wanted)
+    found = (_compare(*each) for each in zip(inner, got.items, wanted.items, strict=True))
+    return next(filter(None, found), None)
+
+
+def _error_code(reply: Reply) -> bytes | None:
+    if reply.kind != "-":
+        return None
+    is_bug = b"internal error" in reply.text or b"nobody expected" in reply.text
+    return reply.text if is_bug else reply.text.partition(b" ")[0]

@@ -1,0 +1,165 @@
+"""The steps of a generated client, and the commands that carry them.
+
+A step is a tree of frozen structs that can be saved as JSON. Its words are strings with one character per
+byte (Latin-1), so that a saved case is readable.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+from comity.simulator.generated import programs
+
+Words = list[bytes]
+"""One command as it is sent, name first."""
+
+PASSWORD = "generated"  # noqa: S105
+"""The password of every restricted user."""
+
+
+class _Step(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
+    pass
+
+
+class Command(_Step, frozen=True):
+    """One command."""
+
+    words: tuple[str, ...]
+
+
+class Script(_Step, frozen=True):
+    """A script or function that makes `calls` and returns their replies; see `programs`."""
+
+    calls: tuple[Command, ...]
+    keys: tuple[str, ...] = ()
+    """The keys that it declares."""
+    via: Literal["EVAL", "EVALSHA", "FCALL", "EVAL_RO", "EVALSHA_RO", "FCALL_RO"] = "EVAL"
+    stops_at_error: bool = False
+    """Whether it uses `redis.call`, and not `redis.pcall`."""
+
+
+class Transaction(_Step, frozen=True):
+    """WATCH if there are `watched` keys, the steps `before`, MULTI, the `body`, and EXEC or DISCARD."""
+
+    body: tuple[Step, ...]
+    watched: tuple[str, ...] = ()
+    before: tuple[Step, ...] = ()
+    discards: bool = False
+
+
+class Pipeline(_Step, frozen=True):
+    """Steps that are sent together, without waiting for a reply."""
+
+    steps: tuple[Step, ...]
+
+
+class Once(_Step, frozen=True):
+    """A command, or a transaction's EXEC, inside CLIENT ONCE. A retry is a second, equal step."""
+
+    step: Command | Transaction
+    client: str
+    sequence: int
+
+
+class LoadFunctions(_Step, frozen=True):
+    """FUNCTION LOAD REPLACE of the library, whose functions return `version` with their replies."""
+
+    version: int
+
+
+class SwitchProtocol(_Step, frozen=True):
+    """HELLO."""
+
+    protocol: int
+
+
+class SwitchUser(_Step, frozen=True):
+    """AUTH as `default` or as one of `generator.USERS`."""
+
+    user: str
+
+
+class SetMaxmemory(_Step, frozen=True):
+    """CONFIG SET maxmemory. 0 removes the limit."""
+
+    limit_bytes: int
+
+
+class Pause(_Step, frozen=True):
+    """A step that sets a short TTL. The client waits for its replies, and then until the TTL has ended."""
+
+    step: Step
+    milliseconds: int
+
+
+class Disconnect(_Step, frozen=True):
+    """The client sends `unanswered`, closes the connection without reading, and opens a new one."""
+
+    unanswered: Step | None = None
+
+
+Step = (
+    Command
+    | Script
+    | Transaction
+    | Pipeline
+    | Once
+    | LoadFunctions
+    | SwitchProtocol
+    | SwitchUser
+    | SetMaxmemory
+    | Pause
+    | Disconnect
+)
+"""`Pause` and `Disconnect` are never nested in another step."""
+
+
+def command(*words: object) -> Command:
+    """Return the command with these words."""
+    return Command(tuple(map(str, words)))
+
+
+def wire(step: Step) -> list[Words]:
+    """Return the commands that carry a step. Each gets one reply."""
+    match step:
+        case Command(words):
+            return [[word.encode("latin-1") for word in words]]
+        case Script(calls, keys, via, stops_at_error):
+            arguments = programs.arguments([call.words for call in calls], stops_at_error)
+            return wire(command(via, programs.NAMES[via], len(keys), *keys, *arguments))
+        case Transaction() | Once():
+            return [words for commands in rounds(step) for words in commands]
+        case Pipeline(steps):
+            return [words for each in steps for words in wire(each)]
+        case LoadFunctions(version):
+            return wire(command("FUNCTION", "LOAD", "REPLACE", programs.library(version)))
+        case SwitchProtocol(protocol):
+            return wire(command("HELLO", protocol))
+        case SwitchUser(user):
+            return wire(command("AUTH", user, PASSWORD))
+        case SetMaxmemory(limit_bytes):
+            return wire(command("CONFIG", "SET", "maxmemory", limit_bytes))
+        case Pause(inner) | Disconnect(inner):
+            return wire(inner) if inner else []
+
+
+def rounds(step: Step) -> list[list[Words]]:
+    """Return `wire(step)` in parts. A client awaits the replies to one part before it sends the next."""
+    match step:
+        case Transaction(body, watched, before, discards):
+            first = wire(Pipeline((command("WATCH", *watched), *before) if watched else before))
+            second = [[b"MULTI"], *wire(Pipeline(body)), [b"DISCARD" if discards else b"EXEC"]]
+            return [first, second] if first else [second]
+        case Once(inner, client, sequence):
+            parts = rounds(inner)
+            parts[-1][-1][:0] = wire(command("CLIENT", "ONCE", client, sequence))[0]
+            return parts
+        case _:
+            return [wire(step)]
+
+
+def without_once(words: Words) -> Words:
+    """Return the command inside CLIENT ONCE, or any other command unchanged."""
+    return words[4:] if words[:2] == [b"CLIENT", b"ONCE"] else words
