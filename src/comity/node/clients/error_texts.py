@@ -196,7 +196,7 @@ ERROR_TEXTS = (
     "ERR a pattern has at most … bytes",
     "ERR a quorum must be a number of replicas from 0 to …",
     "ERR a script can have at most … bytes",
-    "ERR a script can write at most … bytes; split the work into several calls",
+    "ERR a script can write at most … bytes: nothing was done; split the work into several calls",
     "ERR a script on a named keyspace cannot run FLUSHALL across databases or keyspaces; use FLUSHDB",
     "ERR a sequence is 1 or more",
     "ERR a session token is at most … bytes",

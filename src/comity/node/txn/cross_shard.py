@@ -438,17 +438,18 @@ class CrossShardExecutor(Commands):
         # The watched keys are validated at the commit too, even if no command has read them.
         accesses = [(database, read[0], read, list[list[bytes]]()) for database, read in state.watches]
         accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
+        needs_memory = overlay.needs_memory or not (request.info.runs_script or request.info.name == "exec")
         for database, key, read, commands in accesses:
             group = self.router.tables[database].route_key(key)
             groups[group.number] = group
             part = parts.setdefault(group.number, TxnParticipant())
             part.watches.append(read)
             part.commands += commands
-            if commands and commands[0][0] not in (b"DEL", DEPART):
+            if needs_memory and commands and commands[0][0] not in (b"DEL", DEPART):
                 growing.append(group)
         for part in parts.values():
             if part.commands:
-                part.watches = with_format_check(part.watches, overlay.format)
+                part.watches = with_format_check(part.watches, overlay.format, not needs_memory)
         published = [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
 
         def join(_: list[bytes]) -> bytes:

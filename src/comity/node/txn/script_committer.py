@@ -271,7 +271,7 @@ class ScriptCommitter(Commands):
         # An overlay that holds the writes of an aborted script is unusable.
         while not overlay.abort_reason and size <= max_size and self.runner.work <= max_work:
             if waiting:
-                if waiting[0].is_long:
+                if waiting[0].is_long or (waiting[0].watches and waiting[0].watches_writes_of(overlay)):
                     break
                 item = waiting.popleft()
             elif not pipelines:
@@ -349,7 +349,7 @@ class ScriptCommitter(Commands):
     ) -> tuple[CommandInfo, list[bytes], ScriptCall] | None:
         """Return a connection's next command if it is a valid script that can join a batch for `group`."""
         info = peek_script(self.admission, connection)
-        if info is None or group.oom_rejection() is not None:
+        if info is None:
             return None
         args = connection.queue[0]
         if self.router.tables[connection.database].route_command(info, args) is not group:
@@ -541,10 +541,10 @@ def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
     """
     overlay.touched_keys.clear()
     overlay.effects, overlay.written_bytes, overlay.script_flushed_all = [], 0, False
-    if not item.watches or all(overlay.underlying.unchanged(*watch) for watch in item.watches):
-        item.reply = item.execute(overlay)
-    else:
-        item.watches, item.reply = (), resp.null_array(item.request.connection.protocol)
+    if item.watches and not all(overlay.underlying.unchanged(*watch) for watch in item.watches):
+        # This is final, also if the batch has to run again.
+        item.watches, item.execute = (), lambda _: resp.null_array(item.request.connection.protocol)
+    item.reply = item.execute(overlay)
     if overlay.script_flushed_all and not item.is_caught_up:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CATALOGUE
     if overlay.abort_reason:

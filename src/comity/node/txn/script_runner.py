@@ -5,8 +5,9 @@ Nothing here is replicated. `script_committer` and `cross_shard` commit the writ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -14,6 +15,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
@@ -29,6 +31,7 @@ from comity.node.txn.script_databases import (
     call_on_one_group,
     flush_on_one_group,
 )
+from comity.node.txn.script_memory import OomCheck, declares_growth
 from comity.store import replies
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.arguments import recurring_integer
@@ -55,7 +58,10 @@ WAIT_REPLIES = {b"WAIT": b":0\r\n", b"WAITAOF": b"*2\r\n:0\r\n:0\r\n"}
 
 UNKNOWN_COMMAND = b"-ERR Unknown command called from script\r\n"
 WRONG_ARITY = b"-ERR Wrong number of args calling command from script\r\n"
-WRITES_TOO_MUCH = b"-ERR a script can write at most %d bytes; split the work into several calls\r\n"
+WRITES_TOO_MUCH = (
+    b"-ERR a script can write at most %d bytes: nothing was done; split the work into several calls\r\n"
+)
+WRITE_IN_READ_ONLY = b"-ERR Write commands are not allowed from read-only scripts.\r\n"
 QUEUED_COMMAND_WORK = 2000
 """The work of one command of a transaction, apart from that of its script."""
 
@@ -113,15 +119,27 @@ class ScriptRunner(Commands):
         read_only = name in _READ_ONLY_COMMANDS
         if function is not None:
             program = function
-            if read_only and "no-writes" not in function.flags:
-                raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
         else:
             sha = args[1].lower() if name in _SHA_COMMANDS else self.cache.register(args[1])
             if sha not in self.cache.programs:
                 raise ScriptError(NO_SCRIPT[1:-2])
             program = self.cache.programs[sha]
+        if read_only and program.declares_flags and "no-writes" not in program.flags:
+            raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
         read_only = read_only or "no-writes" in program.flags
         return ScriptCall(program, args[3 : 3 + count], args[3 + count :], read_only)
+
+    def declares_growth(self, args: list[bytes]) -> bool:
+        """Return whether a script command is rejected at `maxmemory` before it starts."""
+        try:
+            return declares_growth(self.parse_call(args).program)
+        except ScriptError:
+            return False
+
+    def _oom_error(self, overlay: Overlay, database: int, keys: Sequence[bytes]) -> bytes | None:
+        """Return the error reply if one of the groups that own `keys` is at `maxmemory`."""
+        route_key = self.router.tables[overlay.selected_database(database)].route_key
+        return next(filter(None, [route_key(key).oom_rejection() for key in keys or [b""]]), None)
 
     def evaluate(
         self, group: GroupHandle, connection: Connection, script_call: ScriptCall, overlay: Overlay
@@ -129,10 +147,13 @@ class ScriptRunner(Commands):
         """Run a script or function on an overlay, which buffers its writes, and return its reply."""
         program, read_only = script_call.program, script_call.read_only
         limit = self.context.request_limits.transaction_bytes
-        oom_error = None if "allow-oom" in program.flags else group.oom_rejection()
-
         database, on_one_group = self.router.database_of(group.number), overlay.underlying.has_all_keys
         table = self.router.tables[database]
+        oom_check = None
+        if not on_one_group or group.oom_rejection() is not None:
+            oom_check = OomCheck(overlay, partial(self._oom_error, overlay, database), read_only)
+            if (rejection := oom_check.start_rejection(program, script_call.keys)) is not None:
+                return rejection
         only, access = table.sole_owner, self.admission.access
         guarded = connection.permissions is not None and not connection.permissions.unrestricted
 
@@ -163,17 +184,22 @@ class ScriptRunner(Commands):
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
+                if (
+                    oom_check
+                    and name not in PUBLISH_COMMANDS
+                    and (error := oom_check.write_rejection(command, words))
+                ):
+                    return error
+                if read_only:
+                    return WRITE_IN_READ_ONLY
                 overlay.written_bytes += sum(map(len, words))
                 if overlay.written_bytes > limit:
+                    overlay.abort_reason = overlay.abort_reason or WRITES_TOO_MUCH % limit
                     return WRITES_TOO_MUCH % limit
                 if name in PUBLISH_COMMANDS:
                     overlay.effects.append(words)  # The message is sent after the commit.
                     overlay.has_publications = True
                     return resp.integer(self.publisher.count_receivers(connection, words))
-                if read_only:
-                    return b"-ERR Write commands are not allowed from read-only scripts.\r\n"
-                if oom_error is not None and "denyoom" in command.flags:
-                    return oom_error
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(words))
             if name in DATABASE_COMMANDS and on_one_group:
@@ -212,7 +238,7 @@ class ScriptRunner(Commands):
         observed = guarded or connection.tracking is not None or self.clients.monitor.monitors
         if on_one_group and not observed:
             owns_key = None if only is not None else lambda key: table.route_key(key) is group
-            max_bytes = 0 if read_only or oom_error else limit
+            max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
         reply = lua.run(
             program,
@@ -261,6 +287,7 @@ class ScriptRunner(Commands):
             return overlay.abort_reason
         overlay.begin_command()
         if not self.admission.command_index.by_name[given[0].upper()].runs_script:
+            overlay.needs_memory |= adds_data(given)
             overlay.set_protocol(connection.protocol)
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(given))

@@ -103,8 +103,6 @@ class ScriptExecutor(Commands):
             self.cross_shard.begin(connection, info, keys, execute, requeue)
             return
         rejection = self.committer.rejection(group)
-        if rejection is None and program.declares_flags and not {"allow-oom", "no-writes"} & {*program.flags}:
-            rejection = group.oom_rejection()
         if rejection is HELD:
             self.clients.parked.requeue_and_park(connection, args)
         elif rejection is not None:

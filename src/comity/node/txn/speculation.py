@@ -58,6 +58,15 @@ class SpeculativeRequest(msgspec.Struct, eq=False):
         """Whether the next attempt should hold back the other writes to the group."""
         return self.conflicts >= (1 if self.is_long else CONFLICTS_BEFORE_HOLD)
 
+    def watches_writes_of(self, overlay: Overlay) -> bool:
+        """Return whether the earlier requests of a batch may have written a key that this one watches. It
+        must then wait for their commit, because WATCH compares the versions in the replica.
+        """
+        return any(
+            overlay.all_keys_deleted or key in overlay.dirty or key in overlay.drafts
+            for key, _, _ in self.watches
+        )
+
 
 class ConflictSet(msgspec.Struct, eq=False):
     """Executed requests whose writes form one log command, and so are applied all or not at all.

@@ -34,6 +34,11 @@ NEEDS_FORMAT_9 = -2
 later. No log index is negative, so the validation of older formats fails.
 """
 
+IGNORES_MAXMEMORY = 1
+"""In place of the version of a `NEEDS_FORMAT_9` read, which validation ignores: the writes are accepted at
+`maxmemory` too.
+"""
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode_reads = msgspec.msgpack.Decoder(list[Read]).decode
 _decode_commands = msgspec.msgpack.Decoder(list[list[bytes]]).decode
@@ -59,13 +64,22 @@ def ignoring_deletions(read: Read) -> Read:
     return read if read[1] else (read[0], 0, ANY_DELETION)
 
 
-def with_format_check(reads: list[Read], cluster_format: int) -> list[Read]:
+def with_format_check(reads: list[Read], cluster_format: int, ignores_maxmemory: bool = False) -> list[Read]:
     """Return the reads of a run in `cluster_format`, extended so that they fail validation in an older log
     entry. A leader that has not yet learned of the upgrade would apply the run's writes differently.
     """
     if cluster_format < WITH_DATABASES:
         return reads
-    return [*reads, (reads[0][0] if reads else b"", 0, NEEDS_FORMAT_9)]  # A further key would be locked too.
+    key = reads[0][0] if reads else b""  # A further key would be locked too.
+    return [*reads, (key, IGNORES_MAXMEMORY if ignores_maxmemory else 0, NEEDS_FORMAT_9)]
+
+
+def ignores_maxmemory(encoded_reads: bytes) -> bool:
+    """Return whether the reads of a COMITY.PREPARE say that its writes are accepted at `maxmemory`."""
+    try:
+        return any(read[1:] == (IGNORES_MAXMEMORY, NEEDS_FORMAT_9) for read in _decode_reads(encoded_reads))
+    except msgspec.MsgspecError:
+        return False
 
 
 def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bool:

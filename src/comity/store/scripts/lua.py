@@ -196,7 +196,6 @@ class Lua:
         """The time limit of a script."""
         self.aborted = False
         """Whether the last script was aborted, in which case its writes must be discarded."""
-        self._reader = hiredis.Reader()
         self._scripts: dict[bytes, Any] = {}
         self._libraries: dict[bytes, LoadedLibrary] = {}
         """The loaded libraries, by source text."""
@@ -383,6 +382,7 @@ class Lua:
             return self._interruption or _OUT_OF_MEMORY
         finally:
             self._call, self._end_slice = _reject_call, _continue_script
+            self._set_protocol = _ignore_protocol_change
 
     def _on_slice_ended(self) -> bytes | None:
         """Call `end_slice`, and return the text of the error that aborts the script, or None to continue."""
@@ -475,8 +475,7 @@ class Lua:
             and len(reply) <= MAX_UNPACKED_BYTES
             and reply.rfind(b"*") == 0
         ):
-            self._reader.feed(reply)
-            if (elements := self._reader.gets()) is None:
+            if (elements := self._parse_reply(reply)) is None:
                 return False
             if None in elements:
                 elements = [False if each is None else each for each in elements]
@@ -486,8 +485,17 @@ class Lua:
         if reply.count(b"\r\n") > self._limits.reply_lines:
             self.exceeded_size_limit = True
             return b"ERR this reply has too many elements for a script", False
-        self._reader.feed(reply)
-        return self._to_lua(self._reader.gets())
+        return self._to_lua(self._parse_reply(reply))
+
+    def _parse_reply(self, reply: bytes) -> Any:
+        """Parse the reply to a command, with a parser of its own.
+
+        A reply from a partly fetched collection can lack elements. It counts as empty, since such a run is
+        discarded; see `partial_rows`.
+        """
+        reader = hiredis.Reader(notEnoughData=[])
+        reader.feed(reply)
+        return reader.gets()
 
     def _error(self, text: bytes) -> Any:
         return self._runtime.table_from({b"err": text})
@@ -532,6 +540,8 @@ class Lua:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))
         if isinstance(found, bytes):
             return replies.bulk(found)
+        if found is False and self._protocol == 3:
+            return b"#f\r\n" if protocol == 3 else replies.ZERO
         if found is None or found is False:
             return resp.null(protocol)
         if found is True:

@@ -109,6 +109,7 @@ class Overlay(CommandContext):
         "drafts",
         "effects",
         "has_publications",
+        "needs_memory",
         "reads",
         "reply_bytes_left",
         "revalidates",
@@ -137,6 +138,8 @@ class Overlay(CommandContext):
         self.effects: list[list[bytes]] = []
         self.has_publications = False
         """Whether any of the `effects` so far has been a command such as PUBLISH."""
+        self.needs_memory = False
+        """Whether `maxmemory` applies to the commit of a cross-shard request; see `script_memory`."""
         self.drafts: dict[bytes, Draft] = {}
         """The keys that shortcuts are using. A command handler must not access one before `settle`."""
         self.touched_keys: set[bytes] = set()

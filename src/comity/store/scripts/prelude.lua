@@ -277,7 +277,38 @@ for name, held in pairs(coroutine) do coroutines[name] = held end
 coroutines.create = function(held) return coroutine.create(hooked(held)) end
 coroutines.wrap = function(held) return coroutine.wrap(hooked(held)) end
 
-math.randomseed(numbers.seed)  -- Seeded once, differently on each node. Each script continues the sequence.
+-- Lua's own generator is shared by all interpreters of the process. This one is POSIX's lrand48, as in Redis, with
+-- its 48 bits in two halves. Scripts continue one sequence, but a seed that a script sets ends with that script.
+local HALF, MAX_RANDOM = 2 ^ 24, 2 ^ 31 - 1
+local function seeded(seed)
+  seed = seed % 2 ^ 32
+  return {high = floor(seed / 256), low = seed % 256 * 65536 + 0x330E}
+end
+local shared_random = seeded(numbers.seed)
+local random = shared_random
+local function whole_argument(value, position, name)
+  local number = tonumber(value)
+  if not number then
+    error(format("bad argument #%d to '%s' (number expected, got %s)", position, name, type(value)), 3)
+  end
+  return number < 0 and -floor(-number) or floor(number)
+end
+local maths = {}
+for name, held in pairs(math) do maths[name] = held end
+function maths.randomseed(seed) random = seeded(whole_argument(seed, 1, "randomseed")) end
+function maths.random(...)
+  local low = random.low * 0xECE66D + 0xB
+  local high = (random.high * 0xECE66D + random.low * 0x5DE + floor(low / HALF)) % HALF
+  random.high, random.low = high, low % HALF
+  local fraction = (high * 128 + floor(random.low / 2 ^ 17)) % MAX_RANDOM / MAX_RANDOM
+  local count, first, second = select("#", ...), ...
+  if count == 0 then return fraction end
+  if count > 2 then error("wrong number of arguments", 2) end
+  local least, most = 1, whole_argument(first, 1, "random")
+  if count == 2 then least, most = most, whole_argument(second, 2, "random") end
+  if least > most then error(format("bad argument #%d to 'random' (interval is empty)", count), 2) end
+  return floor(fraction * (most - least + 1)) + least
+end
 
 local tables = {}
 for name, held in pairs(table) do tables[name] = held end
@@ -288,7 +319,7 @@ end
 local world = {
   redis = readonly(redis), server = readonly(redis), cjson = readonly(cjson), cmsgpack = readonly(cmsgpack),
   bit = readonly(module_of(numbers.bit)), struct = readonly(module_of(numbers.struct)),
-  string = readonly(strings), table = readonly(tables), math = readonly(math), coroutine = readonly(coroutines),
+  string = readonly(strings), table = readonly(tables), math = readonly(maths), coroutine = readonly(coroutines),
   os = readonly({clock = os.clock}),
   pairs = function(held)  -- Never expose the original table, which could be changed.
     local below = originals[held]
@@ -433,7 +464,10 @@ function run(script, place, milliseconds, named, ...)
   sethook(count, "", STEP)
   local ok, found = pcall(script, keys, arguments)
   sethook()
-  env, parts = nil, 0
+  if place then  -- `rawset` can write to a library's globals.
+    for name in next, place do rawset(place, name, nil) end
+  end
+  env, parts, random = nil, 0, shared_random
   local encoded = false
   if type(found) == "table" then
     local last = ok and encode_array(found, 0, 1)

@@ -289,4 +289,4 @@ def test_killed_script_has_no_effect_and_script_writes_are_limited(
     text = "local s = string.rep('x', 5e6) for n = 1, 100 do redis.call('SET', 'k' .. n, s) end"
     assert evaluate(cluster, text).startswith(b"-ERR a script can write at most")
     cluster.run(50)
-    assert cluster.call(2, ("DBSIZE",)) == b":3\r\n"
+    assert cluster.call(2, ("DBSIZE",)) == b":0\r\n"
