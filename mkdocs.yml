@@ -79,9 +79,7 @@ nav:
       - Troubleshooting: operating/troubleshooting.md
   - Verifying:
       - History checker: verifying/history-checker.md
-      - Recording histories: verifying/recording-histories.md
       - Simulator: verifying/simulator.md
-      - Simulator design: verifying/simulator-design.md
       - Simulated measurements: verifying/measurements.md
       - Chaos testing: verifying/chaos-testing.md
       - etcd and PostgreSQL: verifying/etcd-and-postgresql.md
@@ -126,7 +124,6 @@ nav:
       - Consistency models: reference/consistency-models.md
       - History files: reference/histories.md
       - Schedules: reference/schedules.md
-      - Workbench protocol: reference/workbench.md
       - Benchmarks: reference/benchmarks.md
       - Test evidence: reference/test-evidence.md
   - Contributing:

@@ -2,8 +2,11 @@
 
 The history is read once, partitioned by key on disk, and checked a few keys at a time. This is sound because
 a history is linearizable exactly if each of its objects is (Herlihy & Wing 1990, locality). Operations keep
-their global indices, and the in-memory checker decides and explains each key. See
-docs/decisions/030-histories-split-by-key.md.
+their global indices, and the in-memory checker decides and explains each key.
+
+Each partition is sent with its task, because Dask's shuffle would need shared storage. Transactions are not
+supported, because grouping their keys soon yields one group. The operations of one key, and all operations
+that never complete, must fit in memory.
 """
 
 from __future__ import annotations
