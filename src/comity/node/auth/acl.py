@@ -36,6 +36,15 @@ LEASE_EXPIRED = Denial(
     b"",
     "CLUSTERDOWN this node cannot reach the cluster to check permissions: nothing was done; use another node",
 )
+STATE_COMMANDS = frozenset(
+    {"select", "multi", "discard", "unwatch", "readonly", "readwrite", "asking"}
+    | {"unsubscribe", "punsubscribe", "sunsubscribe"}
+    | {"client|reply", "client|caching", "client|setname", "client|setinfo"}
+    | {"comity.consistency", "comity.quorum", "comity.session", "comity.scope"}
+)
+"""The commands that only set the state of their connection, and give access to nothing. They need no lease,
+because a client may carry on after an error, and its later commands would then run in the wrong state.
+"""
 UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS = 16 << 10, 10
 """The limits on the size and the argument count of a request from an unauthenticated client."""
 
@@ -179,10 +188,11 @@ class AccessControl:
         """Return whether a command is allowed without an ACL lease: either the node answers it itself and its
         flags exempt it, or its keyspace stays available during a network partition.
         """
-        if info.name in ("multi", "discard"):
-            return True  # Otherwise the commands after a rejected MULTI could run one by one.
         if info.kind == LOCAL:
-            return "no_auth" in info.command.flags or "no_acl_lease" in info.command.flags
+            flags = info.command.flags
+            return (
+                "no_auth" in flags or "no_acl_lease" in flags or name_of(info.command, args) in STATE_COMMANDS
+            )
         group = self.router.tables[connection.database].route_command(info, args)
         return group.number != NO_GROUP and group.guarantees.partition_available
 

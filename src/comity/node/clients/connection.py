@@ -43,6 +43,9 @@ replication group, so the commands pipelined behind that one are rejected too, a
 order.
 """
 
+_SEVERAL_WATCHES: tuple[int, list[bytes]] = (-1, [])
+"""The value of `Connection.unconfirmed_watch` once another WATCH has followed the one that failed."""
+
 
 class Executor(Protocol):
     """A replication group, or a component of this node, that executes commands."""
@@ -162,7 +165,9 @@ class Connection(msgspec.Struct, eq=False):
     `KeyRouter.swap_epochs`.
     """
     exec_must_catch_up: bool = False
-    """Whether FLUSHALL is queued, and EXEC has yet to learn of the databases that other nodes created."""
+    """Whether EXEC has yet to learn of the current databases, for a queued FLUSHALL or a SELECT that this
+    node's catalogue rejects.
+    """
     multi_late_changes: set[bytes] = set()
     """The names of the commands queued since MULTI that change the login or the function libraries."""
     reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
@@ -171,6 +176,8 @@ class Connection(msgspec.Struct, eq=False):
     """
     watches: dict[tuple[int, bytes], tuple[int, int]] = {}
     """For each watched (group ID, key), the key's version and last deletion when it was first watched."""
+    unconfirmed_watch: tuple[int, list[bytes]] | None = None
+    """The database and keys of a WATCH that has not succeeded. EXEC aborts unless a repetition of it does."""
     # Whether the connection will be closed once its outstanding commands are answered.
     closing: bool = False
     closed: bool = False
@@ -332,11 +339,30 @@ class Connection(msgspec.Struct, eq=False):
         self.multi_database = None
         self.multi_late_changes.clear()
         self.watches.clear()
+        self.unconfirmed_watch = None
+
+    def begin_watch(self, keys: list[bytes]) -> None:
+        """Record that the client has asked to watch `keys`. Until `confirm_watch`, EXEC aborts."""
+        watch = (self.database, keys)
+        self.unconfirmed_watch = watch if self.unconfirmed_watch in (None, watch) else _SEVERAL_WATCHES
+
+    def add_watches(self, group_id: int, keys: list[bytes], versions: list[tuple[int, int]]) -> None:
+        """Record the versions of keys in one group. A key that is already watched keeps its version."""
+        for key, version in zip(keys, versions, strict=True):
+            if (group_id, key) not in self.watches:
+                self.watches[group_id, key] = version
+                self.multi_bytes += len(key)
+
+    def confirm_watch(self) -> None:
+        """Record that all keys of the last `begin_watch` are watched."""
+        if self.unconfirmed_watch is not _SEVERAL_WATCHES:
+            self.unconfirmed_watch = None
 
     def unwatch(self) -> None:
         """Unwatch all keys."""
         self.multi_bytes -= sum(len(key) for _, key in self.watches)
         self.watches.clear()
+        self.unconfirmed_watch = None
 
     def settle_retired_replica(self) -> None:
         """If the last reply came from a replica that no longer serves its group, advance the session token to

@@ -396,6 +396,7 @@ ERROR_TEXTS = (
     "ERR … option of SORT denied due to insufficient ACL permissions.",
     "ERR … should be …",
     "ERR … without MULTI",
+    "EXECABORT Transaction discarded because an earlier WATCH failed.",
     "EXECABORT Transaction discarded because of previous errors.",
     "EXECABORT Transaction discarded because of:",
     "EXECABORT Transaction discarded because of: …",

@@ -94,7 +94,7 @@ class ClientManager:
         """The (connection number, reply) pairs that bypass `Connection.output`, see `Connection.is_plain`.
         They are sent before that output.
         """
-        self.parked = ParkedClients(context, self._mark_resumable, self.answer)
+        self.parked = ParkedClients(context, self._mark_resumable, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
@@ -156,6 +156,24 @@ class ClientManager:
         connection.discard_input()
         if not connection.outstanding:
             self._schedule_flush(connection)
+
+    def on_refused(self, connection: Connection, args: list[bytes]) -> None:
+        """Keep the commands behind one that fails for a transient reason from running in the wrong state.
+        Call this just before sending the error.
+
+        Redis never fails these commands in that way, so clients may carry on as if they had succeeded.
+        """
+        name = args[0].upper()
+        if connection.multi_commands is not None:
+            return  # EXEC aborts.
+        if name == b"WATCH":
+            connection.begin_watch(args[1:])
+        elif name == b"SELECT" or [name, *map(bytes.upper, args[1:2])] == [b"CLIENT", b"TRACKING"]:
+            self.close(connection)
+
+    def _refuse(self, connection: Connection, args: list[bytes], error: bytes) -> None:
+        self.on_refused(connection, args)
+        self.answer(connection, error, None, args)
 
     def exceeds_input_limit(self, connection: Connection) -> bool:
         """Record that `connection` has buffered more input. Return whether the undispatched input of all

@@ -29,8 +29,8 @@ class ParkedClients:
     context: NodeContext
     resume: Callable[[Connection], None]
     """Lets a connection continue with its queued commands."""
-    answer: Callable[[Connection, bytes], None]
-    """Sends the reply to a command that has waited too long."""
+    refuse: Callable[[Connection, list[bytes], bytes], None]
+    """Sends an error in reply to a command that has waited too long."""
     _waiting: dict[int, tuple[Connection, int, int, int]] = field(default_factory=dict)
     """By connection number: the connection, when it was first parked, when it was last parked, and how many
     of its commands had been answered by then.
@@ -50,10 +50,10 @@ class ParkedClients:
         if now_ns - since_ns >= self.context.request_timeout_ns:
             del self._waiting[connection.number]
             connection.deferred = False
-            connection.queue.popleft()
+            args = connection.queue.popleft()
             if connection.multi_commands is not None:
                 connection.discard_transaction()  # The rejected command is its EXEC.
-            self.answer(connection, PARK_TIMEOUT)
+            self.refuse(connection, args, PARK_TIMEOUT)
             self.resume(connection)
             return
         connection.deferred = True

@@ -203,7 +203,7 @@ class Authenticator:
             same not in self._pending_verifications
             and len(self._pending_verifications) >= MAX_PENDING_VERIFICATIONS
         ):
-            return TOO_MANY_LOGINS
+            return self._refuse(connection, TOO_MANY_LOGINS)
         connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[connection.last_command.upper().encode()]
         request = ClientRequest(
@@ -243,7 +243,9 @@ class Authenticator:
         if rights is None:
             self.access.acl_log.add(connection, AUTH, "toplevel", b"AUTH", name)
             loading = self.loads_users and not self.control.ready
-            return result.rejection or (USERS_NOT_LOADED if loading else WRONG_PASSWORD)
+            if loading and not result.rejection:
+                return self._refuse(connection, USERS_NOT_LOADED)
+            return result.rejection or WRONG_PASSWORD
         self._forget_token_login(connection)
         self.access.log_in(connection, rights)
         if result.token is not None:
@@ -251,6 +253,14 @@ class Authenticator:
             connection.close_callbacks.add(self._forget_token_login)
             self.timer.advance(self.context.now_ns + SECOND_NS)
         return then()
+
+    def _refuse(self, connection: Connection, error: bytes) -> bytes:
+        """Return a transient error, and close the connection if commands are pipelined behind the login. They
+        would run with the wrong user or protocol, or be rejected, as would a SELECT that others depend on.
+        """
+        if connection.queue:
+            self.clients.close(connection)
+        return error
 
     def _forget_token_login(self, connection: Connection) -> None:
         self._token_logins.pop(connection.number, None)

@@ -9,9 +9,8 @@ from comity.node.clients.connection import REPLICA, SENTINEL, Connection
 from comity.node.clients.probe_traffic import is_probe_greeting, may_be_probe
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
-from comity.node.dispatch.databases import NOT_FINALIZED, Databases
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler, printable
-from comity.node.runtime.errors import HELD
 from comity.store.commands.arguments import (
     syntax_error,
 )
@@ -45,7 +44,7 @@ class ConnectionCommands(Commands):
             "ping": self._ping,
             "echo": self._echo,
             "time": self._time,
-            "select": self._select,
+            "select": self.databases.select,
             "quit": self._quit,
             "reset": self._reset,
             "hello": self._hello,
@@ -74,15 +73,6 @@ class ConnectionCommands(Commands):
         wall_ms = self.context.wall_ms
         seconds, milliseconds = divmod(wall_ms, 1000)
         return resp.array([resp.bulk(b"%d" % seconds), resp.bulk(b"%d" % (milliseconds * 1000))])
-
-    def _select(self, connection: Connection, args: list[bytes]) -> bytes:
-        index = self.databases.parse_index(connection, args[1])
-        if index is NOT_FINALIZED and not self.router.ready and connection.last_command == "select":
-            return HELD  # A starting node may not have applied the upgrade yet.
-        if isinstance(index, bytes):
-            return index
-        connection.database = index
-        return resp.OK
 
     def _quit(self, connection: Connection, args: list[bytes]) -> None:
         self.clients.answer(connection, resp.OK)

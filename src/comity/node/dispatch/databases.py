@@ -31,6 +31,9 @@ from comity.store.state_machine import StateMachine
 
 NOT_IN_CLUSTER_MODE = b"-ERR SELECT is not allowed in cluster mode\r\n"
 NOT_FINALIZED = resp.error(f"ERR a database other than 0 {REQUIRES_FINALIZE}")
+OUT_OF_RANGE = replies.error(WRONG_DATABASE)
+CATALOGUE_ERRORS = (NOT_FINALIZED, OUT_OF_RANGE)
+"""The errors for a database that a newer catalogue may allow."""
 FLUSHALL_UNSUPPORTED = (
     b"-ERR FLUSHALL with CLIENT ONCE is not supported in keyspace '%b' (%b): nothing was done; send it "
     b"without CLIENT ONCE\r\n"
@@ -66,8 +69,38 @@ class Databases(Commands):
         if index and connection.on_cluster_port:
             return NOT_IN_CLUSTER_MODE
         if not 0 <= index < self.context.settings.number("databases"):
-            return replies.error(WRONG_DATABASE)
+            return OUT_OF_RANGE
         return NOT_FINALIZED if index and self.context.format < WITH_DATABASES else index
+
+    def select(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        """Handle SELECT. It rejects a database only after catching up with the metadata group, because this
+        node may have missed an upgrade or a higher `databases`. In a transaction, EXEC has caught up.
+        """
+        if (reply := self._select(connection, args)) not in CATALOGUE_ERRORS or connection.reply_filter:
+            return reply
+        if not self.router.ready:
+            return HELD
+        info = self.admission.command_index.by_name[b"SELECT"]
+        request = ClientRequest(connection, self, info, LOG, "", [args], self.context.now_ns)
+
+        def done(answers: list[bytes]) -> None:
+            if answers[0] == HELD:
+                self.clients.requeue_commands(connection, [args], hold=True)
+            elif answers[0][:1] == b"-":
+                self.clients.on_refused(connection, args)
+                self.clients.deliver([request], answers)
+            else:
+                self.refresh_catalogue()
+                self.clients.deliver([request], [self._select(connection, args)])
+
+        self._catch_up(request, done)
+        return None
+
+    def _select(self, connection: Connection, args: list[bytes]) -> bytes:
+        if isinstance(index := self.parse_index(connection, args[1]), bytes):
+            return index
+        connection.database = index
+        return resp.OK
 
     # -- creation
 
@@ -176,8 +209,8 @@ class Databases(Commands):
             self._catch_up(request, partial(self._on_caught_up, request))
 
     def catch_up_before_exec(self, request: ClientRequest) -> None:
-        """Catch up with the metadata group and then requeue an EXEC, so that a FLUSHALL in its transaction
-        covers every database.
+        """Catch up with the metadata group and then requeue an EXEC, so that a FLUSHALL or SELECT in its
+        transaction knows every database.
         """
         connection = request.connection
 

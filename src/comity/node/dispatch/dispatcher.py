@@ -23,7 +23,14 @@ from comity.node.dispatch.scatter_gather import ScatterGather, is_splittable
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import is_proxied_write
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.errors import HELD, INDETERMINATE, MALFORMED_RELAY, MOVED, STOPPING
+from comity.node.runtime.errors import (
+    HELD,
+    INDETERMINATE,
+    MALFORMED_RELAY,
+    MOVED,
+    STOPPING,
+    TRANSIENT_PREFIXES,
+)
 from comity.node.runtime.timers import TimerId
 from comity.replica import EVENTUAL
 from comity.store.command_table import unknown_command, wrong_arity
@@ -187,6 +194,8 @@ class Dispatcher:
             uncertain = connection.proxied_group == NO_GROUP and (
                 is_proxied_write(args) or connection.may_have_executed(args)
             )
+            if error.startswith(TRANSIENT_PREFIXES):
+                self.clients.on_refused(connection, args)
             self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
             if error is MOVED:
                 self._reject_queued_as_moved(connection)

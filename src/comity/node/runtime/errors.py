@@ -33,5 +33,7 @@ PARK_TIMEOUT = (
 )
 INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
+TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-BUSY ")
+"""The codes of the errors that depend on the state of the cluster, not on the command."""
 FORMAT_TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
 """The reply to a command that needs a newer cluster format than the current one."""

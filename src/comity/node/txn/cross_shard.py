@@ -193,12 +193,9 @@ class CrossShardExecutor(Commands):
                 else:
                     self.clients.deliver([request], [replies[0]])
                 return
-            versions = two_phase.decode_versions_reply(replies[0])
-            for key, version in zip(group_keys, versions, strict=True):
-                if (number, key) not in connection.watches:
-                    connection.watches[number, key] = version
-                    connection.multi_bytes += len(key)
+            connection.add_watches(number, group_keys, two_phase.decode_versions_reply(replies[0]))
             if not pending:
+                connection.confirm_watch()
                 self.clients.deliver([request], [resp.OK])
 
         for group, group_keys in parts.values():

@@ -18,7 +18,7 @@ from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
 from comity.node.dispatch.admission import client_once_error, is_client_once
-from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.databases import CATALOGUE_ERRORS, Databases
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import keys_read
@@ -55,6 +55,7 @@ _EXEC_SPELLINGS = frozenset({b"EXEC", b"exec"})
 QUEUED = b"+QUEUED\r\n"
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
 DISCARDED_BECAUSE = b"-EXECABORT Transaction discarded because of: "
+WATCH_FAILED = b"-EXECABORT Transaction discarded because an earlier WATCH failed.\r\n"
 LEADERLESS_UNSUPPORTED = (
     b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
     b"raft, chain or primary-backup keyspace\r\n"
@@ -187,10 +188,11 @@ class MultiExec(Commands):
             queued.append((info, args))
             if info.all_databases and self.context.format >= WITH_DATABASES:
                 connection.exec_must_catch_up = True
-            if info.name == "select" and isinstance(
-                index := self.databases.parse_index(connection, args[1]), int
-            ):
-                connection.multi_database = index
+            if info.name == "select":
+                if isinstance(index := self.databases.parse_index(connection, args[1]), int):
+                    connection.multi_database = index
+                elif index in CATALOGUE_ERRORS:
+                    connection.exec_must_catch_up = True
             return QUEUED
         connection.multi_failed = True
         queued.clear()
@@ -215,7 +217,7 @@ class MultiExec(Commands):
         transaction always uses two-phase commit, even within one group.
         """
         commands, watches = connection.multi_commands or [], connection.watches.copy()
-        failed = connection.multi_failed
+        failed, is_unguarded = connection.multi_failed, connection.unconfirmed_watch is not None
         if connection.multi_bytes > UNCOUNTED_INPUT_BYTES and not failed:
             arguments = sum([len(args) for _, args in commands]) + len(watches)
             self.context.timeout_extension.expect_request(arguments, connection.multi_bytes)
@@ -226,6 +228,8 @@ class MultiExec(Commands):
                     if busy := self._busy_error(connection, queued, args):
                         return DISCARDED_BECAUSE + busy[1:]
             return ABORTED
+        if is_unguarded:
+            return WATCH_FAILED
         connection.executing_commands = commands
         self.node_commands.run_after_commit(connection, commands)
         databases = databases_of(self.databases, connection, commands)
@@ -428,6 +432,7 @@ class MultiExec(Commands):
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle WATCH: record the keys' versions with a linearizable read."""
         keys, bounds = args[1:], self.context.bounds
+        connection.begin_watch(keys)
         if not connection.watches:
             connection.watch_epoch = max(self.router.swap_epochs.values(), default=0)
         table = self.router.tables[connection.database]
@@ -549,11 +554,8 @@ class MultiExec(Commands):
             return None
         if replies[0][:1] != b"$":
             return replies
-        versions = decode_versions_reply(replies[0])
-        for key, version in zip(keys, versions, strict=True):
-            if (number, key) not in connection.watches:
-                connection.watches[number, key] = version
-                connection.multi_bytes += len(key)
+        connection.add_watches(number, keys, decode_versions_reply(replies[0]))
+        connection.confirm_watch()
         return [resp.OK]
 
 

@@ -13,7 +13,6 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
-from comity.node.auth.acl import LEASE_EXPIRED
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands
@@ -127,8 +126,7 @@ class NestedNodeCommands(Commands):
         """Run one command of a committed transaction. Return its reply, or None if that comes later."""
         access = self.admission.access
         denied = access.denial(connection, info, args) if connection.needs_acl_check else None
-        # The commands after a SELECT have already run in its database, so it needs no lease any more.
-        if denied is not None and not (denied is LEASE_EXPIRED and info.name == "select"):
+        if denied is not None:
             return access.reject(connection, info, args, denied, "multi")
         if info.command.name in _STREAMING_COMMANDS:
             return NEEDS_OWN_REPLY_STREAM % info.command.name
@@ -200,7 +198,8 @@ class _AfterCommit:
         limit, self._is_running = self._executor.context.request_limits.transaction_bytes, True
         while count := len(self._pending):
             _, info, args = self._pending[0]
-            if self._reply_bytes > limit:
+            # The commands after a SELECT have already run in its database, so it must take effect.
+            if self._reply_bytes > limit and info.name != "select":
                 self._record(REPLIES_TOO_LARGE % limit)
             elif (reply := self._executor.run_in_transaction(self._connection, info, args)) is not None:
                 self._record(reply)
