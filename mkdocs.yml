@@ -30,14 +30,12 @@ nav:
       - Migrating from Redis: getting-started/migrating-from-redis.md
       - Importing data: getting-started/importing-data.md
   - Concepts:
+      - Guarantees: concepts/guarantees.md
       - Keyspaces and replication modes: concepts/replication-modes.md
       - Consistency: concepts/consistency.md
       - Transactions: concepts/transactions.md
       - Sharding: concepts/sharding.md
-      - Durability: concepts/durability.md
       - Architecture: concepts/architecture.md
-      - Data storage: concepts/data-storage.md
-      - Byzantine fault tolerance: concepts/byzantine-fault-tolerance.md
       - Glossary: concepts/glossary.md
   - Developing:
       - Clients and failover: developing/clients-and-failover.md
@@ -49,28 +47,23 @@ nav:
       - Scripts: developing/scripts.md
       - Blocking commands: developing/blocking-commands.md
       - Pub/Sub: developing/pubsub.md
-      - Clients and subscribers across nodes: developing/cluster-wide-views.md
       - Caching and eviction: developing/caching.md
       - Leases: developing/leases.md
   - Operating:
       - Deployment: operating/deployment.md
       - Kubernetes, Docker and systemd: operating/kubernetes.md
       - Sizing: operating/sizing.md
-      - Production checklist: operating/production-checklist.md
-      - Security: operating/security.md
+      - Security and threat model: operating/security.md
       - TLS and mTLS: operating/tls.md
       - Users and ACLs: operating/access-control.md
       - Encryption at rest: operating/encryption-at-rest.md
-      - Threat model: operating/threat-model.md
       - Monitoring: operating/monitoring.md
-      - Key browser: operating/key-browser.md
+      - Dashboard and key browser: operating/dashboard.md
       - Runtime configuration: operating/runtime-configuration.md
       - Backup and point-in-time recovery: operating/backup.md
       - Exporting data: operating/exporting-data.md
       - Scaling: operating/scaling.md
-      - Replacing a node: operating/replacing-a-node.md
-      - Rebuilding a node: operating/rebuilding-a-node.md
-      - Restoring a cluster: operating/restoring-a-cluster.md
+      - Replacing or rebuilding a node: operating/replacing-a-node.md
       - Disaster recovery: operating/disaster-recovery.md
       - Rolling upgrades: operating/upgrades.md
       - Clocks: operating/clocks.md

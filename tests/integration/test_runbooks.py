@@ -96,7 +96,7 @@ def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> 
     site.exported.clear()
 
     printed = ""
-    for machine, line in commands("restoring-a-cluster.md", "Procedure"):
+    for machine, line in commands("disaster-recovery.md", "Restoring a cluster from a backup"):
         if line.startswith("comity member add 2"):
             assert site.rewrite(2, line) in site.run(2, SERVE, fails=True)
             assert "only one node is restored" in site.run(2, f"{RESTORE} {BACKUP_KEY}", fails=True)
@@ -117,11 +117,11 @@ def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> 
 
 def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> None:
     site.kill(3)
-    site.configure(4, blocks("replacing-a-node.md", "Procedure", "toml")[0])
+    site.configure(4, blocks("replacing-a-node.md", "Replacing a node", "toml")[0])
     assert "comity member remove 3" in site.run(ADMINISTRATION, "comity member remove 2", fails=True)
     assert "comity member add" in site.run(ADMINISTRATION, "comity member promote 4", fails=True)
 
-    for machine, line in commands("replacing-a-node.md", "Procedure"):
+    for machine, line in commands("replacing-a-node.md", "Replacing a node"):
         output = site.run(machine, line)
         if line.startswith("comity member add"):
             assert "--encryption-key" in output

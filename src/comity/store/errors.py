@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 REBUILD_ADVICE = "rebuild this node from the others with `comity rebuild`"
-"""The next step for a node with lost or damaged data. See docs/operating/rebuilding-a-node.md."""
+"""The next step for a node with lost or damaged data. See docs/operating/replacing-a-node.md."""
 
 
 class StoreError(Exception):

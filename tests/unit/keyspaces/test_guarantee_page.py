@@ -1,4 +1,4 @@
-"""The tables in docs/concepts/replication-modes.md match the protocols' guarantees, and its links resolve."""
+"""The manual's tables of guarantees match the protocols, and the pages and tests that they name exist."""
 
 from __future__ import annotations
 
@@ -52,3 +52,13 @@ def test_every_protocol_has_a_section_linking_to_its_readme() -> None:
     for name in WITH_GUARANTEES:
         assert f"### {name}\n" in text
         assert f"protocols/{name.replace('-', '_')}/README.md" in text
+
+
+def test_every_default_guarantee_names_a_test_and_every_named_test_exists() -> None:
+    text = (ROOT / "docs" / "concepts" / "guarantees.md").read_text(encoding="utf-8")
+    table = text.partition("## What holds by default\n\n")[2].partition("\n\n")[0]
+    rows = table.splitlines()[2:]
+    assert rows
+    assert [row for row in rows if not row.endswith(".py` |")] == []
+    named = re.findall(r"`([\w/]+\.py)`", text)
+    assert [path for path in named if not (ROOT / "tests" / path).is_file()] == []

@@ -1,6 +1,4 @@
-"""Attacks on authentication. Each test docstring is a row of the attack table in
-docs/operating/threat-model.md.
-"""
+"""Attacks on authentication."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Attacks on the ports of a TLS node. Each test docstring is a row of the attack table in
-docs/operating/threat-model.md.
-"""
+"""Attacks on the ports of a TLS node."""
 
 from __future__ import annotations
 

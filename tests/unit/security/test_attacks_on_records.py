@@ -1,6 +1,4 @@
-"""Attacks on stored data and the audit log, and unsafe configurations. Each test docstring is a row of the
-attack table in docs/operating/threat-model.md.
-"""
+"""Attacks on stored data and the audit log, and unsafe configurations."""
 
 from __future__ import annotations
 

@@ -1,6 +1,4 @@
-"""Attempts to bypass ACL permissions. Each test docstring is a row of the attack table in
-docs/operating/threat-model.md.
-"""
+"""Attempts to bypass ACL permissions."""
 
 from __future__ import annotations
 

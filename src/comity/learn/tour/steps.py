@@ -45,7 +45,7 @@ CREATE_WEAK_QUORUM = f"{CREATE} tea --replication quorum --option r=1 --option w
 LESSONS = {
     "replication": Lesson(
         "Replication and linearizability",
-        "concepts/durability.md",
+        "concepts/guarantees.md",
         "Three processes are running, each with its own data directory. They communicate only by messages. "
         "Write a key on node 1 (the @1 prefix selects the node), then read it on node 3.",
         Step("@1 SET city Lisbon"),
