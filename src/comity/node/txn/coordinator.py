@@ -39,8 +39,10 @@ from comity.store.txn_table import TxnTable
 
 RECOVERY_DELAY_MS = 300
 """How long a prepared transaction may stay undecided before the group's leader starts to recover it."""
-OUTCOME_RESEND_MS = 30_000
-"""How long a group may store an outcome before its leader resends the outcome to all participants."""
+OUTCOME_RESEND_MS = 25_000
+"""How long after the request deadline a group's leader takes an outcome for abandoned by its coordinator,
+resends it to all participants, and garbage-collects it.
+"""
 OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
 TIMEOUT_CHECK_NS = 100 * MILLISECOND_NS
@@ -533,8 +535,9 @@ class TxnCoordinator(Commands):
             if now_ms - vote.tried_ms >= delay_ms and name not in self.core.transactions:
                 self.context.log_event("transaction left undecided", transaction=list(name), group=group.name)
                 self.core.resolve(name, vote.participants)
+        abandoned_ms = now_ms - OUTCOME_RESEND_MS - self.context.request_timeout_ns // MILLISECOND_NS
         for name, outcome in list(lock_table.outcomes.items()):
-            if now_ms - outcome.at_ms >= OUTCOME_RESEND_MS:
+            if outcome.at_ms <= abandoned_ms:
                 self.core.resolve(name, outcome.participants, outcome.committed)
 
     # -- timers

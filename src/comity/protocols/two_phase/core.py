@@ -30,6 +30,7 @@ class TxnState:
     __slots__ = (
         "acknowledged",
         "committed",
+        "ends_with_forget",
         "in_turn",
         "participants",
         "retry_at_ns",
@@ -45,6 +46,8 @@ class TxnState:
         """Whether the participants are prepared one at a time."""
         self.started_here = own
         """Whether this node began the transaction, as opposed to resolving it for another."""
+        self.ends_with_forget = False
+        """Whether the participants are told to discard the outcome once all of them know it."""
         self.step = Step.PREPARE if own else Step.ASK
         self.votes: dict[int, bool] = {}
         self.committed: bool | None = None
@@ -100,12 +103,18 @@ class CommitProtocol:
         return name
 
     def resolve(self, name: Name, participants: Sequence[int], committed: bool | None = None) -> None:
-        """Take over an in-doubt transaction: find its outcome, unless given, and tell all participants."""
+        """Take over an in-doubt transaction: find its outcome, unless given, and tell all participants.
+
+        A given outcome is then garbage-collected, after which the participants reject this transaction and
+        all earlier ones of its coordinator. So give it only once those have passed their deadline. An outcome
+        that is found here stays, because its coordinator may just be slow.
+        """
         if name in self.transactions:
             return
         txn = TxnState(participants, own=False)
         self._start(name, txn)
         if committed is not None:
+            txn.ends_with_forget = True
             self._decide(name, txn, committed)
 
     def time_out(self, name: Name) -> None:
@@ -155,8 +164,8 @@ class CommitProtocol:
         txn.retry_at_ns.pop(participant, None)
         if txn.missing_participants:
             return
-        # Our own transactions need no FORGET round, because a later floor covers them.
-        if txn.started_here or step is Step.FORGET:
+        # Normally no FORGET round is needed, because a later floor of the coordinator covers the transaction.
+        if step is Step.FORGET or not txn.ends_with_forget:
             self._end(now_ns, name, txn)
         else:
             txn.step = Step.FORGET

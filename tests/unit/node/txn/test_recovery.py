@@ -1,0 +1,77 @@
+"""The recovery of a transaction does not harm the other transactions of a coordinator that is only slow."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import Client, started
+
+from comity.node.txn import coordinator as coordinator_module
+from comity.protocols.two_phase import Step
+
+
+def delay(coordinator, is_delayed):
+    """Hold back the requests that `is_delayed` selects, and return a function that sends them."""
+    send, held = coordinator._send, []
+
+    def hold(requests):
+        held.extend(filter(is_delayed, requests))
+        send([request for request in requests if not is_delayed(request)])
+
+    def resume():
+        coordinator._send = send
+        send(held)
+        coordinator._schedule()
+
+    coordinator._send = hold
+    return resume
+
+
+def tables(cluster):
+    return [
+        group.machine.context.txns
+        for host in cluster.hosts.values()
+        for group in host.router.replicas.values()
+    ]
+
+
+def transfer(cluster, node, key):
+    client = Client(cluster, node)
+    assert client.pipeline("MULTI", f"INCR a:{key}", f"INCR b:{key}") == [b"OK", b"QUEUED", b"QUEUED"]
+    client.send("EXEC")
+    cluster.run(5)
+    return client
+
+
+@pytest.mark.parametrize("late", ["earlier transaction", "one prepare"])
+def test_slow_coordinator_commits_after_another_node_has_recovered_a_transaction(late):
+    cluster = started(keyspaces=("default", "a", "b"))
+    groups = [group for group in cluster.hosts[1].router.replicas.values() if group.name in ("a", "b")]
+    node = min(cluster.hosts.keys() - {group.core.leader for group in groups})
+
+    def is_delayed(request):
+        if late == "one prepare":
+            return request.participant == groups[0].number
+        return request.name[2] == 1 or request.step is Step.DECIDE
+
+    resume = delay(cluster.hosts[node].coordinator, is_delayed)
+    clients = [transfer(cluster, node, key) for key in "xy"]
+    cluster.run(1000)
+    assert any(event == "transaction left undecided" for _, event, _ in cluster.notes)
+    resume()
+    cluster.turn(node)
+    assert [client.receive() for client in clients] == [[[1, 1]], [[1, 1]]]
+    cluster.run(1500)
+    assert not any(table.has_pending for table in tables(cluster))
+
+
+def test_outcome_of_a_dead_coordinator_is_collected_after_the_deadline(monkeypatch):
+    monkeypatch.setattr(coordinator_module, "OUTCOME_RESEND_MS", 100)
+    cluster = started(keyspaces=("default", "a", "b"))
+    delay(cluster.hosts[2].coordinator, lambda request: request.step is Step.DECIDE)
+    transfer(cluster, 2, "x")
+    cluster.kill(2)
+    cluster.run(4000)
+    assert any(table.outcomes for table in tables(cluster))
+    assert not any(table.votes for table in tables(cluster))
+    cluster.run(4000)
+    assert not any(table.has_pending for table in tables(cluster))
