@@ -51,6 +51,7 @@ from comity.node.commands.sync import SyncCommands
 from comity.node.commands.tracing import TraceCommands
 from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
+from comity.node.commands.wait import WaitCommands
 from comity.node.control.clock import ClusterClock
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.database_creation import DatabaseCreator
@@ -318,7 +319,8 @@ class Components:
         self.authenticator = Authenticator(
             self.context, self.clients, self.admission, self.access, control, not self.config.charters_only
         )
-        self.client_commands = ClientCommands(*common, self.blocked_clients, peers)
+        self.waits = WaitCommands(*common, peers, control)
+        self.client_commands = ClientCommands(*common, self.blocked_clients, self.waits, peers)
         users = UserCommands(*common, updates, self.authenticator)
         statistics = Statistics(*common, self.traffic)
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
@@ -351,6 +353,7 @@ class Components:
                 peers,
                 self.disk,
                 self.blocked_clients,
+                self.waits,
                 self.tracking,
                 self.pubsub,
                 self.health,
@@ -364,6 +367,7 @@ class Components:
             memory,
             NodeCommands(*common, self.status, self.cluster_status),
             TraceCommands(*common, self.trace_collector),
+            self.waits,
             ServerCommands(*common, peers, roles),
             ClusterCommands(*common, self.slots),
             self.sentinel,
@@ -435,6 +439,8 @@ class Components:
             messages.KIND_EXPORT_RESPONSE: decoding_handler(
                 messages.ExportResponse, self.exports.on_response
             ),
+            messages.KIND_COPIES_QUERY: decoding_handler(messages.CopiesQuery, self.waits.on_query),
+            messages.KIND_COPIES_REPORT: decoding_handler(messages.CopiesReport, self.waits.on_report),
             messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
             messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),
             messages.KIND_STATUS_REQUEST: decoding_handler(

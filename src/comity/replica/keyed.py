@@ -263,3 +263,7 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the core hands off its data when a view changes the nodes. If False, the nodes never change,
     and `KEYSPACE ALTER` migrates the keys to a new group.
     """
+    is_durable: Callable[[Any, bytes], bool] | None = None
+    """A function of (core, session token) that tells whether a replica has all writes of the session on disk.
+    If None, WAIT knows only the write quorum.
+    """

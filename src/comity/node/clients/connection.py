@@ -45,6 +45,12 @@ order.
 
 _SEVERAL_WATCHES: tuple[int, list[bytes]] = (-1, [])
 """The value of `Connection.unconfirmed_watch` once another WATCH has followed the one that failed."""
+Written = dict[tuple[int, str, int], int]
+"""Where a connection has written: the log index of its last write, by (group ID, keyspace name, term).
+
+A group without a log has the requested write quorum in place of the term, and the time of the write in place
+of the index.
+"""
 
 
 class Executor(Protocol):
@@ -193,6 +199,8 @@ class Connection(msgspec.Struct, eq=False):
     """The session token for each replication group ID. A token records which of the group's writes the client
     has observed, so that later reads are not older.
     """
+    written: Written = {}
+    """The positions of the connection's writes, for WAIT."""
     retired_replica: Session | None = None
     """The replica that still owes this connection replies, although it no longer serves its group."""
     pending_reads: ClientRequest | None = None

@@ -244,6 +244,7 @@ ERROR_TEXTS = (
     "ERR invalid traceparent; example: 00-0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331-01",
     "ERR invalid … DB index",
     "ERR keyspace '…' (…) can lose acknowledged writes, so it can be in no transaction with other keyspaces or shards: nothing was done; send its commands separately",
+    "ERR keyspace '…' (…) cannot count the replicas of a write beyond its write quorum of …; raise the quorum, or wait for fewer replicas",
     "ERR keyspace '…' (…) has no siblings on this node; use a replica of a quorum keyspace with OPTION conflicts siblings",
     "ERR keyspace '…' (…) is leaderless, so it can be in no transaction with other keyspaces or shards: nothing was done; use a raft, chain or primary-backup keyspace",
     "ERR keyspace '…' (…) is not …: …; supported levels: …",

@@ -9,6 +9,7 @@ from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.connection import Connection
 from comity.node.commands.client_filters import ClientFields, ClientFilter, parse_filter
 from comity.node.commands.client_queries import ClientQueries, Result
+from comity.node.commands.wait import WaitCommands
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.peers import Peers
@@ -25,6 +26,7 @@ class ClientCommands(Commands):
     """The CLIENT subcommands that list, close, unblock and pause connections."""
 
     blocked_clients: BlockedClients
+    waits: WaitCommands
     peers: Peers
 
     def __post_init__(self) -> None:
@@ -56,7 +58,8 @@ class ClientCommands(Commands):
         flags = {
             "P": bool(channels),
             "x": connection.multi_commands is not None,
-            "b": connection.number in self.blocked_clients.waiters,
+            "b": connection.number in self.blocked_clients.waiters
+            or connection.number in self.waits.request_by_connection,
             "t": tracking is not None,
             "R": tracking is not None and tracking.redirect_broken,
             "B": tracking is not None and bool(tracking.prefixes),
@@ -170,11 +173,14 @@ class ClientCommands(Commands):
             return len(found), "".join([_line(fields) + "\n" for _, fields in found]).encode()
         if subcommand == b"UNBLOCK":
             reply = UNBLOCKED if args[-1].upper() == b"ERROR" else b""
-            return sum([self.blocked_clients.unblock(each.number, reply) for each, _ in found]), b""
+            return sum([self._unblock(each.number, reply) for each, _ in found]), b""
         for connection, _ in found:
-            self.blocked_clients.unblock(connection.number, b"")
+            self._unblock(connection.number, b"")
             self.clients.close(connection)
         return len(found), b""
+
+    def _unblock(self, number: int, reply: bytes) -> bool:
+        return self.blocked_clients.unblock(number, reply) or self.waits.unblock(number, reply)
 
     # -- pausing
 

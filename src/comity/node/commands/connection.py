@@ -88,6 +88,7 @@ class ConnectionCommands(Commands):
         connection.reads_replicas = False
         connection.has_node_scope = connection.on_cluster_port
         connection.session_tokens.clear()
+        connection.written.clear()
         connection.read_quorum = connection.write_quorum = 0
         self.admission.access.on_connect(connection, connection.certificate_user)
         return b"+RESET\r\n"

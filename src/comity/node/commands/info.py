@@ -14,6 +14,7 @@ from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import ZONE
 from comity.node.commands.saves import SaveCommands
 from comity.node.commands.statistics import Statistics
+from comity.node.commands.wait import WaitCommands
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.tracking import TrackingTable
@@ -44,6 +45,7 @@ class InfoCommand(Commands):
     peers: Peers
     disk: DiskHealth
     blocked: BlockedClients
+    waits: WaitCommands
     tracking: TrackingTable
     pubsub: PubSub
     health: Callable[[], tuple[bool, str]]
@@ -114,7 +116,7 @@ class InfoCommand(Commands):
             "connected_clients": len(connections),
             "cluster_connections": len(self.peers.up),
             "maxclients": self.context.bounds.connections,
-            "blocked_clients": len(self.blocked.waiters),
+            "blocked_clients": len(self.blocked.waiters) + len(self.waits.waits),
             "tracking_clients": len(self.tracking.tracking_connections),
             "pubsub_clients": sum([bool(each.subscriptions) for each in connections]),
             "watching_clients": sum([bool(each.watches) for each in connections]),

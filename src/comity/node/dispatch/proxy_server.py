@@ -159,7 +159,9 @@ class ProxyServer:
             # The session's next command may go to another replica, which must have applied at least as much.
             group.advance_session(connection)
         token = connection.session_tokens.get(number, b"")
-        answer = messages.Relayed(relay.incarnation, relay.request, relayed.replies, token)
+        answer = messages.Relayed(
+            relay.incarnation, relay.request, relayed.replies, token, connection.written
+        )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
 
 

@@ -296,6 +296,7 @@ class ScatterGather(GroupHandle):
         connection.session_tokens = (
             client.session_tokens
         )  # Shared, so that each part advances the client's session.
+        connection.written = client.written
         connection.queue = deque(commands)
         connection.queue_bytes = sum([len(word) for args in commands for word in args])
         return SubRequest(group, connection, len(commands), positions)

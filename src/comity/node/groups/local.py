@@ -7,10 +7,11 @@ Those modules therefore use the base classes defined here.
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal
 
 from comity.keyspaces.options import AnyProtocol
+from comity.node.clients.connection import ClientRequest
 from comity.node.groups.base import ActiveGroup
 from comity.node.runtime.context import NodeContext
 from comity.protocols.byzantine import ByzantineCore
@@ -200,6 +201,14 @@ class LogReplicaBase(LocalReplica):
     machine: StateMachine
     admin_operations = 0
     """The number of membership changes and leadership transfers in progress."""
+    last_index_by_term: dict[int, int]
+    """The last log index of each recent term whose end this replica has applied since it started."""
+
+    def record_write(self, requests: Iterable[ClientRequest]) -> None:
+        """Record that the entry being applied has writes of these requests; see `Connection.written`."""
+        scope, index = (self.number, self.keyspace_name, self.machine.applied_term), self.machine.applied
+        for request in requests:
+            request.connection.written[scope] = index
 
     @property
     def observes_changes(self) -> bool:

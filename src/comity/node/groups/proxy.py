@@ -13,9 +13,10 @@ from typing import Any
 
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, ClientRequest
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, RemoteGroup
+from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -224,6 +225,10 @@ class GroupProxy(RemoteGroup):
             return True
         if relayed.token:
             run.connection.session_tokens[self.number] = relayed.token
+        if relayed.written:
+            run.connection.written |= relayed.written
+        elif relayed.written is None and run.mode == LOG:
+            self._assume_write(run.connection, relayed.token)
         if inflight.retried and inflight.swap_epoch != self.swap_epoch and run.mode == LOG:
             # The database's new group could not recognize commands that an earlier attempt has executed.
             replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]
@@ -238,6 +243,13 @@ class GroupProxy(RemoteGroup):
         if replies:
             self.clients.deliver([run], replies)
         return True
+
+    def _assume_write(self, connection: Connection, token: bytes) -> None:
+        """Record a write that a node of an earlier release has executed without reporting its position."""
+        if self.has_log:
+            connection.written[self.number, self.keyspace_name, UNKNOWN_TERM] = int.from_bytes(token, "big")
+        else:
+            connection.written[self.number, self.keyspace_name, connection.write_quorum] = self.context.now_ns
 
     def rejection(self) -> bytes | None:
         """Reject commands while too many requests or bytes are in flight."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
@@ -90,6 +91,10 @@ KIND_HISTORY_REQUEST = 90
 """A `HistoryRequest`. Only for nodes that announce `NodeStatus.keeps_history`, like the next one."""
 KIND_HISTORY_SAMPLES = 91
 """Samples for the dashboard's charts: a `HistorySamples`."""
+KIND_COPIES_QUERY = 100
+"""A `CopiesQuery`. Only for nodes that read format 10, like the next one."""
+KIND_COPIES_REPORT = 101
+"""The response to a `CopiesQuery`: a `CopiesReport`."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -268,6 +273,45 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     request: int
     replies: list[bytes]
     token: bytes
+    written: dict[tuple[int, str, int], int] | None = None
+    """Where the commands have written; see `Connection.written`. Earlier releases leave it out."""
+
+
+class CopiesQuery(msgspec.Struct, frozen=True, array_like=True):
+    """Asks a replica whether it has certain writes on disk, for WAIT."""
+
+    incarnation: int
+    request: int
+    positions: list[tuple[int, int]]
+    """The (term, index) of each log entry, if the group has a log."""
+    token: bytes
+    """The session token that covers the writes, if the group has no log."""
+
+
+class Holding(IntEnum):
+    """Whether a replica has a write. The highest value for any of several writes describes them all."""
+
+    DURABLE = 0
+    FORGOTTEN = 1
+    """The replica has compacted that part of its log, and cannot tell which entry it held."""
+    NOT_YET = 2
+    LOST = 3
+    """The replica's log has gone on to a later term without the write."""
+
+
+class CopiesReport(msgspec.Struct, frozen=True, array_like=True):
+    """The response to a `CopiesQuery`. A replica without a log reports only `holding`."""
+
+    incarnation: int
+    request: int
+    holding: Holding
+    leader: int = 0
+    last_term: int = 0
+    """The term of the last entry in the replica's log."""
+    followers: tuple[int, ...] = ()
+    """From a leader, the other replicas that have acknowledged the writes."""
+    min_copies: int = 0
+    """The number of replicas that the protocol stores an entry on before it commits."""
 
 
 class Script(msgspec.Struct, frozen=True, array_like=True):
@@ -631,6 +675,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
         LargeRequest,
+        *(CopiesQuery, CopiesReport),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse),
         *(

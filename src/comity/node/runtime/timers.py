@@ -25,6 +25,7 @@ class TimerId(IntEnum):
     REMOTE_SUBSCRIBERS = auto()
     CLIENT_QUERIES = auto()
     BLOCKED_CLIENTS = auto()
+    WAITS = auto()
     CLIENT_PAUSE = auto()
     IDLE_CLIENTS = auto()
     RATE_LIMITS = auto()

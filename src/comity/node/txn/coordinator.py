@@ -418,12 +418,12 @@ class TxnCoordinator(Commands):
         """Handle a participant's replies to the oldest requests in `pending`."""
         group.advance_session(connection)
         for reply in replies:
-            self._on_reply(pending.popleft(), reply, connection.session_tokens)
+            self._on_reply(pending.popleft(), reply, connection)
         if connection.trace is not None and not pending:
             self.context.tracer.end(connection.trace)
         self._schedule()
 
-    def _on_reply(self, request: Request, reply: bytes, tokens: dict[int, bytes]) -> None:
+    def _on_reply(self, request: Request, reply: bytes, session: Connection) -> None:
         now_ns, core = self.context.now_ns, self.core
         name, step, participant = request.name, request.step, request.participant
         if step in (Step.DECIDE, Step.FORGET):
@@ -437,7 +437,7 @@ class TxnCoordinator(Commands):
         elif reply == resp.OK or reply[:1] == b"$":
             batch = self._undecided_batches.get(name)
             if batch is not None and reply != resp.OK:
-                batch.record_replies(participant, reply, tokens)
+                batch.record_replies(participant, reply, session)
             core.on_vote(name, participant, yes=True)
         elif reply in ABORT_VOTES:
             batch = self._undecided_batches.get(name)

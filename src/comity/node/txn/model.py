@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 
 import msgspec
 
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.batches import SET_SPELLINGS
@@ -106,9 +106,9 @@ class TxnBatch(msgspec.Struct, eq=False):
             return part.watches, part.commands
         return [], [args for txn in self.txns for args in txn.participants[number].commands]
 
-    def record_replies(self, number: int, reply: bytes, tokens: dict[int, bytes]) -> None:
-        """Store the command replies and session tokens that came with a group's vote to commit, in each
-        transaction of the batch.
+    def record_replies(self, number: int, reply: bytes, session: Connection) -> None:
+        """Store the command replies that came with a group's vote to commit, and the vote's position in
+        `session`, in each transaction of the batch.
         """
         replies = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
         for txn in self.txns:
@@ -116,5 +116,5 @@ class TxnBatch(msgspec.Struct, eq=False):
             for position in part.reply_positions:
                 txn.replies[position] = next(replies)
             part.answered = True
-            if tokens:
-                txn.request.connection.session_tokens |= tokens
+            txn.request.connection.session_tokens |= session.session_tokens
+            txn.request.connection.written |= session.written

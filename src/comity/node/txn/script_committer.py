@@ -496,6 +496,7 @@ class ScriptCommitter(Commands):
         elif results[0][:1] == b"-":
             self._answer(items, results * len(items))
         elif results[0] == resp.OK:
+            group.record_write([item.request for item in items])
             self._answer(items, [item.reply for item in items])
             if len(items) >= MIN_REPLIES_SENT_FIRST:
                 self._replying_epoch = self.context.admission_epoch

@@ -21,5 +21,6 @@ PROTOCOL = KeyedProtocol(
     semantics="lattice",
     build=GossipCore,
     promise=promise,
+    is_durable=GossipCore.is_durable,
     join_tokens=joined_tokens,
 )

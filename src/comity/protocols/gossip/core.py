@@ -749,6 +749,11 @@ class GossipCore(RegisterCore):
         seen = decode_token(token)
         return seen is not None and self.membership.ready and dominates(self.metadata.stable, seen)
 
+    def is_durable(self, token: bytes) -> bool:
+        """Return True if all writes in a session token are on this replica's disk."""
+        seen = decode_token(token)
+        return seen is not None and dominates(self.pending_acks.durable_vector, seen)
+
     def join_tokens(self, first: bytes, second: bytes) -> bytes:
         """Merge two session tokens. An invalid token counts as empty."""
         return joined_tokens(first, second)

@@ -389,12 +389,12 @@ COMMANDS = (
     ),
     command(
         "WAIT numreplicas timeout", 3, "connection noscript", node_only, "connection", "3.0.0",
-        "Return immediately with the number of other nodes that have all acknowledged writes",
+        "Wait until this many further replicas have the connection's writes, and return their number",
         tips="request_policy:all_shards response_policy:agg_min",
     ),
     command(
         "WAITAOF numlocal numreplicas timeout", 4, "connection noscript", node_only, "connection", "7.2.0",
-        "Like WAIT, and also report that the writes are on this node's disk",
+        "Like WAIT, and also report whether the first copy of the writes is on disk",
     ),
     command(
         "MODULE", -2, "connection", node_only, "server", "4.0.0", "List modules; comity supports none",

@@ -73,6 +73,8 @@ class DirectOperations:
             group.waiting_bytes += size
             context.keyed_output_bytes += stored_bytes + size
             read_quorum, write_quorum = quorums = connection.read_quorum, connection.write_quorum
+            if writes:
+                connection.written[number, group.keyspace_name, write_quorum] = request.arrived_ns
             owner = KeyedRequest(next_id(), request, quorums, [b""], 1, True)
             group.pending_requests[owner.number] = owner
             operation_id = next_id()

@@ -44,6 +44,7 @@ class KeyedReplica(Protocol):
 class DirectReplica(KeyedReplica, Protocol):
     """The further members that `DirectOperations` uses to record its requests like all others."""
 
+    keyspace_name: str
     bounds: NodeLimits
     access_tracker: AccessTracker | None
     core_callbacks: dict[int, Callable[[Outcome], None]]

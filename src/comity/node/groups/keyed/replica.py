@@ -297,6 +297,8 @@ class KeyedReplica(KeyedReplicaBase):
         owner.in_order = run.level in ORDERED_LEVELS and self.semantics.kind == "register"
         for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
+            if writes:
+                run.connection.written[self.number, self.keyspace_name, owner.quorums[1]] = run.arrived_ns
             if len(keys) == 1:
                 self._start_or_queue_operation(KeyedSubRequest(owner, slot, keys[0], args, writes))
                 continue

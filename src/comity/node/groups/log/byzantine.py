@@ -151,7 +151,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         stamp_ms, batches, orders = decode_block_contents(entry.payload)
         for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):
             if answer.origin >= FIRST_SESSION_ORIGIN:
-                self.signed_requests.on_applied(orders.pop(0), entry.index, answer.replies)
+                self.record_write(self.signed_requests.on_applied(orders.pop(0), entry.index, answer.replies))
             else:
                 self.writes.on_batch_applied(answer.sequence, answer.replies)
         own = self.context.node, self.context.incarnation

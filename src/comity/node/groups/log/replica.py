@@ -62,6 +62,8 @@ EXPIRY_INTERVAL_NS = 10 * MILLISECOND_NS
 """The least time between an idle leader's entries that expire keys, unless reads wait or it has a backlog."""
 MAX_DEFERRED_TURNS = 2
 """The maximum number of consecutive turns in which applying is deferred."""
+MAX_REMEMBERED_TERMS = 256
+"""The size limit of `LogReplica.last_index_by_term`."""
 
 
 class LogReplica(LogReplicaBase):
@@ -98,6 +100,7 @@ class LogReplica(LogReplicaBase):
         self.committed_entries: deque[Committed] = deque()
         self.committed_bytes = 0
         """The total payload size of `committed_entries`."""
+        self.last_index_by_term = {}
         self._deferred_turns = 0
         self.lazy = LazyApply()
         self._may_apply_lazily = not getattr(getattr(core, "options", None), "eager_commit", True)
@@ -355,7 +358,11 @@ class LogReplica(LogReplicaBase):
 
     def _apply_control_entry(self, entry: Committed) -> None:
         """Apply a membership change or a no-op."""
-        is_membership = entry.kind == MEMBERS
+        is_membership, ends = entry.kind == MEMBERS, self.last_index_by_term
+        if entry.term != self.machine.applied_term:  # Each term begins with a no-op.
+            ends[self.machine.applied_term] = self.machine.applied
+            if len(ends) > MAX_REMEMBERED_TERMS:
+                del ends[min(ends)]
         self.machine.advance(entry.index, entry.term, entry.payload if is_membership else None)
         self.jobs.on_applied(0)
         if is_membership:
@@ -385,6 +392,7 @@ class LogReplica(LogReplicaBase):
         last = self.machine.last_sequence(self.context.node, self.context.incarnation)
         self.writes.on_snapshot_installed(last, replaces)
         if replaces:
+            self.last_index_by_term.clear()
             self.reads.on_history_replaced()
             self.clients.reset_covered_reads()
         self.machine.invalidate_migrations()

@@ -128,19 +128,22 @@ class SignedRequests:
         self.waiting.setdefault(digest, []).append(run)
         return None
 
-    def on_applied(self, request: Request, height: int, replies: list[bytes] | None) -> None:
-        """Cache and deliver the reply to an applied request, unless its reply is already cached."""
+    def on_applied(self, request: Request, height: int, replies: list[bytes] | None) -> list[ClientRequest]:
+        """Cache and deliver the reply to an applied request, unless its reply is already cached. Return the
+        client requests that were answered.
+        """
         digest = request.digest(self.core.keyspace_id)
         if digest in self.reply_cache:
-            return
+            return []
         signed_reply = self.reply_cache[digest] = SignedReply(digest, height, replies, self.context.node)
         self.reply_cache_bytes += _size(signed_reply)
         while self.reply_cache_bytes > REPLY_CACHE_BYTES and len(self.reply_cache) > 1:
             _, oldest = self.reply_cache.popitem(last=False)
             self.reply_cache_bytes -= _size(oldest)
             self._signed_replies.pop(oldest.request, None)
-        if runs := self.waiting.pop(digest, None):
+        if runs := self.waiting.pop(digest, []):
             self.clients.deliver(runs, [self._reply(signed_reply)] * len(runs))
+        return runs
 
     def _reply(self, signed_reply: SignedReply) -> bytes:
         """Return a reply with this replica's signature, encoded for the client."""

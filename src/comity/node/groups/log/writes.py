@@ -611,6 +611,7 @@ class WritePipeline:
             self.context.dirty_groups[self.replica.key] = None
         if pending.trace is not None:
             self.context.tracer.end(pending.trace)
+        self.replica.record_write(runs)
         if replies and len(replies) == count:
             self.clients.deliver(runs, replies)
         elif replies is FROZEN or replies is LOCKED:

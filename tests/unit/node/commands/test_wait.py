@@ -1,0 +1,244 @@
+"""WAIT and WAITAOF count the replicas that have the connection's writes."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.byzantine_cluster import ByzantineCluster
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
+
+from comity.formats.versions import Formats
+from comity.node import Turn
+from comity.node.runtime import messages
+
+ASYNC = "primary-backup OPTION mode async"
+WRITES = {
+    "command": ["SET fast:k 1"],
+    "pipeline": ["SET fast:k 1", "SET other 1", "GET fast:k"],
+    "transaction": ["MULTI", "SET fast:k 1", "EXEC"],
+    "script": ["EVAL return(redis.call('SET',KEYS[1],1)) 1 fast:k"],
+    "script in a transaction": ["MULTI", "EVAL return(redis.call('SET',KEYS[1],1)) 1 fast:k", "EXEC"],
+    "once": ["CLIENT ONCE me 1 INCR fast:k"],
+    "blocking": ["BLPOP fast:list 1"],
+    "several groups": ["DEL fast:list other"],
+}
+
+
+class Client:
+    """One connection that takes commands as text."""
+
+    def __init__(self, cluster: Cluster, node: int) -> None:
+        self.cluster, self.node, self.number = cluster, node, cluster.connect(node)
+
+    def __call__(self, *commands: str, run_ms: int = 30) -> bytes:
+        """Send commands, and return what has arrived after `run_ms`."""
+        if commands:
+            self.cluster.send(self.node, self.number, *[tuple(each.split()) for each in commands])
+        self.cluster.run(run_ms)
+        return self.cluster.received(self.node, self.number)
+
+
+def cluster_with(mode: str, count: int = 3, cluster: Cluster | None = None) -> Cluster:
+    """Return a cluster with the keyspace `fast` on three nodes."""
+    cluster = cluster or settled_cluster(Cluster(count))
+    assert (
+        Client(cluster, 1)(f"KEYSPACE CREATE fast REPLICAS 3 REPLICATION {mode}", run_ms=1500) == b"+OK\r\n"
+    )
+    return cluster
+
+
+def replicas(cluster: Cluster) -> tuple[int, ...]:
+    """Return the nodes of `fast`, with the primary first."""
+    host = cluster.hosts[max(cluster.hosts)]
+    return host.metadata_group.catalogue.groups_of("fast")[0].view.nodes
+
+
+def outsider(cluster: Cluster) -> int:
+    return min(cluster.hosts.keys() - set(replicas(cluster)))
+
+
+def separate(cluster: Cluster, node: int, others: tuple[int, ...]) -> None:
+    cluster.cut |= {(node, other) for other in others} | {(other, node) for other in others}
+
+
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", ASYNC, "gossip"])
+def test_healthy_replicas_are_all_counted_on_every_node(mode: str) -> None:
+    cluster = cluster_with(mode, 4)
+    for node in cluster.hosts:
+        client = Client(cluster, node)
+        assert client("SET fast:k 1", "WAIT 2 0", "WAITAOF 1 2 0") == b"+OK\r\n:2\r\n*2\r\n:1\r\n:2\r\n"
+        assert client("WAIT 0 0") == b":2\r\n"
+        assert client("WAIT 3 10") == b":2\r\n"
+
+
+@pytest.mark.parametrize("is_proxied", [False, True])
+def test_every_kind_of_write_is_awaited(is_proxied: bool) -> None:
+    cluster = cluster_with(ASYNC, 5)
+    primary, *backups = replicas(cluster)
+    node = outsider(cluster) if is_proxied else primary
+    for kind, commands in WRITES.items():
+        if is_proxied and kind in ("script in a transaction", "blocking"):
+            continue  # Only a replica runs these.
+        client = Client(cluster, node)
+        assert Client(cluster, node)("RPUSH fast:list 1").startswith(b":")
+        cluster.cut = {(primary, backup) for backup in backups}
+        assert b"-" not in client(*commands), kind
+        assert client("WAIT 1 10", "WAITAOF 1 1 10") == b":0\r\n*2\r\n:1\r\n:0\r\n", kind
+        assert client("WAIT 2 0") == b"", kind
+        cluster.cut.clear()
+        assert client(run_ms=400) == b":2\r\n", kind
+
+
+def test_gossip_write_is_awaited_until_it_has_spread() -> None:
+    cluster = cluster_with("gossip")
+    client = Client(cluster, 1)
+    separate(cluster, 1, (3,))
+    separate(cluster, 2, (3,))
+    assert client("INCR fast:k", "WAIT 2 10", "WAIT 2 0") == b":1\r\n:1\r\n"
+    cluster.cut.clear()
+    assert client(run_ms=1500) == b":2\r\n"
+
+
+@pytest.mark.parametrize("mode", ["raft", "paxos", "quorum"])
+def test_write_that_is_on_a_majority_does_not_wait_for_a_dead_replica(mode: str) -> None:
+    cluster = cluster_with(mode)
+    cluster.kill(3)
+    cluster.run(2000)
+    assert (
+        Client(cluster, 1)("SET fast:k 1", "WAIT 2 0", "WAITAOF 1 2 0") == b"+OK\r\n:1\r\n*2\r\n:1\r\n:1\r\n"
+    )
+
+
+def test_write_that_is_on_a_majority_waits_briefly_for_a_silent_replica() -> None:
+    cluster = settled_cluster(Cluster(3))
+    leader = cluster.elect()
+    separate(cluster, leader % 3 + 1, (1, 2, 3))
+    client = Client(cluster, leader)
+    assert client("SET k 1", "WAIT 1 0", "WAIT 2 0") == b"+OK\r\n:1\r\n"
+    assert client(run_ms=600) == b":1\r\n"
+
+
+def test_quorum_below_a_majority_rejects_what_it_cannot_count() -> None:
+    cluster = cluster_with("quorum", 4)
+    for node in cluster.hosts:
+        client = Client(cluster, node)
+        assert client("COMITY.AT eventual QUORUM 1 3 SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
+        reply = client("COMITY.AT eventual QUORUM 3 1 SET fast:k 1", "WAIT 0 0", "WAIT 1 0")
+        assert reply.startswith(b"+OK\r\n:0\r\n-ERR keyspace 'fast' (quorum) cannot count the replicas")
+
+
+def test_count_is_the_lowest_of_the_groups_that_this_connection_wrote_to() -> None:
+    cluster = settled_cluster(Cluster(3))
+    assert Client(cluster, 1)("KEYSPACE CREATE one REPLICAS 1 SHARDS 2", run_ms=1500) == b"+OK\r\n"
+    for node in cluster.hosts:
+        for write in ("SET one:a 1", "MSET a 1 one:a 1", "EVAL redis.call('SET',KEYS[2],1) 2 a one:a"):
+            writer = Client(cluster, node)
+            assert writer(write, "SELECT 1", "SET a 1", "WAIT 1 0", run_ms=1000).endswith(b"+OK\r\n:0\r\n")
+        reader = Client(cluster, node)
+        assert reader("EXISTS one:a", "SELECT 1", "SET a 1", "WAIT 2 0").endswith(b"+OK\r\n:2\r\n")
+
+
+@pytest.mark.parametrize("is_proxied", [False, True])
+@pytest.mark.parametrize("is_compacted", [False, True])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_failover_is_reported_only_if_it_lost_the_write(
+    is_proxied: bool, is_compacted: bool, is_lost: bool
+) -> None:
+    cluster = cluster_with(ASYNC, 5)
+    primary, *backups = replicas(cluster)
+    client = Client(cluster, outsider(cluster) if is_proxied else primary)
+    if is_lost:
+        separate(cluster, primary, tuple(backups))
+    assert client("SET fast:k 1") == b"+OK\r\n"
+    separate(cluster, primary, tuple(cluster.hosts))
+    cluster.run(4000)
+    assert Client(cluster, backups[0])(*["INCR fast:n"] * 3) == b":1\r\n:2\r\n:3\r\n"
+    cluster.cut.clear()
+    cluster.run(3000)
+    if is_compacted:
+        for host in cluster.hosts.values():
+            if replica := host.router.replicas.get(host.router.by_name[b"fast"].number):
+                replica.core.compact_all(replica.machine.applied)
+    assert client("EXISTS fast:k", "SET fast:later 1") == b":%d\r\n+OK\r\n" % (not is_lost)
+    for _ in range(2):
+        assert client("WAITAOF 1 2 0") == (b"*2\r\n:0\r\n:0\r\n" if is_lost else b"*2\r\n:1\r\n:2\r\n")
+    assert client("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
+
+
+def test_writes_are_followed_to_the_group_that_they_migrated_to() -> None:
+    cluster = cluster_with("raft")
+    client = Client(cluster, 1)
+    assert client("SET fast:k 1") == b"+OK\r\n"
+    assert Client(cluster, 2)("KEYSPACE ALTER fast REPLICATION chain REPLICAS 2", run_ms=4000) == b"+OK\r\n"
+    assert client("WAIT 2 0") == b":1\r\n"
+
+
+def test_asynchronous_wait_ends_like_any_blocking_command() -> None:
+    cluster = cluster_with(ASYNC)
+    node = replicas(cluster)[0]
+    client, other, host = Client(cluster, node), Client(cluster, node % 3 + 1), cluster.hosts[node]
+    client_id = int(client("CLIENT ID")[1:])
+    assert client("SET fast:k 1", "WAIT 3 0", "PING", run_ms=6000) == b"+OK\r\n"
+    assert b" flags=b " in other(f"CLIENT LIST ID {client_id}")
+    assert b"blocked_clients:1\r\n" in Client(cluster, node)("INFO clients")
+    assert other(f"CLIENT UNBLOCK {client_id}") == b":1\r\n"
+    assert client("WAIT 3 0") == b":2\r\n+PONG\r\n"
+    assert other(f"CLIENT UNBLOCK {client_id} ERROR") == b":1\r\n"
+    assert client().startswith(b"-UNBLOCKED")
+    assert client("MULTI", "WAIT 3 0", "WAIT 2 0", "EXEC").endswith(b"*2\r\n:2\r\n:2\r\n")
+    assert client("EVAL return(redis.call('WAIT',3,0)) 1 fast:k") == b":0\r\n"
+    assert client("WAIT 3 0") == b""
+    host.client_input.on_disconnect(client.number)
+    assert not host.waits.waits
+
+
+class MixedCluster(Cluster):
+    """A cluster whose `old` nodes read format 9, and neither get queries nor report their writes."""
+
+    old: tuple[int, ...] = ()
+
+    def turned(self, node: int, turn: Turn) -> None:
+        for peer, envelopes in turn.frames:
+            for position, (number, kind, body) in enumerate(envelopes):
+                assert kind != messages.KIND_COPIES_QUERY or peer not in self.old
+                if kind == messages.KIND_RELAYED and node in self.old:
+                    new = messages.decode(messages.Relayed, body)
+                    old = (new.incarnation, new.request, new.replies, new.token)
+                    envelopes[position] = (number, kind, messages.encode(old))
+
+
+@pytest.mark.parametrize(("mode", "proxied_reply"), [("raft", b":1\r\n"), (ASYNC, b":0\r\n")])
+def test_replicas_of_the_last_release_are_not_queried_or_awaited(mode: str, proxied_reply: bytes) -> None:
+    cluster = MixedCluster(4, formats=Formats(1, 9))
+    cluster.elect()
+    cluster.run(3000)
+    cluster_with(mode, cluster=cluster)
+    cluster.old = replicas(cluster)
+    assert Client(cluster, outsider(cluster))("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n" + proxied_reply
+    leader = cluster.hosts[cluster.old[0]].router.by_name[b"fast"].leader
+    assert Client(cluster, leader)("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
+
+
+def test_byzantine_keyspace_counts_its_replicas() -> None:
+    cluster = ByzantineCluster(open_=True)
+    cluster.run(3000)
+    assert Client(cluster, 1)("SET vault:k 1", "WAIT 3 0") == b"+OK\r\n:3\r\n"
+    cluster.kill(4)
+    assert Client(cluster, 1)("SET vault:k 2", "WAIT 3 0", run_ms=300) == b"+OK\r\n:2\r\n"
+
+
+@pytest.mark.parametrize(
+    ("command", "error"),
+    [
+        ("WAIT x 0", b"value is not an integer or out of range"),
+        ("WAIT 1 x", b"timeout is not an integer or out of range"),
+        ("WAIT 1 9223372036854775807", b"timeout is out of range"),
+        ("WAITAOF 1 1 -1", b"timeout is negative"),
+        ("WAITAOF -1 1 0", b"value is out of range, value must between 0 and 1"),
+        ("WAITAOF 1 -1 0", b"value is out of range, must be positive"),
+    ],
+)
+def test_invalid_arguments_get_the_errors_of_redis(command: str, error: bytes) -> None:
+    cluster = Cluster(1)
+    cluster.elect()
+    assert Client(cluster, 1)(command) == b"-ERR %b\r\n" % error
