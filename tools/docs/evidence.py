@@ -60,8 +60,8 @@ includes the mutants of shared code, such as storage, transactions and migration
 
 ## Mutants
 
-A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` lists each one
-with the rule that it violates, and `tools/docs/evidence.json` records the first seed that caught it.
+A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` runs each one
+and prints the rule that it violates. `tools/docs/evidence.json` records the first seed that caught it.
 
 | Check | Mutants caught | Most seeds needed |
 |---|--:|--:|

@@ -2,6 +2,15 @@
 
 Traces are visited in order of length, then lexicographically. A trace is pruned only if an earlier one can
 simulate it step for step, so the first counterexample in that order is never pruned.
+
+The search uses sleep sets (Godefroid 1996), and message subsumption: messages may be lost, so a known state
+with fewer messages is not new. Persistent sets would need to know future messages, and dynamic partial-order
+reduction searches depth first.
+
+It also assumes symmetry and drops ignored messages. `reactions` checks both assumptions, because a wrongly
+declared symmetry would silently hide bugs. If a check fails, the search restarts without that reduction.
+Invariants cannot refer to messages in flight, and real protocol cores have no symmetry, because they break
+ties by node ID.
 """
 
 from __future__ import annotations

@@ -7,6 +7,11 @@ The bound is the wall clock: the milliseconds since 1970, times the most that su
 millisecond. Honest values stay below it. A new or lagging replica can still catch up in one step, and after a
 bogus value at the bound there is room above it a moment later. For counters such as terms, which are far
 below the bound, clock accuracy matters only after such a value.
+
+Approaching a reported term in small steps would let one corrupt replica depose every leader. Trusting only a
+majority fails for a new node, which hears only from its leader and accepts its term. A fixed ceiling would
+lock out replicas for good once a faulty node had reached it. Epochs need no bound, because only the metadata
+group issues views.
 """
 
 from __future__ import annotations

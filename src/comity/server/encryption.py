@@ -2,6 +2,8 @@
 
 DIR/keys.json stores the data keys, encrypted with a master key that comes from a file, an environment
 variable or a command's output. Rotating the master key or the data key rewrites no data. See `comity keys`.
+
+Each node has its own data keys. With shared keys, one lost disk would force a rotation everywhere.
 """
 
 from __future__ import annotations

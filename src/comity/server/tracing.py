@@ -1,6 +1,9 @@
 """Exports trace spans to an OpenTelemetry collector, using OTLP over HTTP with JSON.
 
 See https://opentelemetry.io/docs/specs/otlp/. Each node exports its own spans, and the collector joins them.
+
+The OpenTelemetry SDK is not used, because its clocks, randomness and threads would break deterministic
+simulation. A node keeps its last 4,096 spans as plain values instead.
 """
 
 from __future__ import annotations

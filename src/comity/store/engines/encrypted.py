@@ -3,6 +3,11 @@
 Values are encrypted. In an engine key, only the client's key name is encrypted; the prefix with its hash or
 expiry time stays in plain text so that scans work. Rows that share this prefix are sorted by name after
 decryption. There are few of them, unless many keys expire in the same millisecond.
+
+The RocksDB wheel has no encrypted environment, and an encrypting file system is not always available. Values
+use AES-GCM, bound to their storage key, and key names use deterministic AES-SIV so that lookups work.
+Encrypted tables do not compress. Encrypting the hashes would give each node a different key order, and
+encrypting files by offset would reuse a key stream after a torn write.
 """
 
 from __future__ import annotations

@@ -1,4 +1,9 @@
-"""Trace spans for log entries that contain traced requests: WAL write, commit and apply, on each replica."""
+"""Trace spans for log entries that contain traced requests: WAL write, commit and apply, on each replica.
+
+The leader sends the trace context in a separate message with the entry's index, because a `traceparent`
+inside the batch would change the log format. Time does not advance within one turn, so work inside it has
+zero duration.
+"""
 
 from __future__ import annotations
 
