@@ -8,6 +8,7 @@ retried.
 A change wakes one client for each data type and consumer group that clients wait for, and each client that
 succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
 a change wakes all blocked readers. No client is woken for a list or sorted set that is already empty again.
+Only an attempt that finds nothing ends such a chain. A client that leaves otherwise wakes the next ones.
 
 A null reply promises that an attempt was executed and found nothing. Until one has been, the command outlasts
 a short timeout, and it ends with an error like any other command that cannot be executed.
@@ -16,6 +17,7 @@ a short timeout, and it ends with an error like any other command that cannot be
 from __future__ import annotations
 
 import re
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -54,6 +56,7 @@ POLL_MAX_NS = 1000 * MILLISECOND_NS
 WaitKey = tuple[int, bytes]
 """A key that clients block on, as (group ID, key)."""
 
+_TYPE_REPLY_BY_GROUP = {"list": b"+list\r\n", "sorted-set": b"+zset\r\n"}
 _STREAM_ID = re.compile(rb"\d+-\d+")
 
 
@@ -80,6 +83,10 @@ class Waiter(msgspec.Struct, eq=False):
     """The time at which the command's own timeout ends."""
     found_nothing: bool = False
     """Whether an attempt has been executed and found nothing, which justifies a null reply."""
+    owes_wake: bool = False
+    """Whether the keys may have data that the latest attempt was meant to take, and has not found missing."""
+    has_seen_data: bool = False
+    """Whether a check of the single keys has found data just before the latest attempt."""
     give_up_ns: int = 0
     """The request deadline, until which the command is retried in any case if no attempt is executed."""
     poll_ns: int = POLL_MIN_NS
@@ -127,6 +134,10 @@ class BlockedClients:
     """A heap of (time, tie-breaker, waiter) for both timeouts and polls."""
     _heap_sequence: int = 0
     """The latest tie-breaker in `_deadline_heap`."""
+    _wakes: deque[tuple[WaitKey, bytes, int]] = field(default_factory=deque)
+    """The arguments of the calls of `_wake` that are not completed. The first is in progress."""
+    _catalogue_version: int = 0
+    """The catalogue version with which `tick` last checked the routes of the blocked clients."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
@@ -145,6 +156,7 @@ class BlockedClients:
     def _attempt(self, waiter: Waiter) -> None:
         """Execute a waiter's command once."""
         self._register(waiter)  # Register first, so that a write later in the same log entry is not missed.
+        waiter.owes_wake = True
         self._submit(waiter, waiter.args, partial(self._on_reply, waiter))
 
     def _submit(
@@ -154,7 +166,7 @@ class BlockedClients:
         connection, info = waiter.request.connection, waiter.request.info
         if waiter.blocked:
             connection.outstanding -= 1  # Submitting counts the command as outstanding again.
-        group = self.router.tables[connection.database].route_command(info, waiter.args)
+        group = self._route(waiter)
         now_ns, size = self.context.now_ns, sum(map(len, args))
         request = ClientRequest(
             connection, group, info, info.kind, LINEARIZABLE, [args], now_ns, size, finish=finish
@@ -180,24 +192,34 @@ class BlockedClients:
 
     def _on_reply(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
         """Handle the reply to an attempt. Return the reply for the client, or None if it stays blocked."""
+        self._on_answered(waiter)
+        reply = replies[0]
+        has_seen_data, waiter.has_seen_data = waiter.has_seen_data, False
+        if reply in NULL_REPLIES:
+            waiter.found_nothing, waiter.owes_wake = True, False
+        elif waiter.blocked and waiter.request.info.name != "xreadgroup":
+            # A blocked client stays blocked through elections, and until one of its keys has data for it.
+            if waiter.found_nothing and reply.startswith(b"-WRONGTYPE") and not has_seen_data:
+                return self._check_keys(waiter, _data_checks(waiter), reply)
+            if reply == NO_QUORUM:
+                return self._keep_waiting(waiter, reply)
+        if reply in NULL_REPLIES or reply in (HELD, MOVED):
+            return self._keep_waiting(waiter, reply)
+        self._finish(waiter)
+        return replies
+
+    def _on_answered(self, waiter: Waiter) -> None:
+        """Record that a waiter's command is no longer in flight."""
         waiter.in_flight = False
         self.writes_in_flight.pop(waiter.request.connection.number, None)
         if (answered := waiter.on_attempt_answered) is not None:
             waiter.on_attempt_answered = None
             answered()
-        reply = replies[0]
-        nothing, postponed = reply in NULL_REPLIES, reply in (HELD, MOVED)
-        waiter.found_nothing |= nothing
-        if waiter.request.connection.closed:
-            self._finish(waiter)
-            return [reply]
-        if waiter.blocked and waiter.request.info.name != "xreadgroup":
-            # A blocked client stays blocked through elections, and until its key has the right type.
-            nothing |= reply == NO_QUORUM or (
-                waiter.found_nothing and reply.startswith(b"-WRONGTYPE") and not self._source_is_list(waiter)
-            )
-        nothing |= postponed
-        if nothing and not waiter.finished:
+
+    def _keep_waiting(self, waiter: Waiter, reply: bytes) -> list[bytes] | None:
+        """Block a client whose attempt got no data. If its wait is over, return its reply instead."""
+        postponed = reply in (HELD, MOVED)
+        if not (waiter.finished or waiter.request.connection.closed):
             if waiter.expires_ns <= self.context.now_ns:
                 reply = waiter.last_reply(PARK_TIMEOUT if postponed else reply)
             elif self._block(waiter, poll=reply not in NULL_REPLIES):
@@ -206,24 +228,30 @@ class BlockedClients:
                 self._requeue(waiter)
                 return None
         self._finish(waiter)
-        if not nothing:
-            for wait_key in waiter.keys:
-                self._wake(wait_key, waiter.wait_class, 2)
         return [reply]
+
+    def _check_keys(self, waiter: Waiter, checks: list[list[bytes]], error: bytes) -> list[bytes] | None:
+        """After a WRONGTYPE `error`, run `checks` in turn until one finds data, then make an attempt whose
+        error is final. Redis executes a blocked command again only if one of its keys has data for it.
+        """
+        if not checks or waiter.finished:
+            return self._keep_waiting(waiter, error)
+
+        def on_checked(replies: list[bytes]) -> list[bytes] | None:
+            self._on_answered(waiter)
+            if waiter.finished or not _shows_data(waiter, replies[0]):
+                return self._check_keys(waiter, checks[1:], error)
+            waiter.has_seen_data = True
+            self._attempt(waiter)
+            return None
+
+        self._submit(waiter, checks[0], on_checked)
+        return None
 
     def _requeue(self, waiter: Waiter) -> None:
         """Let a command that has not blocked wait for its keys like any other command."""
         self._finish(waiter)
         self.clients.requeue_commands(waiter.request.connection, [waiter.args], hold=True)
-
-    def _source_is_list(self, waiter: Waiter) -> bool:
-        """Return whether this is a command like BLMOVE whose source is a list on the local replica. A
-        WRONGTYPE error is then about the destination.
-        """
-        group, command = waiter.request.executor, waiter.request.info.command
-        if command.last_key != 2 or not isinstance(group, LogReplicaBase):
-            return False
-        return group.machine.read([[b"TYPE", waiter.args[1]]], 2) == [b"+list\r\n"]
 
     # -- XREAD with the ID $
 
@@ -281,8 +309,7 @@ class BlockedClients:
         """Register a waiter to be retried when one of its keys changes, and return the replication group of
         those keys.
         """
-        request = waiter.request
-        group = self.router.tables[request.connection.database].route_command(request.info, waiter.args)
+        request, group = waiter.request, self._route(waiter)
         if waiter.keys and waiter.keys[0][0] != group.number:
             self._unregister(waiter)  # The keys have migrated to another group.
         self._groups.setdefault(group.number, (group, group.swap_epoch))
@@ -296,6 +323,10 @@ class BlockedClients:
             group.machine.blocked_keys.update(keys)
         return group
 
+    def _route(self, waiter: Waiter) -> GroupHandle:
+        request = waiter.request
+        return self.router.tables[request.connection.database].route_command(request.info, waiter.args)
+
     def _schedule(self, waiter: Waiter, at_ns: int) -> None:
         """Have `on_timer` retry a waiter, or time it out, at `at_ns`."""
         self._heap_sequence += 1
@@ -303,7 +334,7 @@ class BlockedClients:
         self.timer.set(self._deadline_heap[0][0])
 
     def _finish(self, waiter: Waiter) -> None:
-        """Mark a waiter as finished and remove it from all tables."""
+        """Mark a waiter as finished, remove it from all tables, and pass on a wake-up that it holds."""
         waiter.finished = True
         number = waiter.request.connection.number
         if self.waiters.get(number) is waiter:
@@ -313,6 +344,10 @@ class BlockedClients:
             self._deadline_heap.clear()
             self.timer.set(NEVER)
             self._groups.clear()
+        elif waiter.owes_wake and not waiter.in_flight:
+            waiter.owes_wake = False
+            for wait_key in waiter.keys:
+                self._wake(wait_key, waiter.wait_class, 2)
 
     def _unregister(self, waiter: Waiter) -> None:
         """Unregister a waiter from its keys."""
@@ -359,6 +394,12 @@ class BlockedClients:
         """Retry the blocked clients whose keys have changed. The event loop calls this after applying log
         entries.
         """
+        if self._catalogue_version != self.context.catalogue_version:
+            self._catalogue_version = self.context.catalogue_version
+            # A key that does not exist moves to another group without any change in its old one.
+            for waiter in list(self.waiters.values()):
+                if self._route(waiter).number != waiter.keys[0][0]:
+                    self._retry(waiter)
         for number, (group, swap_epoch) in list(self._groups.items()):
             if self.router.serving_handle(number) is group and group.swap_epoch == swap_epoch:
                 for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
@@ -375,7 +416,20 @@ class BlockedClients:
     def _wake(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
         """Retry, in order, the clients blocked on a key for one data type and consumer group (`wait_class`):
         every reader, but at most `count` clients that consume data.
+
+        An attempt may fail at once and wake further clients. They are queued, so that calls do not nest.
         """
+        wakes = self._wakes
+        wakes.append((wait_key, wait_class, count))
+        if len(wakes) == 1:
+            try:
+                while wakes:
+                    self._wake_now(*wakes[0])
+                    wakes.popleft()
+            finally:
+                wakes.clear()
+
+    def _wake_now(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
         waiters = self._waiters_by_key.get(wait_key)
         if not waiters or (not wait_class.startswith(b"stream ") and self._is_missing(wait_key)):
             return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
@@ -385,7 +439,7 @@ class BlockedClients:
                     if not count:
                         return
                     count -= 1
-                self._attempt(waiter)
+                self._retry(waiter)
 
     def _is_missing(self, wait_key: WaitKey) -> bool:
         """Return whether this node has a replica of a key's group, and the key does not exist there. A key
@@ -401,8 +455,8 @@ class BlockedClients:
         )
 
     def _retry(self, waiter: Waiter) -> None:
-        """Make another attempt, unless one is in flight."""
-        if not waiter.in_flight:
+        """Make another attempt, unless one is in flight or the wait is over."""
+        if not (waiter.in_flight or waiter.finished):
             self._attempt(waiter)
 
     def check(self) -> None:
@@ -434,8 +488,29 @@ def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:
     """Return a command's data type and consumer group. Waiters queue separately for each, so that none waits
     behind clients that cannot use the new data.
     """
-    group = args[2] if info.name == "xreadgroup" else b""
+    group = b"group " + args[2] if info.name == "xreadgroup" else b""
     return info.command.group.encode() + b" " + group
+
+
+def _data_checks(waiter: Waiter) -> list[list[bytes]]:
+    """Return a command for each key that a client waits on, whose reply `_shows_data` interprets. There are
+    none if the client's command has only one key, which an error must then be about.
+    """
+    args, command = waiter.args, waiter.request.info.command
+    keys = keys_of(command, args)
+    if len(keys) == 1:
+        return []
+    if "streams" not in command.flags:
+        return [[b"TYPE", key] for _, key in waiter.keys]
+    ids = args[_first_stream_id_position(args) :]
+    return [[b"XREAD", b"COUNT", b"1", b"STREAMS", *each] for each in zip(keys, ids, strict=False)]
+
+
+def _shows_data(waiter: Waiter, reply: bytes) -> bool:
+    """Return whether the reply to one of `_data_checks` shows data that the client waits for."""
+    if (wanted := _TYPE_REPLY_BY_GROUP.get(waiter.request.info.command.group)) is not None:
+        return reply == wanted
+    return reply[:1] != b"-" and reply not in NULL_REPLIES
 
 
 def _claims_idle_entries(waiter: Waiter) -> bool:
