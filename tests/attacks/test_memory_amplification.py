@@ -49,18 +49,29 @@ def send_pipeline(connection: RespConnection, *commands: tuple[str | bytes, ...]
     connection.socket.sendall(b"".join(parts))
 
 
-def test_transaction_reading_1800_mb_stays_within_memory_limit(nodes: Nodes) -> None:
+def test_transaction_reading_1800_mb_is_rejected_whole_within_memory_limit(nodes: Nodes) -> None:
     for node in (nodes.leader(), nodes.follower()):
         connection = node.connect()
         send_pipeline(connection, ("MULTI",), *[("GET", "k")] * 1800, ("INCR", "n"), ("EXEC",))
         assert [connection.reply() for _ in range(1802)] == [b"OK", *[b"QUEUED"] * 1801]
-        answers = connection.reply()
-        assert answers[0] == b"x" * MEBIBYTE
-        assert str(answers[-2]).startswith("TRYAGAIN")
-        assert isinstance(answers[-1], int)
+        assert "the replies of a transaction can have at most" in str(connection.reply())
         connection.close()
     restart_all(nodes)
-    assert nodes.leader().call("GET", "n") == b"2"
+    assert nodes.leader().call("GET", "n") is None
+
+
+def test_transaction_and_script_creating_1500_mb_are_rejected_whole(nodes: Nodes) -> None:
+    connection, offset = nodes.follower().connect(), str(15 * MEBIBYTE)
+    send_pipeline(
+        connection, ("MULTI",), *[("SETRANGE", f"k{n}", offset, "x") for n in range(100)], ("EXEC",)
+    )
+    send_pipeline(
+        connection, ("EVAL", f"for n = 0, 99 do redis.pcall('SETRANGE', n, {offset}, 'x') end", "0")
+    )
+    for reply in [connection.reply() for _ in range(103)][-2:]:
+        assert "a transaction or script can create at most" in str(reply)
+    assert connection.call("DBSIZE") == 1
+    connection.close()
 
 
 @pytest.mark.soak
@@ -76,10 +87,7 @@ def test_pipelined_reads_of_1800_mb_after_write_stay_within_memory_limit(nodes: 
 def test_setrange_amplification_is_throttled(nodes: Nodes) -> None:
     connection = nodes.leader().connect()
     send_pipeline(connection, *[("SETRANGE", f"k{number}", str(15 * MEBIBYTE), "x") for number in range(100)])
-    answers = [str(connection.reply()) for _ in range(100)]
-    made = answers.count(str(15 * MEBIBYTE + 1))
-    assert made >= 4
-    assert made + sum(answer.startswith("TRYAGAIN") for answer in answers) == 100
+    assert [connection.reply() for _ in range(100)] == [15 * MEBIBYTE + 1] * 100
     connection.close()
     restart_all(nodes)
 
@@ -105,8 +113,7 @@ def test_many_large_open_transactions_are_rejected(nodes: Nodes) -> None:
 def test_client_once_reads_of_2_gb_are_throttled(nodes: Nodes) -> None:
     connection = nodes.leader().connect()
     send_pipeline(connection, *[("CLIENT", "ONCE", f"c{number}", "1", "GET", "k") for number in range(2000)])
-    answers = [str(connection.reply())[:8] for _ in range(2000)]
-    assert set(answers) == {str(b"x" * 8)[:8], "TRYAGAIN"}
+    assert all(connection.reply() == b"x" * MEBIBYTE for _ in range(2000))
     connection.close()
     restart_all(nodes)
 

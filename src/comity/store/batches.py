@@ -43,9 +43,9 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     keys: list[bytes] = []
     values: list[bytes] = []
     refusals: Natural = 0
-    """How many of the origin's batches the group had rejected for a locked key, as far as the origin knew.
-    Batches sent behind a rejected one carry a stale count and are rejected too, which preserves each client's
-    order.
+    """How many of the origin's batches the group had rejected for a locked key or left unfinished, as far as
+    the origin knew. Batches sent behind such a batch carry a stale count and are rejected, which preserves
+    each client's order.
     """
 
 
@@ -95,7 +95,8 @@ class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a batch: one reply per command.
 
     `replies` is None for a duplicate, whose replies are not kept. If nothing was executed, it is the sentinel
-    `FROZEN` (the keys may have migrated) or `LOCKED` (a transaction locks a key).
+    `FROZEN` (the keys may have migrated) or `LOCKED` (a transaction locks a key). From format 10 on it may be
+    shorter than the batch: the log entry spent its budget, and the other commands were not executed.
     """
 
     origin: int

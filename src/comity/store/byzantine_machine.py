@@ -10,9 +10,9 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from comity.formats.versions import WITH_ENGINES, WITH_TRANSACTIONS
-from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
-from comity.store.batches import Answer, Batch
+from comity.formats.versions import WITH_ENGINES, WITH_TRANSACTIONS, WITH_WHOLE_REQUESTS
+from comity.store.batch_dedup import FIRST_SESSION_ORIGIN, OriginRow
+from comity.store.batches import Answer, Batch, OrdinaryBatch
 from comity.store.change_feed import ChangeFeed
 from comity.store.command_table import INTERNAL
 from comity.store.commands.migration import IMPORT_PART
@@ -20,7 +20,7 @@ from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.context import CommandContext
 from comity.store.engines import Engine
-from comity.store.execution import execute_nested
+from comity.store.execution import POSTPONED, execute_nested
 from comity.store.flush import FlushJob
 from comity.store.limits import StoreLimits
 from comity.store.snapshots import CheckpointSender, SnapshotChunkData
@@ -92,6 +92,8 @@ class ByzantineStateMachine(StateMachine):
             return Answer(batch.origin, 0, batch.sequence, [])
         if batch.after >= index or self._origins.may_have_forgotten(batch.origin, batch.after):
             return Answer(batch.origin, 0, batch.sequence, None)
+        if context.format >= WITH_WHOLE_REQUESTS:
+            self._reply_bytes_left = MAX_REPLY_BYTES  # The block's budget bounds the replies instead.
         # Signed replies must not depend on the reads that this node alone ran for ordinary Redis clients.
         own, context.read_counters = context.read_counters, self._signed_read_counters
         self.answers_for, self._answer_bytes = None, self._reply_bytes_left
@@ -103,6 +105,13 @@ class ByzantineStateMachine(StateMachine):
             own,
         )
         return answer
+
+    def _carry_over(self, row: OriginRow, batch: Batch | OrdinaryBatch, replies: list[bytes]) -> None:
+        """Only the client can sign a new batch, so the rest of a signed one gets an error that it retries."""
+        if batch.origin < FIRST_SESSION_ORIGIN:
+            super()._carry_over(row, batch, replies)
+        else:
+            replies += [POSTPONED] * (len(batch.commands) + len(batch.keys) - len(replies))
 
     def begin_flush(self, version: int = FORMAT) -> FlushJob | None:
         """Begin a flush in `FORMAT`, ignoring `version`, so that all replicas store the same bytes."""

@@ -42,3 +42,9 @@ class CommandError(StoreError):
     def __init__(self, text: bytes) -> None:
         self.text = text
         super().__init__(text.decode("utf-8", "replace"))
+
+
+class LimitError(CommandError):
+    """A command has reached a limit that Redis does not have. A transaction or script that contains it has no
+    effect, because applications do not expect such a command to fail alone.
+    """

@@ -8,7 +8,7 @@ from itertools import chain
 from operator import itemgetter
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
 from comity.store import replies
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
@@ -27,7 +27,7 @@ from comity.store.commands.two_phase import KEEP
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError, StoreError
 from comity.store.layout import ABSENT
-from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.limits import MIN_COUNTED_REPLY_BYTES, REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.runs import MIN_RUN_COMMANDS, run_handler
 from comity.store.types.strings import get, set_
 
@@ -38,6 +38,8 @@ READ_REPLY_TOO_LARGE = (
     b"-TRYAGAIN more was asked for at once than is kept in memory: this was not read; ask again, with fewer "
     b"commands between two writes or in a transaction\r\n"
 )
+POSTPONED = b"-TRYAGAIN earlier commands have used up this log entry: nothing was done; try again\r\n"
+"""The reply to a command past the end of a budget, if the node cannot carry it over to a later entry."""
 _UNBOUNDED = 1 << 62
 _GET = frozenset({b"GET", b"get"})
 _name_of = itemgetter(0)
@@ -97,12 +99,14 @@ _NESTABLE_WRITES = {
 def execute_batch(
     ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: FailureHandler
 ) -> None:
-    """Execute the commands of a batch and append their replies to `answers`. Once the batch has reached its
-    limit on reply bytes, reads get an error instead of running.
+    """Execute the commands of a batch and append their replies to `answers`. Stop after the command that
+    spends the log entry's budget.
     """
     is_watched = ctx.changes.enabled
     if len(commands) >= MIN_RUN_COMMANDS and not is_watched:
         commands = _execute_run(ctx, commands, answers, failed)
+        if ctx.is_budget_spent:
+            return
     for args in commands:
         try:
             apply = _HANDLERS_BY_LENGTH[args[0]][len(args)]
@@ -122,6 +126,8 @@ def execute_batch(
         answers.append(answer)
         if is_watched:
             ctx.changes.end_command(args)
+        if ctx.is_budget_spent:
+            return
 
 
 def _execute_run(
@@ -201,8 +207,8 @@ def _get_all(
 def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute one command and return its reply, which may be an error.
 
-    A read is skipped if the reply budget is used up. The budget is 0 on replicas that do not reply to the
-    client.
+    Every replica executes a logged read, so that all agree on where the entry's budget ends. Before format
+    10, a read is skipped without a reply budget, which is 0 on replicas that do not reply to the client.
     """
     if not args:
         return _EMPTY_COMMAND
@@ -214,9 +220,16 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
             # Older releases abandon the enclosing command here, and their entries must replay the same way.
             raise ValueError("an internal command has the wrong number of arguments")
         return _wrong_arity(args)
-    if ctx.reply_budget <= 0 and not entry[3]:
+    if entry[3]:
+        return _call_handler(ctx, entry[0], args)
+    if ctx.format >= WITH_WHOLE_REQUESTS:
+        answer = _call_handler(ctx, entry[0], args)
+        if len(answer) >= MIN_COUNTED_REPLY_BYTES:
+            ctx.add_finished_work(len(answer), 0)
+        return answer
+    if ctx.reply_budget <= 0:
         return READ_REPLY_TOO_LARGE
-    if entry[3] or ctx.inside_client_once:
+    if ctx.inside_client_once:
         return _call_handler(ctx, entry[0], args)
     counters = ctx.random_counter, ctx.generated_bytes, ctx.scanned_count
     ctx.random_counter, ctx.generated_bytes, ctx.scanned_count = ctx.read_counters
@@ -252,7 +265,7 @@ def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes
     try:
         return apply(ctx, args)
     except CommandError as error:
-        return replies.error(error.text)
+        return ctx.error_reply(error)
 
 
 def execute_nested(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -262,7 +275,7 @@ def execute_nested(ctx: CommandContext, args: list[bytes]) -> bytes:
         try:
             answer = entry[0](ctx, args)
         except CommandError as error:
-            answer = replies.error(error.text)
+            answer = ctx.error_reply(error)
     elif args and args[0].upper() in _NON_NESTABLE_COMMANDS:
         return _CANNOT_NEST % args[0].lower()
     else:
@@ -299,7 +312,7 @@ def execute_guarded(ctx: CommandContext, args: list[bytes], apply: Apply | None 
     try:
         return execute(ctx, args) if apply is None else apply(ctx, args)
     except CommandError as error:
-        return replies.error(error.text)
+        return ctx.error_reply(error)
     except ENVIRONMENT_ERRORS:
         raise
     except Exception:  # noqa: BLE001 - one command is no reason to stop

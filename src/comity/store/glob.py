@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable
 from functools import lru_cache
 
-from comity.store.errors import CommandError
+from comity.store.errors import LimitError
 
 MAX_PATTERN_BYTES = 4096
 """The maximum length of a glob pattern. Longer patterns can take minutes to compile, and a cached one takes
@@ -27,7 +27,7 @@ def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
     The predicate raises it if a match would exceed `MAX_COMPARISONS`.
     """
     if len(pattern) > MAX_PATTERN_BYTES:
-        raise CommandError(b"ERR a pattern has at most %d bytes" % MAX_PATTERN_BYTES)
+        raise LimitError(b"ERR a pattern has at most %d bytes" % MAX_PATTERN_BYTES)
     return _compiled(pattern)
 
 
@@ -51,7 +51,7 @@ def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
         if not ends(key, size - last):
             return False
         if middle and size > longest:
-            raise CommandError(b"ERR a key of %d bytes takes too long to compare with so many sets" % size)
+            raise LimitError(b"ERR a key of %d bytes takes too long to compare with so many sets" % size)
         # Between two stars the first match is as good as any later one.
         position = sizes[0]
         for stretch in middle:

@@ -24,13 +24,14 @@ from comity.formats.versions import (
 from comity.replica import Committed
 from comity.store import layout
 from comity.store.access_tracker import AccessTracker
-from comity.store.batch_dedup import BatchDedupTable
+from comity.store.batch_dedup import BatchDedupTable, OriginRow
 from comity.store.batches import (
     FROZEN,
     INTERNAL_COMMAND_PREFIX,
     LOCKED,
     Answer,
     Batch,
+    OrdinaryBatch,
     decode_batch,
     decode_ordinary_batch,
     decode_ordinary_proposal,
@@ -47,6 +48,7 @@ from comity.store.errors import StateError
 from comity.store.execution import (
     ENVIRONMENT_ERRORS,
     INTERNAL_ERROR,
+    POSTPONED,
     execute_batch,
     execute_nested,
     keys_in,
@@ -74,6 +76,7 @@ UNBOUNDED = 1 << 62
 VALUE_COUNTER_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
 
+_NEWEST_FORMAT = SUPPORTED.newest
 _name_of = itemgetter(0)
 
 
@@ -85,8 +88,8 @@ class StateMachine:
     written to the engine, and `durable` the last one that survives a crash. `malformed` counts undecodable
     entries and batches, which every replica skips.
 
-    Only batches from the (node, incarnation) in `answers_for` get replies and have their reads executed; None
-    means all batches. Unexpected exceptions in commands are counted, and the last one is kept as text.
+    Only batches from the (node, incarnation) in `answers_for` get replies; None means all batches.
+    Unexpected exceptions in commands are counted, and the last one is kept as text.
     `ordered` enables the index of keys in byte order. `cluster_format` returns the active cluster format
     version, which reads and scripts follow even if the group has logged nothing since the upgrade.
     """
@@ -283,16 +286,15 @@ class StateMachine:
                 context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
             if batch.protocol != context.protocol:
                 context.set_protocol(batch.protocol)
-            if self.answers_for == (origin, batch.incarnation):
-                context.reply_budget = self._answer_bytes
-                replies: list[bytes] = []
-                execute_batch(context, batch.commands, replies, self._on_command_failure)
-                size += len(payload) + context.generated_bytes
+            wanted = self.answers_for == (origin, batch.incarnation)
+            context.reply_budget = self._answer_bytes if wanted else 0
+            replies: list[bytes] = []
+            execute_batch(context, batch.commands, replies, self._on_command_failure)
+            size += len(payload) + context.generated_bytes
+            if context.is_budget_spent and len(replies) < len(batch.commands):
+                self._carry_over(row, batch, replies)
+            if wanted:
                 on_answer(batch.sequence, replies)
-            else:
-                context.reply_budget = 0
-                execute_batch(context, batch.commands, [], self._on_command_failure)
-                size += len(payload) + context.generated_bytes
         self._last_batch_cache_misses = context.misses - misses
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
@@ -362,6 +364,9 @@ class StateMachine:
             replies = FROZEN
         elif batch.refusals < row.rejected_batches:
             replies = LOCKED
+        elif context.is_budget_spent:
+            replies = []
+            self._carry_over(row, batch, replies)
         elif context.txns.votes and touches_locked(context.txns, batch, context.format):
             row.rejected_batches += 1
             replies = LOCKED
@@ -385,25 +390,38 @@ class StateMachine:
                     self._execute_with_prepares(context, commands, replies)
                 else:
                     execute_batch(context, commands, replies, self._on_command_failure)
+                if len(replies) < count:
+                    self._carry_over(row, batch, replies)
             # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
             self._last_batch_cache_misses = context.misses - misses
         self._origins.record_applied(row, batch, index)
         return Answer(batch.origin, batch.incarnation, batch.sequence, replies) if wanted else None
+
+    def _carry_over(self, row: OriginRow, batch: Batch | OrdinaryBatch, replies: list[bytes]) -> None:
+        """Leave the commands of a batch that have no reply yet to a later log entry, because this one has
+        spent its budget. Their origin sends them again, so its batches in flight must not overtake them.
+        """
+        row.rejected_batches += 1
 
     def _execute_with_prepares(
         self, context: CommandContext, commands: list[list[bytes]], replies: list[bytes]
     ) -> None:
         """Execute a batch's prepares last, because its other commands were checked before these locks
         existed. The replies keep the order of the commands.
+
+        If the budget ends before a prepare that is followed by an executed command, that prepare gets an
+        error, and its coordinator repeats it.
         """
+        places = [at for at, args in enumerate(commands) if not args or args[0] != PREPARE]
+        execute_batch(context, [commands[at] for at in places], replies, self._on_command_failure)
+        if len(replies) < len(places):
+            commands = commands[: places[len(replies)]]
         votes = [args for args in commands if args and args[0] == PREPARE]
-        others = [args for args in commands if not args or args[0] != PREPARE]
-        execute_batch(context, others, replies, self._on_command_failure)
         voted: list[bytes] = []
         execute_batch(context, votes, voted, self._on_command_failure)
         for at, args in enumerate(commands):
             if args and args[0] == PREPARE:
-                replies.insert(at, voted.pop(0))
+                replies.insert(at, voted.pop(0) if voted else POSTPONED)
 
     def _on_command_failure(self, args: list[bytes], error: Exception) -> bytes:
         """Count an unexpected exception in a command and return its reply. Re-raise memory, disk and store
@@ -445,7 +463,7 @@ class StateMachine:
     @property
     def context(self) -> CommandContext:
         """The applied state, for reading and for speculative execution on an overlay."""
-        if self._context.format < WITH_DATABASES:
+        if self._context.format < _NEWEST_FORMAT:
             self._adopt_cluster_format()
         return self._context
 
@@ -453,8 +471,8 @@ class StateMachine:
         """Run commands in the active format until the next entry, which names its own. Call only between
         entries.
         """
-        if self._cluster_format() >= WITH_DATABASES:
-            self._context.format = self._cluster_format()
+        if (active := self._cluster_format()) >= WITH_DATABASES:
+            self._context.format = max(self._context.format, active)
 
     @property
     def catalogue(self) -> tuple[int, bytes]:
@@ -499,7 +517,7 @@ class StateMachine:
         of the last COMMAND entry seed random choices; by default, each call uses a new `draw`.
         """
         context = self._context
-        if context.format < WITH_DATABASES:
+        if context.format < _NEWEST_FORMAT:
             self._adopt_cluster_format()
         context.set_protocol(protocol)
         if draw is None:

@@ -79,9 +79,9 @@ def test_retry_is_not_executed_when_reply_was_too_large_to_cache() -> None:
 
 
 @pytest.mark.parametrize("command", [b"GET k", b"COPY k %d", b"GETEX k"])
-def test_request_over_entry_budget_can_be_retried_with_same_sequence(command: bytes) -> None:
+def test_request_over_budget_of_format_9_entry_can_be_retried_with_same_sequence(command: bytes) -> None:
     limits = StoreLimits(replicated=ReplicatedLimits(made_per_entry=1000))
-    replica = Replica(Log(), limits=limits)
+    replica = Replica(Log(format=9), limits=limits)
     replica.run([b"SET", b"k", b"x" * 300])
     requests = [
         [b"CLIENT", b"ONCE", b"%d" % number, b"1", *(command.replace(b"%d", b"%d" % number)).split()]

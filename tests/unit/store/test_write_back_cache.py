@@ -120,7 +120,7 @@ def test_unknown_or_unreadable_state_format_is_rejected() -> None:
     replica.engine.write([(key, encode_meta(meta))])
     with pytest.raises(
         StateError,
-        match="has format 99, and this version of comity reads formats 1 to 9; start a newer version",
+        match=r"has format 99, and this version of comity reads formats 1 to \d+; start a newer version",
     ):
         StateMachine(7, replica.engine)
 

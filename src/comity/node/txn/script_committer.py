@@ -302,6 +302,8 @@ class ScriptCommitter(Commands):
             )
             conflict_set.add(position, item, overlay.effects, footprint)
             position += 1
+            if overlay.is_budget_spent:
+                break
             # A retry stays small, because its repetition is the likeliest to be wasted.
             if connection.queue and item.request.info.runs_script and not item.conflicts:
                 pipelines.append(item)
@@ -540,8 +542,7 @@ def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
     """Execute a request speculatively and store its reply. If a watched key has changed, skip the execution
     and store a null reply, as EXEC does.
     """
-    overlay.touched_keys.clear()
-    overlay.effects, overlay.written_bytes, overlay.script_flushed_all = [], 0, False
+    overlay.begin_request()
     if item.watches and not all(overlay.underlying.unchanged(*watch) for watch in item.watches):
         # This is final, also if the batch has to run again.
         item.watches, item.execute = (), lambda _: resp.null_array(item.request.connection.protocol)

@@ -296,4 +296,4 @@ class ScriptRunner(Commands):
             script_call = self.parse_call(given)
         except ScriptError as error:
             return replies.error(error.text)
-        return self.evaluate(group, connection, script_call, overlay)
+        return overlay.count_reply(self.evaluate(group, connection, script_call, overlay))

@@ -8,7 +8,7 @@ from comity.formats.versions import WITH_DATABASES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import TOO_LONG, CommandContext
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor, flavor_of_version
 from comity.store.rdb.payloads import FOOTER_BYTES, with_footer
@@ -61,13 +61,13 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     # Encoding a collection takes much longer for each byte than encoding a string.
     limit = _max_dump_bytes(ctx) if cell[0].__class__ is bytes else MAX_DUMP_BYTES
     if len(cell[0]) > limit:
-        raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
+        raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
     ctx.charge_visits(len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
     is_stream = cell[0].__class__ is Value and cell[0].kind is STREAM
     flavor = FLAVOR if ctx.format >= WITH_DATABASES else None
     data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms, flavor)
     if len(data) > limit:
-        raise CommandError(b"ERR the value is too large for DUMP; read it with its own commands")
+        raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
     if data[0] == FLAVOR.field_ttl_type:
         return bulk(with_footer(data, FLAVOR.field_ttl_version))
     return bulk(with_footer(data, dumping.VERSION if is_stream else VERSION))

@@ -26,7 +26,7 @@ from comity.store.command import (
 from comity.store.commands.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.cursors import Cursor, bucket_start, parse_cursor
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.glob import matcher
 from comity.store.layout import HASH_BYTES
 from comity.store.probe_keys import count_probe_keys, without_probe_keys
@@ -146,7 +146,7 @@ def encode_keys_within_limit(keys: Iterable[bytes], room: int) -> list[bytes]:
         encoded.append(bulk(key))
         left -= len(encoded[-1])
         if left < 0:
-            raise CommandError(b"ERR the keys have more than %d bytes; use SCAN" % room)
+            raise LimitError(b"ERR the keys have more than %d bytes; use SCAN" % room)
     return encoded
 
 

@@ -7,7 +7,7 @@ from comity.formats.resp import integer as number
 from comity.store.command import READ_ACCESS, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.replies import bulk
 
 MAX_BYTE_PAIRS = 4 << 20
@@ -74,7 +74,7 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR If you want both the length and indexes, please just use IDX.")
     pairs = (len(left) + 1) * (len(right) + 1)
     if pairs > MAX_BYTE_PAIRS:
-        raise CommandError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
+        raise LimitError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
     ctx.charge_visits(pairs // PAIRS_PER_VISIT)
     rows = _lcs_length_table(left, right)
     if wants_length:

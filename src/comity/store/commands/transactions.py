@@ -12,15 +12,17 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, array, bulk
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
+from comity.store.commands.transaction_bound import may_exceed_limits
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.receipts import Receipt, digest_of, scope_of
 from comity.store.replies import translate_nulls
 
 MALFORMED = b"ERR malformed transaction"
+_ABORTED = b"-EXECABORT Transaction discarded because of: "
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_watches = msgspec.msgpack.Decoder(list[tuple[bytes, int, int]]).decode
@@ -46,8 +48,8 @@ def decode_exec(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
 
 
 def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """EXEC: execute the commands atomically, unless a watched key changed. An error does not stop
-    the others.
+    """EXEC: execute the commands atomically, unless a watched key changed or they would exceed a hard limit.
+    An error does not stop the others.
     """
     if len(args) != 3:
         raise CommandError(MALFORMED)
@@ -57,6 +59,17 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(MALFORMED) from None
     if not all(ctx.unchanged(*watch) for watch in watches):
         return ctx.null_array
+    if ctx.format < WITH_WHOLE_REQUESTS:
+        return _exec_within_budgets(ctx, commands)
+    if may_exceed_limits(ctx, commands, len(args[2])):
+        rejection: bytes = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index).rejection
+        if rejection:
+            return _ABORTED + rejection[1:]
+    return array([given if isinstance(given, bytes) else ctx.execute(ctx, given) for given in commands])
+
+
+def _exec_within_budgets(ctx: CommandContext, commands: list[list[bytes] | bytes]) -> bytes:
+    """Execute a transaction that was logged before format 10. The entry's budgets may reject its commands."""
     left, limits = ctx.reply_budget, ctx.limits
     if ctx.format >= WITH_DATABASES:
         ctx.limits = limits.for_transaction(len(commands))
@@ -99,7 +112,8 @@ def client(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.inside_client_once = True
     answer = ctx.execute(ctx, once)
     ctx.reply_budget, ctx.inside_client_once = left, False
-    ctx.generated_bytes += len(answer)
+    if ctx.format < WITH_WHOLE_REQUESTS:
+        ctx.generated_bytes += len(answer)
     if answer.startswith(b"-TRYAGAIN "):
         return answer  # Nothing was executed, so a retry must not count as a duplicate.
     if with_digest:

@@ -182,9 +182,10 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     else:
         tried = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index)
         reads = tried.reads.union(watch[0] for watch in watches) - tried.writes
-        no_vote = next(
-            (CLIENT_ERROR + reply[1:] for reply in tried.replies if reply[:9] == WORK_LIMIT_PREFIX), b""
+        error = tried.rejection or next(
+            (reply for reply in tried.replies if reply[:9] == WORK_LIMIT_PREFIX), b""
         )
+        no_vote = error and CLIENT_ERROR + error[1:]
         whole = _whole_group_commands(commands) if ctx.format >= WITH_DATABASES else frozenset()
         flushes = not whole.isdisjoint(FLUSH_COMMANDS)
         if whole:

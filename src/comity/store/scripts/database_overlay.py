@@ -118,14 +118,19 @@ class DatabaseOverlay(Overlay):
             return self._transfer(args)
         if self._is_flush(args):
             return self._flush(args)
-        return self._overlay_of(self._selected).call(args, command)
+        return self._with_abort_reason(self._overlay_of(self._selected).call(args, command))
 
     def execute_in_transaction(self, args: list[bytes]) -> bytes:
         if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
             return self._transfer(args)
         if self._is_flush(args):
             return self._flush(args)
-        return self._overlay_of(self._selected).execute_in_transaction(args)
+        return self._with_abort_reason(self._overlay_of(self._selected).execute_in_transaction(args))
+
+    def _with_abort_reason(self, reply: bytes) -> bytes:
+        """Return a command's reply. If the command has aborted its database's overlay, abort the request."""
+        self.abort_reason = self.abort_reason or self._overlay_of(self._selected).abort_reason
+        return reply
 
     def _is_flush(self, args: list[bytes]) -> bool:
         """Return whether a command is a flush that two-phase commit can isolate in this cluster format."""

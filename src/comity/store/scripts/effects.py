@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
 from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.context import CommandContext
@@ -139,12 +139,12 @@ def execute_as_of(
                 ctx.execute(ctx, each)
     finally:
         ctx.limits, ctx.format, ctx.inside_effects = limits, entry_format, False
-    ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget = (
-        max(made, ctx.generated_bytes),
-        max(visited, ctx.scanned_count),
-        left,
-    )
-    ctx.now_ms = now_ms
+    ctx.now_ms, ctx.reply_budget = now_ms, left
+    if entry_format >= WITH_WHOLE_REQUESTS:
+        ctx.add_finished_work(made, visited)
+    else:
+        ctx.generated_bytes = max(made, ctx.generated_bytes)
+        ctx.scanned_count = max(visited, ctx.scanned_count)
 
 
 # fmt: off

@@ -111,7 +111,7 @@ def with_fast_path(
     commands = _LONG_SCRIPT_COMMANDS if is_long else _COMMANDS
     if overlay.format < WITH_DATABASES:
         commands = _COMMANDS_BEFORE_FORMAT_9
-    if overlay.reply_bytes_left <= 0 or overlay.limits.answer_bytes < MAX_REPLY_BYTES:
+    if overlay.limits.answer_bytes < MAX_REPLY_BYTES:
         commands = {}
     touch, drafts = overlay.touched_keys.add, overlay.drafts
 
@@ -156,11 +156,10 @@ def with_fast_path(
                 overlay.settle(args[2])
         if key in drafts:
             overlay.settle(key)
-        overlay.reply_budget = overlay.reply_bytes_left
         try:
             reply = apply(overlay, args)
         except CommandError as error:
-            return replies.error(error.text)
+            return overlay.error_reply(error)
         except ENVIRONMENT_ERRORS:
             raise
         except Exception:  # noqa: BLE001 - one command is no reason to stop

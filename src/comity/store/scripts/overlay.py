@@ -15,15 +15,18 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
 from comity.store.batches import SET_SPELLINGS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import CommandError, LimitError
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.layout import ABSENT, Cell
+from comity.store.limits import MIN_COUNTED_REPLY_BYTES
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
+from comity.store.scripts.hard_limits import HardLimits
 from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
@@ -108,10 +111,10 @@ class Overlay(CommandContext):
         "all_keys_deleted",
         "drafts",
         "effects",
+        "hard_limits",
         "has_publications",
         "needs_memory",
         "reads",
-        "reply_bytes_left",
         "revalidates",
         "script_flushed_all",
         "touched_keys",
@@ -146,8 +149,8 @@ class Overlay(CommandContext):
         """The keys that commands have accessed since the caller last cleared this set."""
         self.written_bytes = 0
         """The total bytes of the write commands."""
-        self.reply_bytes_left = self.limits.answer_bytes
-        """The remaining byte budget for the replies of a transaction."""
+        self.hard_limits = HardLimits()
+        """What the current request has used of the limits on one transaction or script."""
         self.abort_reason = b""
         """Empty while the overlay is usable. Otherwise the error reply that says why the run was aborted,
         such as `STALE`; the overlay may then hold partial writes.
@@ -155,6 +158,43 @@ class Overlay(CommandContext):
         self.revalidates = False
         """Whether `expect_changes` has been called."""
         self.reset_work_counters()
+
+    def begin_request(self) -> None:
+        """Prepare for another request, which sees the writes of the earlier ones but has its own limits."""
+        self.touched_keys.clear()
+        self.effects, self.written_bytes, self.script_flushed_all = [], 0, False
+        if self.format >= WITH_DATABASES:
+            self.hard_limits = HardLimits(self.generated_bytes, self.scanned_count, self.rows.dirty_bytes)
+
+    def on_budget_spent(self, error: bytes) -> None:
+        """Let a request continue past the budgets of a log entry, but abort it at a hard limit.
+
+        Before format 9, the replicas apply its writes under these budgets, so they are the hard limits.
+        """
+        self.is_budget_spent = True
+        if self.format >= WITH_DATABASES:
+            error = self.hard_limits.work_error(self, self.touched_keys)
+        if error:
+            raise LimitError(error)
+
+    def error_reply(self, error: CommandError) -> bytes:
+        """Return the reply to a command that has raised `error`. A `LimitError` also aborts the request."""
+        reply = super().error_reply(error)
+        if isinstance(error, LimitError):
+            self.abort_reason = self.abort_reason or reply
+        return reply
+
+    def add_finished_work(self, generated_bytes: int, scanned_count: int) -> None:
+        try:
+            super().add_finished_work(generated_bytes, scanned_count)
+        except LimitError as error:
+            self.error_reply(error)
+
+    def count_reply(self, reply: bytes) -> bytes:
+        """Return the reply to a command of a transaction. Abort the transaction if it has too many."""
+        if len(reply) >= MIN_COUNTED_REPLY_BYTES and (error := self.hard_limits.reply_error(self, reply)):
+            return self.error_reply(LimitError(error))
+        return reply
 
     def expect_changes(self) -> None:
         """From now on, check before each command that its keys have not changed since they were first read.
@@ -272,9 +312,7 @@ class Overlay(CommandContext):
             return execute_guarded(self, args)
         if "connection" in command.flags:
             return execute_nested(self, args)  # This returns the error reply.
-        reply = self._execute_and_record(args, command)
-        self.reply_bytes_left -= len(reply)
-        return reply
+        return self.count_reply(self._execute_and_record(args, command))
 
     def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
         if not (self.underlying.has_all_keys or command.first_key):
@@ -287,7 +325,6 @@ class Overlay(CommandContext):
             for key in [*(keys or self.drafts)]:
                 if key in self.drafts:
                     self.settle(key)
-        self.reply_budget = self.reply_bytes_left
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
@@ -299,15 +336,34 @@ class Overlay(CommandContext):
         return reply
 
 
+class _OverlayWithinBudgets(Overlay):
+    """The overlay of a transaction that was prepared before format 10. The budgets of its log entry may
+    reject its commands.
+    """
+
+    __slots__ = ()
+
+    def on_budget_spent(self, error: bytes) -> None:
+        raise CommandError(error)
+
+    def error_reply(self, error: CommandError) -> bytes:
+        return CommandContext.error_reply(self, error)
+
+    def count_reply(self, reply: bytes) -> bytes:
+        self.reply_budget -= len(reply)
+        return reply
+
+
 class SpeculativeResult(NamedTuple):
     """The result of a speculative run: replies, keys only read, keys written, and deterministic write
-    commands.
+    commands. If it has reached a hard limit, `rejection` is the error reply, and the rest is incomplete.
     """
 
     replies: list[bytes]
     reads: set[bytes]
     writes: set[bytes]
     effects: list[list[bytes]]
+    rejection: bytes = b""
 
 
 def speculate(
@@ -315,25 +371,32 @@ def speculate(
 ) -> SpeculativeResult:
     """Run commands on an overlay as of `now_ms` and log index `index`. A bytes item is a precomputed reply.
 
-    Raise `CommandError` if the current log entry has used up its scan limit.
+    Before format 10, raise `CommandError` if the current log entry has spent its budget for scans.
     """
     below.charge_visits(0)
     plain = [given for given in commands if given[0] in SET_SPELLINGS and len(given) == 3]
     if len(plain) == len(commands):  # Plain SETs do not depend on the current state.
         effects = cast("list[list[bytes]]", plain)
         return SpeculativeResult([OK] * len(effects), set(), {args[1] for args in effects}, effects)
-    overlay = Overlay(below)
+    is_whole = below.format >= WITH_WHOLE_REQUESTS
+    overlay = Overlay(below) if is_whole else _OverlayWithinBudgets(below)
     overlay.set_protocol(below.protocol)
     overlay.now_ms, overlay.index = now_ms, index
-    if below.format >= WITH_DATABASES:
-        overlay.limits = overlay.limits.for_transaction(len(commands))
-    overlay.generated_bytes, overlay.scanned_count = below.generated_bytes, below.scanned_count
+    if not is_whole:
+        if below.format >= WITH_DATABASES:
+            overlay.limits = overlay.limits.for_transaction(len(commands))
+        overlay.generated_bytes, overlay.scanned_count = below.generated_bytes, below.scanned_count
     replies = [
-        given if isinstance(given, bytes) else overlay.execute_in_transaction(given) for given in commands
+        given if isinstance(given, bytes) else overlay.abort_reason or overlay.execute_in_transaction(given)
+        for given in commands
     ]
-    below.generated_bytes, below.scanned_count = overlay.generated_bytes, overlay.scanned_count
+    if is_whole:
+        below.add_finished_work(overlay.generated_bytes, overlay.scanned_count)
+    else:
+        below.generated_bytes, below.scanned_count = overlay.generated_bytes, overlay.scanned_count
     writes = set(overlay.dirty)
-    return SpeculativeResult(replies, overlay.reads.keys() - writes, writes, overlay.effects)
+    reads = overlay.reads.keys() - writes
+    return SpeculativeResult(replies, reads, writes, overlay.effects, overlay.abort_reason)
 
 
 NONDETERMINISTIC_COMMANDS = frozenset({b"SPOP", b"XADD"})

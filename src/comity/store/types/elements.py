@@ -13,7 +13,7 @@ from xxhash import xxh3_64_digest
 from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.cursors import bucket_start, parse_cursor
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.glob import matcher
 from comity.store.replies import joined_bulks
 from comity.store.values.field_ttl import UnexpiredFields
@@ -67,7 +67,7 @@ def member_keys(members: Sequence[bytes]) -> list[bytes]:
 def check_count(count: int) -> int:
     """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
     if count > MAX_ELEMENTS:
-        raise CommandError(TOO_MANY_ELEMENTS)
+        raise LimitError(TOO_MANY_ELEMENTS)
     return count
 
 
@@ -85,7 +85,7 @@ def check_bytes(places: list[bytes]) -> list[bytes]:
     `MAX_TOTAL_ELEMENT_BYTES`.
     """
     if sum(map(len, places)) > MAX_TOTAL_ELEMENT_BYTES:
-        raise CommandError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
+        raise LimitError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
     return places
 
 
@@ -100,7 +100,7 @@ def strings_reply(
     for part in parts:
         room -= sum(map(len, part)) + MIN_BULK_FRAMING_BYTES * len(part)
         if room < 0:
-            raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
+            raise LimitError(TOO_LONG % ctx.limits.answer_bytes)
         encoded.append(joined_bulks(part))
     return b"".join(encoded)
 
@@ -112,7 +112,7 @@ def array_reply(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: 
     for piece in pieces:
         room -= len(piece)
         if room < 0:
-            raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
+            raise LimitError(TOO_LONG % ctx.limits.answer_bytes)
         encoded.append(piece)
     return b"".join(encoded)
 
@@ -123,7 +123,7 @@ def charge_returned_elements(ctx: CommandContext, found: Sequence[bytes]) -> Non
     """
     size = sum(map(len, found)) + MAX_OVERHEAD_BYTES * len(found)
     if size > ctx.limits.answer_bytes:
-        raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
+        raise LimitError(TOO_LONG % ctx.limits.answer_bytes)
     ctx.charge_visits(len(found))
     ctx.charge_bytes(size)
 
@@ -225,9 +225,7 @@ def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: i
     size = len(tree)
     if count < 0:
         if -count > MAX_RANDOM_COUNT:
-            raise CommandError(
-                b"ERR value is out of range, at most %d are drawn at a time" % MAX_RANDOM_COUNT
-            )
+            raise LimitError(b"ERR value is out of range, at most %d are drawn at a time" % MAX_RANDOM_COUNT)
         return [ctx.random_word() % size for _ in range(-count)]
     if count >= size:
         return list(range(size))

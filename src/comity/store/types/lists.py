@@ -8,7 +8,7 @@ from operator import eq
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -43,6 +43,8 @@ from comity.store.values.value import LIST, Value
 SLOW_ON_LONG_LIST = "the element is far from both ends of a long list"
 SCAN_STEP_ELEMENTS = 128
 """A search reads this many elements at a time."""
+COMPARISONS_PER_VISIT = 16
+"""From format 10 on, searching this many elements counts as scanning one, because it takes as long."""
 SIDES = (b"LEFT", b"RIGHT")
 OUT_OF_RANGE = b"ERR index out of range"
 NOT_POSITIVE = b"ERR value is out of range, must be positive"
@@ -230,6 +232,10 @@ def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterat
             yield from reversed(found) if backwards else found
 
 
+def _charge_comparisons(ctx: CommandContext, count: int) -> None:
+    ctx.charge_visits(count if ctx.format < WITH_WHOLE_REQUESTS else 1 + count // COMPARISONS_PER_VISIT)
+
+
 def _find(
     ctx: CommandContext, tree: Tree, element: bytes, count: int, *, backwards: bool = False, maxlen: int = 0
 ) -> list[int]:
@@ -248,9 +254,9 @@ def _find(
         try:
             skipped = values.index(element)
         except ValueError:
-            ctx.charge_visits(size)
+            _charge_comparisons(ctx, size)
             return []
-        ctx.charge_visits(skipped + 1)
+        _charge_comparisons(ctx, skipped + 1)
         return [size - 1 - skipped if backwards else skipped]
     # Earlier formats checked the number of matches before each leaf, and so accepted one more leaf of them.
     slack = ctx.limits.node_entries
@@ -258,7 +264,7 @@ def _find(
     found = list(islice(_matches(tree, element, backwards, length), min(count or limit, limit)))
     if count and len(found) == count:
         length = size - found[-1] if backwards else found[-1] + 1
-    ctx.charge_visits(length)
+    _charge_comparisons(ctx, length)
     check_count(len(found) - slack)
     return found
 

@@ -32,7 +32,7 @@ from comity.store.commands.arguments import (
     syntax_error,
 )
 from comity.store.context import CommandContext, check_length
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.replies import EMPTY, ONE, ZERO, bulk
 from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds
@@ -217,7 +217,7 @@ def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
             continue
         room -= len(data)
         if room < 0:
-            raise CommandError(ANSWER_TOO_LONG % ctx.limits.answer_bytes)
+            raise LimitError(ANSWER_TOO_LONG % ctx.limits.answer_bytes)
         parts += (b"$%d\r\n" % len(data), data, b"\r\n")
     return b"".join(parts)
 

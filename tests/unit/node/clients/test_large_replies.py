@@ -2,25 +2,20 @@
 
 from __future__ import annotations
 
-import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
 from comity.node.clients.manager import READ_BYTES_PER_TURN
-from comity.store.limits import ReplicatedLimits, StoreLimits
 
 MEBIBYTE = 1 << 20
-KIBIBYTE = 1 << 10
-SMALL = StoreLimits(replicated=ReplicatedLimits(made_per_entry=64 * KIBIBYTE, answer_bytes=128 * KIBIBYTE))
-"""Limits of about a thousandth of the defaults."""
 
 
 def bulk(data: bytes) -> bytes:
     return b"$%d\r\n%b\r\n" % (len(data), data)
 
 
-def cluster_with(values: dict[str, bytes], limits: StoreLimits | None = None) -> tuple[Cluster, int]:
-    cluster = Cluster(3, bounds=NodeLimits(request_bytes=64 * MEBIBYTE), limits=limits)
+def cluster_with(values: dict[str, bytes]) -> tuple[Cluster, int]:
+    cluster = Cluster(3, bounds=NodeLimits(request_bytes=64 * MEBIBYTE))
     leader = cluster.elect()
     for key, value in values.items():
         assert cluster.call(leader, ("SET", key, value), within_ms=500) == b"+OK\r\n"
@@ -78,44 +73,6 @@ def test_reads_between_pipelined_writes_see_only_earlier_writes() -> None:
             node, ("SET", "k", 1), ("GET", "k"), ("SET", "k", 2), ("GET", "k"), ("GET", "k"), ("INCR", "k")
         )
         assert got == b"+OK\r\n$1\r\n1\r\n+OK\r\n$1\r\n2\r\n$1\r\n2\r\n:3\r\n"
-
-
-def test_transaction_over_the_reply_limit_fails_the_excess_reads_and_still_writes() -> None:
-    value = b"x" * (32 * KIBIBYTE)
-    cluster, leader = cluster_with({"k": value}, SMALL)
-    queued = [("MULTI",), *[("GET", "k")] * 6, ("INCR", "n"), ("EXEC",)]
-    connection = cluster.connect(leader)
-    cluster.send(leader, connection, *queued)
-    cluster.run(100)
-    got = cluster.received(leader, connection)
-    assert got.count(b"-TRYAGAIN the replies of this pipeline or transaction are too large") == 2
-    assert got.endswith(b":1\r\n")
-    assert len({host.default.machine.digest() for host in cluster.hosts.values()}) == 1
-
-
-def test_commands_over_the_allocation_limit_are_rejected_on_all_replicas() -> None:
-    cluster, leader = cluster_with({}, SMALL)
-    connection = cluster.connect(leader)
-    cluster.send(leader, connection, *(("SETRANGE", f"k{number}", 20 * KIBIBYTE, "x") for number in range(9)))
-    cluster.run(300)
-    replies = cluster.received(leader, connection).split(b"\r\n")[:-1]
-    assert replies[:3] == [b":20481"] * 3
-    assert all(reply.startswith(b"-TRYAGAIN") for reply in replies[3:])
-    assert cluster.call(leader, ("DBSIZE",)) == b":3\r\n"
-    assert cluster.call(leader, ("SETRANGE", "k8", 20 * KIBIBYTE, "x"), within_ms=300) == b":20481\r\n"
-    assert len({host.default.machine.digest() for host in cluster.hosts.values()}) == 1
-
-
-@pytest.mark.parametrize("change", [("APPEND", "k", "x"), ("SETRANGE", "k", 0, "x")])
-def test_many_small_edits_of_a_large_value_hit_the_work_limit(change: tuple[str, ...]) -> None:
-    cluster, leader = cluster_with({"k": b"x" * (40 * KIBIBYTE)}, SMALL)
-    connection = cluster.connect(leader)
-    cluster.send(leader, connection, *[change] * 200)
-    cluster.run(300)
-    replies = cluster.received(leader, connection).split(b"\r\n")[:-1]
-    assert len(replies) == 200
-    assert [reply[:1] for reply in replies[:20]] == [b":"] * 20
-    assert all(reply.startswith(b"-TRYAGAIN") for reply in replies[30:])
 
 
 def test_applying_pauses_while_the_engine_flush_is_behind() -> None:

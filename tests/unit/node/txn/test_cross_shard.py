@@ -466,7 +466,7 @@ def test_oversized_transaction_is_rejected_without_affecting_its_batch() -> None
     replies = [cluster.received(1, client).rpartition(QUEUED)[2] for client in clients]
     done = [reply for reply in replies if reply.startswith(b"*2\r\n:")]
     assert len(done) == 5, replies
-    assert replies[3].startswith(b"-TRYAGAIN")
+    assert replies[3].startswith(b"-ERR a transaction or script can create at most")
     assert call_each(cluster, ("MGET", "a:n", "b:n")) == b"*2\r\n$1\r\n5\r\n$1\r\n5\r\n"
 
 

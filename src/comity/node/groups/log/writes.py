@@ -21,11 +21,11 @@ from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
+from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan, parse_traceparent
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.replica.logged.core import LARGE_ENTRY_BYTES
-from comity.store.batches import FROZEN, LOCKED, batch_has_origin, encode_batch, encode_proposal
+from comity.store.batches import FROZEN, batch_has_origin, encode_batch, encode_proposal
 from comity.store.commands.two_phase import DECIDE
 
 COUNTED_BATCH_BYTES = 128 << 10
@@ -52,6 +52,8 @@ class BatchBuilder(msgspec.Struct, eq=False):
     """The catalogue version under which the commands were routed. It is set when the batch gets its sequence
     number.
     """
+    refusals: int = 0
+    """The `Batch.refusals`, which is set with the sequence number too."""
     commands: list[list[bytes]] = []
     requests: list[ClientRequest] = []
     size: int = 0
@@ -134,7 +136,7 @@ class WritePipeline:
         self.applied_sequence = 0
         """The highest sequence number that has been applied."""
         self.lock_rejections = 0
-        """How many of this node's batches the state machine has rejected because their keys were locked. Each
+        """How many of this node's batches the state machine has rejected or left unfinished. Each
         new batch carries this count as `Batch.refusals`.
         """
         self.resend_ns = NEVER
@@ -312,7 +314,7 @@ class WritePipeline:
                 return
             builder = closed.popleft()
             commands = builder.commands
-            builder.catalogue_version = context.catalogue_version
+            builder.catalogue_version, builder.refusals = context.catalogue_version, self.lock_rejections
             self.waiting_commands -= len(commands)
             self.sequence = sequence = self.sequence + 1
             after = next(reversed(inflight)) if inflight else self.applied_sequence
@@ -350,7 +352,7 @@ class WritePipeline:
         ):
             return None
         sequence = self.sequence + 1
-        builder.catalogue_version = context.catalogue_version
+        builder.catalogue_version, builder.refusals = context.catalogue_version, self.lock_rejections
         payload = self._encode(sequence, self.applied_sequence, builder)
         if len(payload) > COUNTED_BATCH_BYTES:
             return None
@@ -401,7 +403,7 @@ class WritePipeline:
             builder.protocol,
             builder.commands,
             builder.catalogue_version,
-            self.lock_rejections,
+            builder.refusals,
         )
 
     def _propose(self, now_ns: int) -> None:
@@ -587,8 +589,8 @@ class WritePipeline:
                 pending.sent = False
 
     def on_batch_applied(self, sequence: int, replies: list[bytes] | None) -> None:
-        """Deliver the replies of an applied batch, or requeue its commands if their keys were frozen by a
-        migration or locked by a transaction. `replies` is None if they are no longer available.
+        """Deliver the replies of an applied batch, and requeue the commands that were not executed; see
+        `Answer`. `replies` is None if they are no longer available.
         """
         pending = self.inflight_batches.pop(sequence, None)
         if pending is None:
@@ -614,13 +616,34 @@ class WritePipeline:
         self.replica.record_write(runs)
         if replies and len(replies) == count:
             self.clients.deliver(runs, replies)
-        elif replies is FROZEN or replies is LOCKED:
-            if replies is LOCKED:
-                self.lock_rejections = self.replica.machine.rejected_batch_count(self.context.node)
-                self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
+        elif replies is None:
+            self.clients.deliver_error(runs, REPLY_NOT_STORED)
+        elif replies is FROZEN:
             self.clients.requeue(runs, first=True)
         else:
-            self.clients.deliver_error(runs, REPLY_NOT_STORED)
+            unexecuted = self._deliver_leading(runs, replies)
+            self.lock_rejections = self.replica.machine.rejected_batch_count(self.context.node)
+            self.requeue_unsent()  # Requeue the later commands too, to preserve their order.
+            self.clients.requeue(unexecuted, first=True)
+
+    def _deliver_leading(self, runs: list[ClientRequest], replies: list[bytes]) -> list[ClientRequest]:
+        """Deliver the replies to the first commands of a batch, and return requests for the others."""
+        position = 0
+        for at, run in enumerate(runs):
+            own = replies[position : position + run.count]
+            position += run.count
+            if len(own) == run.count:
+                self.clients.deliver([run], own)
+            elif not own:
+                return runs[at:]
+            elif run.finish is not None:  # An internal caller needs all its replies at once.
+                self.clients.deliver([run], own + [HELD] * (run.count - len(own)))
+            else:
+                done = msgspec.structs.replace(run, commands=run.commands[: len(own)], count=len(own))
+                run.commands, run.count = run.commands[len(own) :], run.count - len(own)
+                self.clients.deliver([done], own)
+                return runs[at:]
+        return []
 
     def requeue_unsent(self) -> None:
         """Return the commands whose batches have no sequence number yet to their connections' queues, so that

@@ -9,7 +9,7 @@ from struct import Struct
 
 from comity.formats.resp import array
 from comity.store.context import CommandContext
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.replies import bulk
 from comity.store.types.elements import (
     MAX_TOTAL_ELEMENT_BYTES,
@@ -149,7 +149,7 @@ def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scor
 
 def _charge_popped(ctx: CommandContext, place: bytes) -> None:
     if len(place) > MAX_TOTAL_ELEMENT_BYTES:
-        raise CommandError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
+        raise LimitError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
     charge_returned_element(ctx, place[SCORE_BYTES:])
 
 

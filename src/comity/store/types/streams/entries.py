@@ -18,7 +18,7 @@ from comity.store.commands.arguments import (
     syntax_error,
 )
 from comity.store.context import CommandContext
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.replies import ZERO, bulk
 from comity.store.types.blocking import parse_timeout_ms
 from comity.store.types.elements import TOO_LONG
@@ -434,7 +434,7 @@ def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
             found.append((key, entries_reply(news, ctx)))
             room -= len(found[-1][1])
             if room < 0:
-                raise CommandError(TOO_LONG % ctx.limits.answer_bytes)
+                raise LimitError(TOO_LONG % ctx.limits.answer_bytes)
     return streams_reply(ctx, found)
 
 
