@@ -10,7 +10,6 @@ from comity.node.dispatch.databases import Databases
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.node.txn.node_commands import QueuedCommands
-from comity.store.commands.two_phase import FLUSH_COMMANDS
 
 
 def databases_of(databases: Databases, connection: Connection, commands: QueuedCommands) -> list[int]:
@@ -37,28 +36,29 @@ def groups_of_flush(router: KeyRouter, database: int, name: bytes) -> dict[int, 
 
 
 def groups_of_keyless_commands(
-    router: KeyRouter, commands: QueuedCommands, databases: list[int], resolved: list[list[bytes] | bytes]
+    router: KeyRouter,
+    commands: QueuedCommands,
+    databases: list[int],
+    resolved: list[list[bytes] | bytes],
+    watch_databases: list[int],
 ) -> dict[int, Sequence[GroupHandle]] | None:
     """Return the groups that each keyless command, such as DBSIZE or FLUSHDB, covers in a transaction that
     uses two-phase commit. The result is keyed by the command's position.
 
-    Return None if such a command is not supported. It is supported only in a transaction that spans
-    databases. A read must also cover just one group, because the replies of several groups are not merged.
+    Return None if such a command is not supported. A read is supported only in a transaction that spans
+    databases, and must cover just one group, because the replies of several groups are not merged.
     """
     keyless = [
         position
         for position, (info, _) in enumerate(commands)
         if info.all_shards and not isinstance(resolved[position], bytes)
     ]
-    if not keyless:
-        return {}
     flushes_several = len(router.tables) > 1 and any(commands[at][0].all_databases for at in keyless)
-    if len(set(databases)) == 1 and not flushes_several:
-        return None
+    spans_databases = flushes_several or len({*databases, *watch_databases}) > 1
     found = {}
     for position in keyless:
         info, args = commands[position]
-        found[position] = router.tables[databases[position]].groups_covered(info, args)
-        if len(found[position]) > 1 and info.command.name not in FLUSH_COMMANDS:
+        groups = found[position] = router.tables[databases[position]].groups_covered(info, args)
+        if not (info.is_flush or (spans_databases and len(groups) == 1)):
             return None
     return found

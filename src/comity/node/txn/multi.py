@@ -42,7 +42,7 @@ from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
 from comity.store.commands.databases import names_database
 from comity.store.commands.transactions import encode_exec
-from comity.store.commands.two_phase import FLUSH_COMMANDS, decode_versions_reply
+from comity.store.commands.two_phase import decode_versions_reply
 from comity.store.scripts.database_overlay import DatabaseOverlay
 from comity.store.scripts.effects import Read
 
@@ -332,8 +332,9 @@ class MultiExec(Commands):
         resolved = self._resolve_local_commands(connection, commands, databases)
         if resolved is None:
             return self._too_large_error()
-        whole_groups = groups_of_keyless_commands(router, commands, databases, resolved)
-        if whole_groups is None:
+        watch_databases = [router.database_of(number) for number, _ in watches]
+        whole_groups = groups_of_keyless_commands(router, commands, databases, resolved, watch_databases)
+        if whole_groups is None or (whole_groups and self.context.format < WITH_DATABASES):
             return ALL_KEYS_UNSUPPORTED
         if connection.tracking is not None:
             connection.tracking.script_reads.update(key for _, args in commands for key in keys_read(args))
@@ -356,7 +357,7 @@ class MultiExec(Commands):
                 continue
             if once:
                 return ONCE_UNSUPPORTED % queued.name.encode()
-            if any(commands[at][0].command.name not in FLUSH_COMMANDS for at in whole_groups):
+            if not all(commands[at][0].is_flush for at in whole_groups):
                 return ALL_KEYS_UNSUPPORTED
             keys = [
                 (number, key)
@@ -364,7 +365,6 @@ class MultiExec(Commands):
                 for key in keys_of(each.command, args)
             ]
             execute = partial(self._run_on_overlay, connection, databases, resolved)
-            watch_databases = [router.database_of(number) for number, _ in watches]
             self.cross_shard.begin(
                 connection, info, keys, execute, requeue, zip(watch_databases, watched, strict=True)
             )
