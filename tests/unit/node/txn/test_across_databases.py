@@ -273,7 +273,7 @@ def test_leaderless_database_rejects_transfers_transactions_and_swaps():
         ("MULTI;MOVE keep 2;FLUSHALL;SET keep 2;COPY keep k DB 1", [1, OK, OK, 1], [1, 1, 0]),
         ("MULTI;FLUSHDB;EVAL redis.call('SET','k',1) 0;MOVE k 1", [OK, None, 1], [0, 1, 0]),
         ("SELECT 2;MSET a 1 b 2 c 3 d 4;MULTI;FLUSHDB;SET a 1", [OK, OK], [2, 0, 1]),
-        ("SELECT 1;WATCH k;SELECT 0;MULTI;DBSIZE;FLUSHDB", [2, OK], [0, 0, 0]),
+        ("WATCH k;SELECT 1;SET k v;MULTI;DBSIZE;FLUSHDB", [1, OK], [2, 0, 0]),
     ],
 )
 def test_flush_works_in_every_cross_shard_transaction(cluster, text, replies, sizes):
