@@ -15,6 +15,7 @@ from tests.support.faulty_nodes import PatchedNodes
 
 import comity
 from comity.chaos.cluster import Cluster
+from comity.formats.versions import SUPPORTED
 from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
@@ -38,7 +39,17 @@ def run(*words: object) -> str:
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(4, network=PatchedNodes(range(1, 6), tmp_path_factory.mktemp("liar"), POISON)) as cluster:
-        run("charter", "create", "vault", "--members", cluster.members, "--out", cluster.directory)
+        run(
+            "charter",
+            "create",
+            "vault",
+            "--members",
+            cluster.members,
+            "--out",
+            cluster.directory,
+            "--format",
+            7,
+        )
         for node in cluster.nodes:
             node.command += ["--charters", str(cluster.directory)]
         cluster.start()
@@ -82,6 +93,16 @@ def test_charter_amendment_admits_new_client(cluster: Cluster) -> None:
         asyncio.run(count(0.3))
     assert "version 2 is active" in run("charter", "apply", charter)
     assert sorted(asyncio.run(count(20))) == list(range(1, 21))
+
+
+def test_charter_upgrade_raises_the_format_under_a_connected_client(cluster: Cluster) -> None:
+    charter = trust(cluster)["charter"]
+    with comity.Client(**trust(cluster)) as client:
+        client.set("vault:owner", "a")
+        with pytest.raises(redis.ResponseError, match="syntax error"):
+            client.execute_command("SET", "vault:owner", "b", "IFEQ", "a")
+        assert f"vault has format {SUPPORTED.newest}" in run("charter", "upgrade", charter)
+        assert client.execute_command("SET", "vault:owner", "b", "IFEQ", "a")
 
 
 def test_keyspace_list_shows_byzantine_keyspace(cluster: Cluster) -> None:

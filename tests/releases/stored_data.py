@@ -6,6 +6,7 @@ import socket
 import time
 from contextlib import ExitStack, contextmanager
 
+import msgspec
 import pytest
 from tests.support.real_nodes import free_ports
 from tools.fixtures import contents
@@ -13,6 +14,9 @@ from tools.fixtures.archive import FIXTURES, manifest_of
 from tools.fixtures.cluster import Cluster
 from tools.fixtures.connections import TIMEOUT_S, wait_for
 from tools.fixtures.program import Program
+
+from comity.formats.versions import SUPPORTED
+from comity.server.charters import read_charter_file, read_signing_key_file
 
 TODAY = Program()
 MANIFESTS = {
@@ -110,3 +114,22 @@ def write_hash(node, expected):
     """Write a type that formats 1 and 2 do not have, and add it to the expected contents."""
     assert node.call("HSET", "new-hash", "field", "value") == 1
     expected["keys"]["new-hash"] = {"PEXPIRETIME {key}": -1, "HGETALL {key}": [["field", "value"]]}
+
+
+def raise_byzantine_format(nodes, directory, expected):
+    """Amend the stored charter to the newest format, and use an option that the original format lacks.
+
+    `comity charter upgrade` would dial the addresses in the charter, which these nodes no longer have.
+    """
+    last = read_charter_file(directory / "byzantine.charter")[-1]
+    if last.format < SUPPORTED.newest:
+        following = msgspec.structs.replace(last.in_format(SUPPORTED.newest), version=last.version + 1)
+        amendment = msgspec.json.encode(following.signed(read_signing_key_file(directory / "operator.key")))
+
+        def is_active():
+            nodes[0].call("COMITY.CHARTER", "byzantine", amendment.decode())
+            return json.loads(nodes[0].require("COMITY.CHARTER", "byzantine"))["format"] == SUPPORTED.newest
+
+        wait_for("the charter's format is raised", is_active)
+    assert nodes[1].call("SET", "byzantine:new", "raised", "IFEQ", "today") == "OK"
+    expected["keys"]["byzantine:new"]["GET {key}"] = "raised"

@@ -36,7 +36,7 @@ def apply(machine: StateMachine, entry: Committed) -> None:
     if entry.kind != EntryKind.COMMAND:
         machine.advance(entry.index, entry.term)
     elif isinstance(machine, ByzantineStateMachine):
-        machine.apply_block(entry.index, entry.term, *decode_block_contents(entry.payload)[:2])
+        machine.apply_block(entry.index, entry.term, *decode_block_contents(entry.payload)[:3])
     else:
         machine.apply(entry.index, entry.term, entry.payload)
 

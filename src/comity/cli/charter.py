@@ -13,6 +13,7 @@ import typer
 from comity.chaos import exit_codes
 from comity.cli.errors import fail
 from comity.cli.options import AsJson
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces.catalogue import KeyspaceError
 from comity.keyspaces.options import checked_options
 from comity.ops.charter import (
@@ -23,9 +24,10 @@ from comity.ops.charter import (
     create_charter,
     double_votes,
     replica_statuses,
+    upgrade_charter,
 )
 from comity.protocols.byzantine import PROTOCOL, ByzantineOptions
-from comity.protocols.byzantine.charter import Charter
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter
 from comity.protocols.byzantine.messages import DoubleVote
 from comity.server.charters import read_charter_file
 from comity.server.errors import SettingsError
@@ -54,6 +56,12 @@ def create(
     option: Annotated[
         list[str] | None, typer.Option(help="A protocol option, NAME=VALUE. Repeatable.")
     ] = None,
+    format_: Annotated[
+        int,
+        typer.Option(
+            "--format", help=f"The keyspace's format. Use {ORIGINAL_FORMAT} until an upgrade is finalized."
+        ),
+    ] = SUPPORTED.newest,
 ) -> None:
     """Create and sign the charter of a new Byzantine keyspace, and generate any missing keys.
 
@@ -64,7 +72,7 @@ def create(
     with _exit_on_charter_error():
         words = dict(each.partition("=")[::2] for each in option or ())
         options = ByzantineOptions(**checked_options(PROTOCOL, words))
-        path = create_charter(out, name, members, client or ["app"], open_, options)
+        path = create_charter(out, name, members, client or ["app"], open_, options, format_)
     typer.echo(
         f"created {path}\n"
         "Copy it to every node, with only that node's node-N.key (comity serve --charters DIRECTORY).\n"
@@ -115,6 +123,32 @@ def apply(file: File) -> None:
     """
     with _exit_on_charter_error():
         versions = read_charter_file(file)
+    _activate(versions)
+
+
+@app.command()
+def upgrade(
+    file: File,
+    force: Annotated[
+        bool, typer.Option("--force", help="Go on if only a quorum of the replicas support the format.")
+    ] = False,
+) -> None:
+    """Raise a Byzantine keyspace to the newest format: sign a new version of its charter, and activate it.
+
+    Run it after `comity upgrade finalize`. It cannot be undone, and is safe to repeat. operator.key must be
+    in the same directory as the charter.
+
+    \b
+    Example:
+      comity charter upgrade charters/vault.charter
+    """
+    with _exit_on_charter_error():
+        versions = upgrade_charter(file, force=force)
+    _activate(versions)
+    typer.echo(f"{versions[-1].name} has format {versions[-1].format}")
+
+
+def _activate(versions: list[Charter]) -> None:
     version = versions[-1].version
     if (replies := activate(versions)) is not None:
         details = "; ".join(f"node {node}: {each}" for node, each in replies.items())
@@ -157,6 +191,9 @@ def _charter_report_lines(
     yield (
         f"{last.name}, version {last.version}: {len(last.replicas)} replicas, "
         f"tolerates {last.max_faulty} faulty"
+    )
+    yield f"format: {last.format}" + "; raise it with comity charter upgrade" * (
+        last.format < SUPPORTED.newest
     )
     yield f"clients: {', '.join(last.clients) or 'none'}"
     for node, each in statuses.items():

@@ -18,10 +18,11 @@ from redis.retry import Retry
 
 from comity.client.adapter import connect_without_client_info
 from comity.client.topology import parse_address
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces.catalogue import DEFAULT, check_name
 from comity.ops import login
 from comity.protocols.byzantine import ByzantineOptions
-from comity.protocols.byzantine.charter import Charter, CharterError, Replica, write_charters
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter, CharterError, Replica, write_charters
 from comity.protocols.byzantine.messages import DoubleVote
 from comity.protocols.byzantine.signatures import KEY_BYTES, public_key_of
 from comity.server.charters import read_charter_file, read_signing_key_file
@@ -40,6 +41,10 @@ class ReplicaStatus(msgspec.Struct):
     term: int
     commit: int
     double_votes: dict[str, DoubleVote]
+    format: int = ORIGINAL_FORMAT
+    """The format of the active charter version."""
+    newest_format: int = ORIGINAL_FORMAT
+    """The newest format in which the replica can run the keyspace."""
 
 
 def create_charter(
@@ -49,11 +54,14 @@ def create_charter(
     clients: Iterable[str] = ("app",),
     open_: bool = False,
     options: ByzantineOptions | None = None,
+    format_: int = SUPPORTED.newest,
 ) -> Path:
     """Write the first signed version of a charter, generate any missing keys, and return the charter's path.
     With `open_`, the replicas accept unsigned writes.
     """
     check_name(name)
+    if reason := SUPPORTED.unsupported_reason(format_, "the charter"):
+        raise CharterError(reason)
     path = directory / f"{_safe_file_name(name)}.charter"
     if name == DEFAULT or path.exists():
         raise CharterError(f"keyspace {name!r} already exists; choose another name, or amend its charter")
@@ -66,7 +74,7 @@ def create_charter(
         clients={each: _public_key(directory, f"client-{each}") for each in clients},
         options=options or ByzantineOptions(),
     )
-    _sign(path, [], charter)
+    _sign(path, [], charter.in_format(format_))
     return path
 
 
@@ -101,6 +109,30 @@ def amend_charter(
         raise CharterError("too few replicas would remain to verify the state; replace fewer at a time")
     _sign(file, versions, replace(amended, version=last.version + 1))
     return last.version + 1
+
+
+def upgrade_charter(file: Path, *, force: bool = False) -> list[Charter]:
+    """Append a signed version with the newest format to a charter file, unless it has one, and return all
+    versions.
+
+    Every replica must report that it supports the format, or a quorum of them with `force`. The others would
+    stop at the change, and count as faulty until they are upgraded.
+    """
+    versions = read_charter_file(file)
+    last, newest = versions[-1], SUPPORTED.newest
+    if last.format >= newest:
+        return versions
+    unable = [
+        f"node {node}: {each if isinstance(each, str) else 'runs an older version of comity'}"
+        for node, each in replica_statuses(last).items()
+        if isinstance(each, str) or each.newest_format < newest
+    ]
+    has_quorum = len(last.replicas) - len(unable) >= last.quorum
+    if unable and not (force and has_quorum):
+        advice = "start or upgrade these replicas" + ", or use --force to go on without them" * has_quorum
+        raise CharterError(f"nothing was signed ({'; '.join(unable)}); {advice}")
+    _sign(file, versions, replace(last.in_format(newest), version=last.version + 1))
+    return read_charter_file(file)
 
 
 def activate(versions: list[Charter]) -> dict[int, int | str] | None:

@@ -64,6 +64,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
       It is None if the group must not rely on a detector, as for the `default` keyspace.
     - `charter`, `secret`: for a Byzantine group, all versions of its charter (the operator's definition of
       the group) and this node's signing key.
+    - `newest_format`: for a Byzantine group, the newest format in which the node can execute commands.
     - `timeout_extension_ns`: returns the time to add to failure detection, because nodes may be busy with a
       very large request. It must not lengthen a lease.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
@@ -81,6 +82,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     secret: bytes = b""
     keys_of: Callable[[bytes], Collection[bytes] | None] = _unknown_keys
     timeout_extension_ns: Callable[[], int] = _no_extension
+    newest_format: int = NEVER
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

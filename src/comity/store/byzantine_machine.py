@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterable
 
 import msgspec
 
-from comity.formats.versions import WITH_ENGINES, WITH_TRANSACTIONS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_CHARTER_FORMATS, WITH_ENGINES, WITH_TRANSACTIONS, WITH_WHOLE_REQUESTS
 from comity.store.batch_dedup import FIRST_SESSION_ORIGIN, OriginRow
 from comity.store.batches import Answer, Batch, OrdinaryBatch
 from comity.store.change_feed import ChangeFeed
@@ -27,7 +27,7 @@ from comity.store.snapshots import CheckpointSender, SnapshotChunkData
 from comity.store.state_machine import UNBOUNDED, StateMachine
 
 FORMAT = WITH_TRANSACTIONS
-"""The storage format of Byzantine groups, whichever cluster format is active."""
+"""The storage format of a Byzantine group until its blocks name one, whichever cluster format is active."""
 SESSIONS_PER_ORIGIN = 16
 """The deduplication table is this many times larger than in other groups, because it holds client
 sessions.
@@ -36,18 +36,17 @@ MAX_REPLY_BYTES = 32 << 20
 """The limit on the read replies of one block, all of which every replica has to build."""
 
 _FORBIDDEN_COMMANDS = frozenset(INTERNAL) - {b"COMITY.EFFECTS"}
+_TRANSFER_COMMANDS = frozenset({IMPORT_PART, PATCH, ARRIVE, DEPART})
+"""The only nested commands that the original format rejects here."""
 _FORBIDDEN_COMMAND_PLACEHOLDER = [b"(only nodes give this command)"]
 """An unknown command that replaces a forbidden one, so that its reply is an error."""
 
 
 def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
-    """Execute a command nested in another, but reject the internal commands that transfer values."""
-    return execute_nested(
-        context,
-        _FORBIDDEN_COMMAND_PLACEHOLDER
-        if args and args[0].upper() in (IMPORT_PART, PATCH, ARRIVE, DEPART)
-        else args,
-    )
+    """Execute a command nested in another, but reject internal commands."""
+    forbidden = _FORBIDDEN_COMMANDS if context.format >= WITH_CHARTER_FORMATS else _TRANSFER_COMMANDS
+    is_forbidden = args and args[0].upper() in forbidden
+    return execute_nested(context, _FORBIDDEN_COMMAND_PLACEHOLDER if is_forbidden else args)
 
 
 class ByzantineStateMachine(StateMachine):
@@ -67,16 +66,19 @@ class ByzantineStateMachine(StateMachine):
     def _load(self) -> None:
         super()._load()
         self._context.execute = _execute_within
-        self._context.format = WITH_ENGINES  # Blocks name no format, and no catalogue finalizes one for them.
         self._context.has_fixed_format = True
 
-    def apply_block(self, index: int, term: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
-        """Apply a committed block of batches, like `apply`, and return their answers in order.
+    def apply_block(
+        self, index: int, term: int, stamp_ms: int, batches: Iterable[Batch], format_: int = WITH_ENGINES
+    ) -> list[Answer]:
+        """Apply a committed block of batches, like `apply`, and return their answers in order. The format of
+        the state is raised to `format_` first.
 
         A batch signed by a client (a session batch) is answered on every replica. Its `after` field is a log
         index that was applied before the batch was created.
         """
         self._advance_applied(index, term)
+        self._context.format = max(self._context.format, format_)
         self._reply_bytes_left, self._signed_read_counters = MAX_REPLY_BYTES, (1 << 41, 0, 0)
         return self._apply_batches(index, stamp_ms, batches)
 
@@ -114,7 +116,7 @@ class ByzantineStateMachine(StateMachine):
             replies += [POSTPONED] * (len(batch.commands) + len(batch.keys) - len(replies))
 
     def begin_flush(self, version: int = FORMAT) -> FlushJob | None:
-        """Begin a flush in `FORMAT`, ignoring `version`, so that all replicas store the same bytes."""
+        """Begin a flush in the blocks' format, not in `version`, so that replicas store the same bytes."""
         return super().begin_flush(FORMAT)
 
     def checkpoint_chunk(

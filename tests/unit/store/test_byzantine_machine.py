@@ -8,6 +8,7 @@ import pytest
 from tests.support.state_machines import SMALL
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
+from comity.formats.versions import SUPPORTED, WITH_ENGINES
 from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.batches import Batch
 from comity.store.byzantine_machine import ByzantineStateMachine
@@ -46,7 +47,10 @@ def test_replies_and_checkpoints_are_identical_despite_flushes_and_snapshots(see
         stock, signed = ([fill_template(rng, rng.choice(ALL)) for _ in range(5)] for _ in range(2))
         stock.append([b"CLIENT", b"ONCE", b"%d" % rng.randrange(20), b"1", b"INCR", b"once"])
         batches = [Batch(1, 1, index, 0, 0, 2, stock), Batch(FIRST_SESSION_ORIGIN, 0, index, 0, 0, 2, signed)]
-        first, second = (each.apply_block(index, 1, 300 * index, batches)[-1] for each in (quiet, busy))
+        format_ = SUPPORTED.newest if index > 3 * seed else WITH_ENGINES
+        first, second = (
+            each.apply_block(index, 1, 300 * index, batches, format_)[-1] for each in (quiet, busy)
+        )
         assert first == second, signed
         if rng.random() < 0.3:
             chunks(busy)

@@ -66,7 +66,10 @@ class SignedCommands(Commands):
         core = log.core
         is_pending = any(each.kind == AMENDMENT for each in core.mempool.queues.get(core.node, {}).values())
         if len(args) == 3 and not is_pending:
-            if amended(core.charter, args[2]) is core.charter:
+            following = amended(core.charter, args[2])
+            if not core.can_read(following):
+                return resp.error(f"ERR this node cannot read format {following.format}: upgrade it")
+            if following is core.charter:
                 return resp.error(
                     f"ERR the amendment must be charter version {core.charter.version + 1}, signed "
                     "by the operator"

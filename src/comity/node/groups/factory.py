@@ -99,6 +99,7 @@ class ReplicaFactory:
             self._core_context(first.name, Members(()), View(0, ())),
             charter=data,
             secret=self.config.signing_key,
+            newest_format=self.config.formats.newest,
         )
         own = context.node, context.incarnation
         machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes)

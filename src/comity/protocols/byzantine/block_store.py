@@ -16,6 +16,7 @@ from comity.protocols.byzantine.height import Height
 from comity.protocols.byzantine.messages import (
     AMENDMENT,
     PRECOMMIT,
+    Block,
     Certificate,
     DoubleVote,
     Message,
@@ -23,6 +24,7 @@ from comity.protocols.byzantine.messages import (
     Vote,
     decode_or_none,
     encode,
+    has_valid_signature,
     read_block,
 )
 from comity.replica import NodeId, Record, UnusableRecord
@@ -38,6 +40,14 @@ class Base(Message, frozen=True, tag=0):
     charter: Charter
 
 
+class FormatMarker(Message, frozen=True, tag=11):
+    """A WAL record that precedes all blocks in a named format. Earlier releases cannot decode it, so they do
+    not start, instead of replaying those blocks wrongly.
+    """
+
+    format: int
+
+
 class Decision(NamedTuple):
     """A decided block's commit certificate, and the charter in effect after that block."""
 
@@ -50,7 +60,20 @@ class Decision(NamedTuple):
         return len(self.certificate.block) + SIGNATURE_BYTES * len(self.certificate.signatures)
 
 
-_record_decoder = msgspec.msgpack.Decoder(Base | Vote | Certificate | DoubleVote)
+_record_decoder = msgspec.msgpack.Decoder(Base | Vote | Certificate | DoubleVote | FormatMarker)
+
+
+def charter_after(charter: Charter, block: Block) -> Charter:
+    """Return the charter that follows from a block's amendments. One that changes the format counts only in a
+    block that names the new format.
+    """
+    for request in block.requests:
+        if (
+            request.kind == AMENDMENT
+            and (following := amended(charter, request.payload)).format == block.format
+        ):
+            charter = following
+    return charter
 
 
 class BlockStore:
@@ -99,6 +122,8 @@ class BlockStore:
                     votes.add(vote)
                 case DoubleVote() as proof:
                     self.double_votes[proof.first.node] = proof
+                case FormatMarker():
+                    pass
                 case _:
                     raise UnusableRecord(
                         f"keyspace {self.charter.name} has a log record from a different protocol"
@@ -110,6 +135,9 @@ class BlockStore:
         height = Height(self.last_height + 1, self.charter)
         held = [locks[key] for key in sorted(locks) if key[0] == height.number]
         given = [vote for vote in votes if vote.height == height.number]
+        if self.charter.named_format:
+            # An earlier release that missed the change of format has signed votes that no one counts.
+            given = [vote for vote in given if has_valid_signature(self.charter, vote)]
         self.restore_votes_and_locks(height, held, sorted(given, key=lambda vote: (vote.round, vote.step)))
         return height
 
@@ -166,15 +194,14 @@ class BlockStore:
 
     def _append_decision(self, certificate: Certificate) -> list[Request]:
         """Append the next height's decision, apply its charter amendments, and return its requests."""
-        block = read_block(certificate.block)
-        requests = block.requests if block is not None else []
-        for request in requests:
-            if request.kind == AMENDMENT:
-                self.charter = amended(self.charter, request.payload)
+        block = read_block(certificate.block) or Block(0, [])
+        before, self.charter = self.charter, charter_after(self.charter, block)
+        if self.charter.format != before.format:
+            self._queue_record(0, FormatMarker(self.charter.format))
         self.decisions.append(Decision(certificate, self.charter))
         self.size_bytes += self.decisions[-1].size
         self.last_height += 1
-        return requests
+        return block.requests
 
     def _queue_record(self, height: int, what: Message) -> Record:
         self.unwritten_records.append(Record(height, encode(what)))
@@ -209,7 +236,8 @@ class BlockStore:
         """Return the records that start a new WAL segment: the compaction point and the
         equivocation proofs.
         """
-        return [Record(0, encode(each)) for each in (self.base, *self.double_votes.values())]
+        markers = [FormatMarker(self.charter.format)] if self.charter.named_format else []
+        return [Record(0, encode(each)) for each in (self.base, *markers, *self.double_votes.values())]
 
     def entries(self) -> list[Record]:
         """Return the records of the retained decisions and of the undecided height."""

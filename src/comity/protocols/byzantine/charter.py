@@ -13,12 +13,20 @@ from typing import Annotated
 
 import msgspec
 
+from comity.formats.versions import WITH_CHARTER_FORMATS, WITH_ENGINES
 from comity.protocols.byzantine import signatures
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.replica import NodeId
 
 Key = Annotated[bytes, msgspec.Meta(min_length=signatures.KEY_BYTES, max_length=signatures.KEY_BYTES)]
 """An Ed25519 public key, or a keyspace ID of the same length."""
+ORIGINAL_FORMAT = WITH_ENGINES
+"""The format of a keyspace whose charter names none."""
+MAX_FORMAT = 255
+NamedFormat = Annotated[int, msgspec.Meta(ge=WITH_CHARTER_FORMATS, le=MAX_FORMAT)]
+"""A format that a charter or a block names. `ORIGINAL_FORMAT` is never named, because earlier releases cannot
+decode the field, and all replicas must agree on what is malformed.
+"""
 MAX_REPLICAS = 64
 MAX_CHARTER_BYTES = 16_000
 """The maximum encoded size of a charter, which must fit in a request from an unauthenticated client."""
@@ -56,6 +64,28 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
     """The public keys of the authorized clients, by display name."""
     options: ByzantineOptions = msgspec.field(name="options", default=ByzantineOptions())
     signature: bytes = msgspec.field(name="signature", default=b"")
+    named_format: NamedFormat | msgspec.UnsetType = msgspec.field(name="format", default=msgspec.UNSET)
+    """The format, unless it is `ORIGINAL_FORMAT`. An unset field is neither encoded nor signed."""
+
+    @property
+    def format(self) -> int:
+        """The format in which the replicas execute commands; see `comity.formats.versions`."""
+        return self.named_format or ORIGINAL_FORMAT
+
+    def in_format(self, number: int) -> Charter:
+        """Return a copy with another format. It must be signed again."""
+        return msgspec.structs.replace(
+            self, named_format=msgspec.UNSET if number == ORIGINAL_FORMAT else number
+        )
+
+    @property
+    def vote_scope(self) -> bytes:
+        """What the signature of a vote covers besides the vote: the keyspace and its format.
+
+        A replica of an earlier release misses a change of format. It can then verify no further block, so it
+        applies none in the wrong format.
+        """
+        return self.identity + bytes([self.named_format]) if self.named_format else self.identity
 
     @property
     def max_faulty(self) -> int:
@@ -92,6 +122,10 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             return "its version number does not follow the previous version"
         if (self.name, self.identity, self.options) != (kept.name, kept.identity, kept.options):
             return "its name, identity or options differ from the previous version"
+        if self.format != ORIGINAL_FORMAT and not WITH_CHARTER_FORMATS <= self.format <= MAX_FORMAT:
+            return f"its format must be {ORIGINAL_FORMAT}, or at least {WITH_CHARTER_FORMATS}"
+        if self.format < kept.format:
+            return "its format is older than that of the previous version"
         if not 4 <= len(self.replicas) <= MAX_REPLICAS:
             return f"it has {len(self.replicas)} replicas; a Byzantine keyspace needs 4 to {MAX_REPLICAS}"
         if len(msgspec.json.encode(self)) > MAX_CHARTER_BYTES:

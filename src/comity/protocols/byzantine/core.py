@@ -12,9 +12,9 @@ from typing import Any, Literal
 import msgspec
 
 from comity.protocols.byzantine import messages, signatures
-from comity.protocols.byzantine.block_store import Base, BlockStore
+from comity.protocols.byzantine.block_store import Base, BlockStore, charter_after
 from comity.protocols.byzantine.catch_up import CatchUp, ConsensusMessage
-from comity.protocols.byzantine.charter import Charter, read_charters
+from comity.protocols.byzantine.charter import Charter, amended, read_charters
 from comity.protocols.byzantine.height import Height
 from comity.protocols.byzantine.mempool import Mempool, is_allowed
 from comity.protocols.byzantine.messages import (
@@ -22,13 +22,13 @@ from comity.protocols.byzantine.messages import (
     PRECOMMIT,
     PREVOTE,
     PROPOSE,
-    Block,
     Certificate,
     DoubleVote,
     Proposal,
     Request,
     Vote,
     has_valid_signature,
+    new_block,
 )
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.protocols.byzantine.signatures import digest_of
@@ -124,7 +124,8 @@ class ByzantineCore(Core):
         """Switch to the block store's current charter, and recompute the peers."""
         self.charter = charter = self.block_store.charter
         self.newest_charter: Charter = max(charter, self.charter_versions[-1], key=lambda each: each.version)
-        self.is_voter = self.node in charter.replicas and charter.replicas[self.node].key == self.public_key
+        is_listed = self.node in charter.replicas and charter.replicas[self.node].key == self.public_key
+        self.is_voter = is_listed and self.can_read(charter)
         known = {node: each for version in self.charter_versions for node, each in version.replicas.items()}
         known |= {
             **self.block_store.base.charter.replicas,
@@ -137,6 +138,12 @@ class ByzantineCore(Core):
         addresses = [Member(node, known[node].peer, known[node].redis) for node in self.peers]
         self._members = Members(tuple(sorted(charter.replicas)), known=tuple(addresses))
         self.mempool.drop_unauthorized(charter)
+
+    def can_read(self, charter: Charter) -> bool:
+        """Return True if this node supports a charter's format. If it does not, it stops before the block
+        that activates the charter, and stays out of the protocol until it is upgraded.
+        """
+        return charter.format <= self.context.newest_format
 
     # -- the turn
 
@@ -265,7 +272,7 @@ class ByzantineCore(Core):
         """Dispatch a peer's message. Invalid messages are counted and dropped."""
         handler = self.handlers.get(type(message))
         allowed_senders = self.known_peers if type(message) in (Certificate, messages.Status) else self.peers
-        if handler is None or sender not in allowed_senders:
+        if handler is None or sender not in allowed_senders or not self.can_read(self.charter):
             self.dropped += 1
             return
         handler(now_ns, sender, message)
@@ -366,7 +373,7 @@ class ByzantineCore(Core):
 
     def on_offer(self, now_ns: int, sender: NodeId, offer: messages.SnapshotOffer) -> None:
         """Accept a snapshot offer only from its signer. A Byzantine peer could replay expired offers."""
-        if offer.node == sender:
+        if offer.node == sender and self.can_read(offer.charter):
             self.transfer_client.on_offer(now_ns, self.newest_charter, offer)
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
@@ -444,11 +451,7 @@ class ByzantineCore(Core):
         )
         if proposer == self.node:
             valid = height.latest_prevote_certificate
-            block = (
-                valid.block
-                if valid
-                else messages.encode(Block(self.context.wall_ms(), self.mempool.select_block_requests()))
-            )
+            block = valid.block if valid else messages.encode(self._build_block())
             self.vote(PREVOTE, digest_of(block), block)
         elif proposal is not None and height.lock_allows(digest := proposal.vote.block):
             self.vote(
@@ -467,14 +470,37 @@ class ByzantineCore(Core):
             return False
         return True
 
+    def _build_block(self) -> messages.Block:
+        """Return a new block to propose. An amendment that raises the format gets a block of its own.
+
+        Each replica proposes such a block only once, because it fails as long as too few support the format.
+        """
+        requests = self.mempool.select_block_requests()
+        for request in requests:
+            if request.kind == messages.AMENDMENT:
+                following = amended(self.charter, request.payload)
+                if following.format != self.charter.format and self.can_read(following):
+                    self.mempool.remove([request.digest(self.keyspace_id)])
+                    return new_block(0, [request], following.format)
+        return new_block(self.context.wall_ms(), requests, self.charter.format)
+
+    def has_valid_format(self, block: messages.Block) -> bool:
+        """Return True if a block is in the charter's format, or raises it to one that this node supports."""
+        if block.format == self.charter.format:
+            return True
+        following = charter_after(self.charter, block) if block.may_raise_format else self.charter
+        return following.format == block.format and self.can_read(following)
+
     def is_valid_block(self, data: bytes) -> bool:
-        """Return True if the block's time and size are in range and its requests are authorized and signed.
+        """Return True if the block's time, size and format are in range, and its requests are authorized and
+        signed.
 
         This is the paper's valid(v).
         """
         block = messages.read_block(data)
         return (
             block is not None
+            and self.has_valid_format(block)
             and block.stamp_ms <= self.context.wall_ms() + self.options.ahead_ms
             and sum([len(request.payload) for request in block.requests]) <= self.options.block_bytes
             and all(
@@ -490,7 +516,7 @@ class ByzantineCore(Core):
         """
         height = self.height
         vote = Vote(height.number, height.round, step, digest, self.node)
-        signature = signatures.sign(self.context.secret, vote.digest(self.keyspace_id))
+        signature = signatures.sign(self.context.secret, vote.digest(self.charter.vote_scope))
         vote = msgspec.structs.replace(vote, signature=signature)
         outgoing: Vote | Proposal = vote
         if block:
@@ -532,8 +558,10 @@ class ByzantineCore(Core):
         transfer has paused that.
         """
         while self.delivered_height < self.block_store.last_height and not self._is_apply_paused():
+            certificate, charter = self.block_store.decision_at(self.delivered_height + 1)
+            if not self.can_read(charter):
+                return
             self.delivered_height += 1
-            certificate, charter = self.block_store.decision_at(self.delivered_height)
             self.effects.apply.append(
                 Committed(self.delivered_height, TERM, EntryKind.COMMAND, certificate.block)
             )
@@ -630,6 +658,8 @@ class ByzantineCore(Core):
             "role": "replica" if self.is_voter else "onlooker",
             "leader": 0,
             "term": self.charter.version,
+            "format": self.charter.format,
+            "newest_format": self.context.newest_format,
             "round": self.height.round,
             "commit": self.block_store.last_height,
             "last": self.block_store.last_height,

@@ -6,7 +6,8 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from comity.protocols.byzantine.charter import MAX_REPLICAS, Charter
+from comity.formats.versions import WITH_CHARTER_FORMATS
+from comity.protocols.byzantine.charter import MAX_REPLICAS, ORIGINAL_FORMAT, Charter, NamedFormat
 from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import Codec
 
@@ -65,6 +66,37 @@ class Block(Message, frozen=True):
     stamp_ms: Natural
     requests: Annotated[list[Request], msgspec.Meta(max_length=MAX_BLOCK_REQUESTS)]
 
+    @property
+    def format(self) -> int:
+        """The format of the charter that is in effect after this block."""
+        return ORIGINAL_FORMAT
+
+    @property
+    def may_raise_format(self) -> bool:
+        """Whether the block has only an amendment, and no timestamp. Applying it then changes nothing, which
+        is also how an earlier release applies a block that it cannot decode.
+        """
+        return not self.stamp_ms and [each.kind for each in self.requests] == [AMENDMENT]
+
+
+class BlockWithFormat(Block, frozen=True):
+    """A block that names its format. Earlier releases cannot decode it, and so never vote for it."""
+
+    named_format: NamedFormat
+
+    @property
+    def format(self) -> int:
+        return self.named_format
+
+
+def new_block(stamp_ms: int, requests: list[Request], format_: int) -> Block:
+    """Return a block in the given format."""
+    return (
+        Block(stamp_ms, requests)
+        if format_ == ORIGINAL_FORMAT
+        else BlockWithFormat(stamp_ms, requests, format_)
+    )
+
 
 class Vote(Message, frozen=True, tag=2):
     """A prevote or a precommit."""
@@ -79,7 +111,7 @@ class Vote(Message, frozen=True, tag=2):
     signature: Short = b""
 
     def digest(self, identity: bytes) -> bytes:
-        """Return the digest that the voter signs."""
+        """Return the digest that the voter signs. `identity` is `Charter.vote_scope`."""
         return digest_of("vote", identity, self.height, self.round, self.step, self.block)
 
 
@@ -119,12 +151,15 @@ class DoubleVote(Message, frozen=True, tag=5):
     second: Vote
 
     def is_valid(self, charter: Charter) -> bool:
-        """Return True if both votes are validly signed by one replica and conflict."""
+        """Return True if both votes conflict, and are validly signed by one replica in the charter's format
+        or an earlier one.
+        """
         both = self.first, self.second
+        versions = map(charter.in_format, (ORIGINAL_FORMAT, *range(WITH_CHARTER_FORMATS, charter.format + 1)))
         return (
             len({(vote.node, vote.height, vote.round, vote.step) for vote in both}) == 1
             and self.first.block != self.second.block
-            and all(has_valid_signature(charter, vote) for vote in both)
+            and any(all(has_valid_signature(version, vote) for vote in both) for version in versions)
         )
 
 
@@ -182,12 +217,13 @@ class SnapshotPiece(Message, frozen=True, tag=10):
 
 def has_valid_signature(charter: Charter, message: Vote | SnapshotOffer) -> bool:
     """Return True if a vote or offer is validly signed by the replica that it names."""
-    return charter.verify_replica(message.node, message.digest(charter.identity), message.signature)
+    scope = charter.vote_scope if isinstance(message, Vote) else charter.identity
+    return charter.verify_replica(message.node, message.digest(scope), message.signature)
 
 
 encode = msgspec.msgpack.Encoder().encode
 _block = msgspec.msgpack.Decoder(Block)
-"""The decoder of a block."""
+_block_with_format = msgspec.msgpack.Decoder(BlockWithFormat)
 _message = msgspec.msgpack.Decoder(
     Request
     | Vote
@@ -213,7 +249,7 @@ def decode_or_none(decoder: msgspec.msgpack.Decoder[Any], data: bytes | memoryvi
 
 def read_block(data: bytes) -> Block | None:
     """Decode a block, or return None if it is malformed."""
-    block: Block | None = decode_or_none(_block, data)
+    block: Block | None = decode_or_none(_block_with_format, data) or decode_or_none(_block, data)
     return block
 
 

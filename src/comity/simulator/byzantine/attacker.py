@@ -11,8 +11,10 @@ from msgspec.structs import replace
 
 from comity.formats import resp
 from comity.formats.snapshots import decode_chunk, encode_chunk
+from comity.formats.versions import SUPPORTED
 from comity.node import Host
 from comity.protocols.byzantine import messages, signatures
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 from comity.protocols.byzantine.client import SignedReply, SignedRequest
 from comity.protocols.byzantine.messages import (
     NIL,
@@ -83,7 +85,7 @@ class ProtocolAttacker(FaultyNode):
 
     def _signed(self, vote: Vote) -> Vote:
         secret = self.secrets.get(vote.node, self.core.context.secret)
-        return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.keyspace_id)))
+        return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.charter.vote_scope)))
 
     def _colluding_votes(self, like: Vote) -> list[Vote]:
         """Return the vote `like`, signed by each colluding node."""
@@ -92,6 +94,9 @@ class ProtocolAttacker(FaultyNode):
     def _proposal(self, like: Vote, block: Block) -> Proposal:
         data = encode(block)
         return Proposal(self._signed(replace(like, step=PREVOTE, block=digest_of(data))), data)
+
+    def _empty_block(self, stamp_ms: int) -> Block:
+        return messages.new_block(stamp_ms, [], self.core.charter.format)
 
     # -- outgoing messages
 
@@ -129,10 +134,13 @@ class ProtocolAttacker(FaultyNode):
             block = draw.pick(
                 [ahead, *[replace(block, requests=[each]) for each in self._forged_requests(vote.height)]]
             )
+        elif self.should_misbehave("forge") and draw.chance(0.1):
+            other = SUPPORTED.newest if block.format == ORIGINAL_FORMAT else ORIGINAL_FORMAT
+            block = messages.new_block(block.stamp_ms, block.requests, other)
         if not self.should_misbehave("equivocate"):
             return [self._proposal(vote, block)]
         if not self.favours(peer):
-            block = Block(block.stamp_ms - 1, block.requests[:0:-1])
+            block = replace(block, stamp_ms=abs(block.stamp_ms - 1), requests=block.requests[:0:-1])
         variant = self._proposal(vote, block)
         if self.should_misbehave("flatter"):
             return [variant]
@@ -160,7 +168,7 @@ class ProtocolAttacker(FaultyNode):
 
     def _forged_certificates(self, vote: Vote) -> list[Any]:
         """Return a forged certificate, built from duplicated, mislabelled or replayed signatures."""
-        block, ledger = encode(Block(self.stream.below(1000), [])), self.core.block_store
+        block, ledger = encode(self._empty_block(self.stream.below(1000))), self.core.block_store
         like = replace(vote, step=PRECOMMIT, block=digest_of(block))
         own = [(each.node, each.signature) for each in self._colluding_votes(like)]
         borrowed = [(node, own[0][1]) for node in ledger.charter.replicas]
@@ -212,7 +220,7 @@ class ProtocolAttacker(FaultyNode):
             vote.step == PRECOMMIT
             and self.core.charter.proposer(vote.height, following.round) == following.node
         ):
-            said.append(self._proposal(following, Block(following.round, [])))
+            said.append(self._proposal(following, self._empty_block(following.round)))
         self.injected_messages += [(peer, self.log.number, encode(each)) for each in said]
         self.host.context.dirty_groups[self.log.key] = None
 

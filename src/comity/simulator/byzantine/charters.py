@@ -10,9 +10,10 @@ from __future__ import annotations
 from functools import cache
 from hashlib import sha256
 
+from comity.formats.versions import SUPPORTED
 from comity.node import Host
 from comity.protocols.byzantine import ByzantineOptions, signatures
-from comity.protocols.byzantine.charter import Charter, Replica
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter, Replica
 from comity.protocols.byzantine.messages import Vote
 from comity.replica import SeededRng
 from comity.simulator.byzantine.attacker import ProtocolAttacker
@@ -55,7 +56,8 @@ def faulty_node_for(case: Case, host: Host, control: bool) -> FaultyNode:
 
 
 def charter_of(case: Case) -> Charter:
-    """Return the signed charter for a case, with every node as a replica.
+    """Return the signed charter for a case, with every node as a replica. Two in three seeds begin in the
+    original format, which the amendment during the run raises.
 
     If the case has ordinary (non-BFT) clients, only honest replicas accept them. A Byzantine replica that
     accepted them could issue valid writes of its own, which no client history would contain.
@@ -70,11 +72,15 @@ def charter_of(case: Case) -> Charter:
         )
         for node in range(1, case.nodes + 1)
     }
-    return Charter(
-        name=NAME,
-        identity=bytes(32),
-        operator=_public_key_of(signing_key_of("operator")),
-        replicas=replicas,
-        clients={"client": _public_key_of(signing_key_of("client"))},
-        options=SMALL_LOG_OPTIONS,
-    ).signed(signing_key_of("operator"))
+    return (
+        Charter(
+            name=NAME,
+            identity=bytes(32),
+            operator=_public_key_of(signing_key_of("operator")),
+            replicas=replicas,
+            clients={"client": _public_key_of(signing_key_of("client"))},
+            options=SMALL_LOG_OPTIONS,
+        )
+        .in_format(SUPPORTED.newest if case.seed % 3 == 2 else ORIGINAL_FORMAT)
+        .signed(signing_key_of("operator"))
+    )

@@ -7,6 +7,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from comity.formats.versions import SUPPORTED
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces.catalogue import Catalogue, GroupSpec
 from comity.node import Host
@@ -88,11 +89,13 @@ class ByzantineSimulation(Simulation):
         return {node: host.byzantine_replicas[0] for node, host in hosts.items() if host is not None}
 
     def _amend(self, fault: Fault) -> None:
-        """Amend the charter to authorize one more client, as the operator would."""
+        """Amend the charter as the operator would: add a client, and raise the format to the newest."""
         for node, log in list(self._honest_replicas().items())[:1]:
             charter, process = log.core.charter, self.cluster.processes[node]
             following = replace(
-                charter, version=charter.version + 1, clients={**charter.clients, "new": bytes(32)}
+                charter.in_format(SUPPORTED.newest),
+                version=charter.version + 1,
+                clients={**charter.clients, "new": bytes(32)},
             )
             data = msgspec.json.encode(following.signed(signing_key_of("operator")))
             process.deliver(process.generation, log.core.submit_signed, AMENDMENT, data)

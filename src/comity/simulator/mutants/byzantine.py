@@ -120,6 +120,8 @@ MUTANTS = (
            (mempool.Mempool, "is_valid", always(True)), "forge"),
     mutant("takes-any-time", "votes for a block with a future timestamp", VALID_BLOCK_RULE,
            (ByzantineCore, "is_valid_block", valid_at_any_time), "forge"),
+    mutant("takes-any-format", "votes for a block in a format that the charter does not name", CHARTER_RULE,
+           (ByzantineCore, "has_valid_format", always(True)), "forge"),
     mutant("answers-not-compared", "a client counts replies without comparing them", MATCHING_REPLIES_RULE,
            (BftClient, "count_matching", lambda asking, digest: len(asking.reply_digests)), "answer"),
     mutant("answers-to-anything", "a client counts replies to an earlier request", MATCHING_REPLIES_RULE,

@@ -21,6 +21,7 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.protocols.byzantine import ByzantineCore
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
 from comity.protocols.byzantine.state_transfer import SELF
 from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead, SnapshotWrite
@@ -68,6 +69,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         if self.core.is_voter:
             return super().rejection()
         there = ", ".join(replica.redis for replica in self.core.newest_charter.replicas.values())
+        if not self.core.can_read(self.core.charter):
+            return resp.error(
+                f"CLUSTERDOWN this node cannot read the format of '{self.name}': nothing was done; upgrade it"
+            )
         return resp.error(
             f"CLUSTERDOWN this node is not a replica of '{self.name}': nothing was done; use {there}"
         )
@@ -148,8 +153,8 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     def apply_entry(self, entry: Committed) -> None:
         """Apply a block."""
-        stamp_ms, batches, orders = decode_block_contents(entry.payload)
-        for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches):
+        stamp_ms, batches, format_, orders = decode_block_contents(entry.payload)
+        for answer in self.machine.apply_block(entry.index, entry.term, stamp_ms, batches, format_):
             if answer.origin >= FIRST_SESSION_ORIGIN:
                 self.record_write(self.signed_requests.on_applied(orders.pop(0), entry.index, answer.replies))
             else:
@@ -202,17 +207,24 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         self.jobs.add("snapshot-read", run, then)
 
     def health(self) -> str:
-        """Report a missing quorum or a state transfer in progress, or return "" if there is neither."""
+        """Report an unsupported format, a missing quorum or a state transfer in progress, or return ""."""
         charter = self.core.charter
+        if not self.core.can_read(charter):
+            return f"has format {charter.format}, which this node cannot read: upgrade the node"
         reached = len(charter.replicas.keys() & {*self.peers.up, self.context.node})
         if self.core.is_voter and reached < charter.quorum:
             return f"needs {charter.quorum} replicas, but only {reached} can be reached"
         return "is installing a snapshot" if self.core.transfer_client.trusted_offer is not None else ""
 
+    def check(self) -> None:
+        super().check()
+        if self.machine.applied <= self.core.block_store.last_height:
+            assert self.machine.context.format <= self.core.charter.format, "no charter names this format"
 
-def decode_block_contents(payload: bytes) -> tuple[int, list[Batch], list[Request]]:
-    """Decode a block, and return its timestamp, all its batches, and the signed client requests
-    among them.
+
+def decode_block_contents(payload: bytes) -> tuple[int, list[Batch], int, list[Request]]:
+    """Decode a block, and return its timestamp, all its batches, their format, and the signed client requests
+    among them. A new format begins with the block after the one that raises it.
     """
     block = read_block(payload) or Block(0, [])
     batches: list[Batch] = []
@@ -223,7 +235,7 @@ def decode_block_contents(payload: bytes) -> tuple[int, list[Batch], list[Reques
         elif request.kind == ORDER and (batch := batch_of(request)) is not None:
             batches.append(batch)
             orders.append(request)
-    return block.stamp_ms, batches, orders
+    return block.stamp_ms, batches, ORIGINAL_FORMAT if block.may_raise_format else block.format, orders
 
 
 def batches_of(request: Request) -> list[Batch]:

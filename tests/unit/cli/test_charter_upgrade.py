@@ -1,0 +1,51 @@
+"""`comity charter upgrade` signs a newer format only if the replicas can run it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from comity.formats.versions import SUPPORTED
+from comity.ops import charter as operations
+from comity.ops.charter import ReplicaStatus, create_charter, upgrade_charter
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, CharterError
+from comity.server.charters import read_charter_file
+
+MEMBERS = ",".join(f"{node}=host{node}:1/host{node}:2" for node in range(1, 5))
+NEW, OLD = ReplicaStatus(1, 0, {}, newest_format=SUPPORTED.newest), ReplicaStatus(1, 0, {})
+
+
+def test_new_charter_has_the_newest_format(tmp_path: Path) -> None:
+    (first,) = upgrade_charter(create_charter(tmp_path, "vault", MEMBERS))
+    assert first.format == SUPPORTED.newest
+
+
+@pytest.mark.parametrize("format_", [0, 8, SUPPORTED.newest + 1])
+def test_charter_cannot_have_another_format(tmp_path: Path, format_: int) -> None:
+    with pytest.raises(CharterError, match="format"):
+        create_charter(tmp_path, "vault", MEMBERS, format_=format_)
+
+
+@pytest.mark.parametrize(
+    ("statuses", "force", "error"),
+    [
+        ([NEW, NEW, NEW, NEW], False, ""),
+        ([NEW, NEW, NEW, OLD], False, "node 4: runs an older version.*--force"),
+        ([NEW, NEW, NEW, "refused"], False, "node 4: refused"),
+        ([NEW, NEW, NEW, OLD], True, ""),
+        ([NEW, NEW, OLD, OLD], True, "upgrade these replicas$"),
+    ],
+)
+def test_upgrade_needs_all_replicas_or_a_forced_quorum(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, statuses: list[object], force: bool, error: str
+) -> None:
+    path = create_charter(tmp_path, "vault", MEMBERS, format_=ORIGINAL_FORMAT)
+    monkeypatch.setattr(operations, "replica_statuses", lambda _: dict(enumerate(statuses, 1)))
+    if error:
+        with pytest.raises(CharterError, match=error):
+            upgrade_charter(path, force=force)
+    else:
+        assert upgrade_charter(path, force=force) == upgrade_charter(path), "repeating it signs nothing"
+    formats = [each.format for each in read_charter_file(path)]
+    assert formats == [ORIGINAL_FORMAT] + [SUPPORTED.newest] * (not error)
