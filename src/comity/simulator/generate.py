@@ -16,6 +16,7 @@ from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
+from comity.simulator.faults.write_bursts import plan_write_bursts
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
@@ -64,6 +65,11 @@ def case_of(
     settings = msgspec.structs.replace(settings, remembered=remembered)
     if fast_path and not trial.chartered:
         settings = _with_fast_path(SeededRng(seed, "fast path"), settings, tests_default=not trial.prefix)
+    if settings.fast_path and not trial.prefix:
+        faults = (
+            *faults,
+            *_fast_path_faults(SeededRng(seed, "fast path faults"), settings, nodes, duration_ms),
+        )
     stream = SeededRng(seed, "workload")
     clients = clients_of(stream, nodes, 8, trial)
     operations = operations_of(stream, clients, duration_ms, per_second, settings.groups, trial)
@@ -92,6 +98,18 @@ def _with_fast_path(stream: SeededRng, settings: Settings, tests_default: bool) 
     is_lazy = share and tests_default and stream.chance(0.7)
     options = {**settings.options, "eager_commit": False} if is_lazy else settings.options
     return msgspec.structs.replace(settings, fast_path=share, options=options)
+
+
+def _fast_path_faults(
+    stream: SeededRng, settings: Settings, nodes: int, duration_ms: int
+) -> tuple[Fault, ...]:
+    """Generate bursts of writes, and in half of the cases a removal, which changes the number of voters by
+    one and then adds a learner.
+    """
+    bursts = plan_write_bursts(stream, duration_ms)
+    if stream.chance(0.5) or nodes < 3 or settings.earlier:  # An upgrade would not wait for a removed node.
+        return bursts
+    return (*bursts, random_fault(stream, "remove", nodes, stream.below(duration_ms // 2 + 1)))
 
 
 def with_liars(case: Case, count: int, lies: tuple[str, ...] = ()) -> Case:

@@ -10,6 +10,7 @@ from typing import Any
 
 from comity.node.groups.local import LocalReplica
 from comity.node.groups.log.replica import LogReplica
+from comity.protocols.raft import RaftCore
 from comity.replica import Committed, Effects
 from comity.replica.logged import Entry
 from comity.simulator.errors import ViolationFound
@@ -60,6 +61,18 @@ class Oracle:
                 f"with term {seen[0]} was already applied at that index",
                 node,
             )
+
+    def check_fast_commit(self, node: int, group: LocalReplica, core: RaftCore, previous: int) -> None:
+        """Check the entries after index `previous`, which a step of the fast path has committed. A leader
+        must have the quorum that the general path requires.
+        """
+        log = core.log
+        if core.leader == node and core.quorum_match() < log.commit:
+            raise ViolationFound(
+                "invariant", f"{_name_of(group)}: entry {log.commit} was committed without a quorum", node
+            )
+        for index in range(max(previous, log.base) + 1, log.commit + 1):
+            self.check_entry(node, group, index, log.entry(index))
 
     def _check_leader(self, node: int, name: str, core: Any) -> None:
         term = getattr(core, "term", None)

@@ -27,6 +27,7 @@ from comity.replica import (
 from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.lost_disk import empty_disk, remount
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
+from comity.simulator.faults.write_bursts import start_write_burst
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault, Settings
 from comity.simulator.sim_profiles import NAME
@@ -373,6 +374,10 @@ class Nemesis:
             process.boot()
             return None
         return process.boot
+
+    def _write_burst(self, fault: Fault) -> Callable[[], None] | None:
+        """Send the leader one write after another; see `write_bursts`."""
+        return start_write_burst(self.cluster)
 
     def _transfer(self, fault: Fault) -> None:
         """Request a leadership transfer in the `default` group."""

@@ -358,7 +358,7 @@ class Process:
         assert host is not None
         host.set_time(*self.clock.read(self.world.now_ns), fast=True)
         logs = [(group, group.core) for group in host.router.replicas.values()]
-        commits = [(group, core.log, core.log.commit) for group, core in logs if isinstance(core, RaftCore)]
+        commits = [(group, core, core.log.commit) for group, core in logs if isinstance(core, RaftCore)]
         try:
             handler(*arguments)
             if host.context.on_fast_path:
@@ -367,10 +367,9 @@ class Process:
             raise ViolationFound("invariant", str(error), self.number) from error
         if host.peers.last_contradiction:
             raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
-        for group, log, commit in commits:
-            if not log.disk.effects.apply:  # The oracle sees effects in a turn.
-                for index in range(max(commit, log.base) + 1, log.commit + 1):
-                    self.environment.oracle.check_entry(self.number, group, index, log.entry(index))
+        for group, core, commit in commits:
+            if core.log.commit > commit and not core.effects.apply:  # The oracle sees effects in a turn.
+                self.environment.oracle.check_fast_commit(self.number, group, core, commit)
         self._perform_effects(self._step_output.take())
         if generation != self.generation or self._turn_due:
             return
