@@ -12,6 +12,7 @@ from comity.client.errors import (
     TRANSIENT_ERRORS,
     NotDoneError,
     UnknownOutcomeError,
+    is_rejection_by_node,
     reply_code,
 )
 from comity.client.request_ids import RequestIds
@@ -133,7 +134,7 @@ class Call:
         would be unsafe.
         """
         for at in range(len(replies) - 1 if self.transaction else 0, len(replies)):
-            if isinstance(replies[at], Exception) and self._is_inconclusive(replies[at]):
+            if isinstance(replies[at], Exception) and self._is_inconclusive(at, replies[at]):
                 break
         else:
             self.replies += replies
@@ -150,6 +151,7 @@ class Call:
         if (
             self.pinned
             or (self.changes_database and len(self.requests) > 1)
+            or (not self.transaction and any(each.info.opens_transaction for each in self.requests[:at]))
             or (self.outcome_unknown and not self.has_request_ids)
             or self._later_write_may_have_run(at, replies)
         ):
@@ -164,11 +166,13 @@ class Call:
             self.has_request_ids, self._args = not self._rejects_request_id(error), []
         return error
 
-    def _is_inconclusive(self, reply: object) -> bool:
-        """Return True if a reply is an error that does not settle the outcome of its command."""
+    def _is_inconclusive(self, at: int, reply: object) -> bool:
+        """Return True if reply number `at` is an error that does not settle its command's outcome."""
         if not isinstance(reply, Exception):
             return False
         code = reply_code(reply)
+        if code in TRANSIENT_ERRORS and not self.transaction and self.requests[at].info.runs_script:
+            return is_rejection_by_node(reply)
         passing = code in TRANSIENT_ERRORS or code == INDETERMINATE
         return (
             passing
@@ -187,8 +191,10 @@ class Call:
         """
         if self.transaction:
             return isinstance(replies[0], Exception)  # Without MULTI each command was on its own.
-        later = zip(self.requests[at:], replies[at:], strict=True)
-        return any(not each.info.idempotent and not self._is_inconclusive(reply) for each, reply in later)
+        return not all(
+            self.requests[later].info.idempotent or self._is_inconclusive(later, replies[later])
+            for later in range(at, len(replies))
+        )
 
     def failure(self, error: Exception) -> Exception:
         """Return the exception that the application sees when the call ends with `error`."""

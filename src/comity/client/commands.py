@@ -18,6 +18,11 @@ BLOCKING_COMMANDS = frozenset({"WAIT", "WAITAOF"})
 DATABASE_COMMANDS = frozenset({"SELECT", "RESET"})
 """Commands that change the connection's database."""
 
+TRANSACTION_OPENERS = frozenset({"MULTI", "WATCH"})
+"""Commands that change what the later commands on their connection do."""
+SCRIPT_COMMANDS = frozenset({"EVAL", "EVALSHA", "FCALL"})
+"""Commands that may write and then fail with any error."""
+
 CommandArgs = tuple[Any, ...]
 
 
@@ -38,6 +43,10 @@ class CommandInfo(NamedTuple):
     """Whether the command may change the connection's database."""
     keys: slice = slice(0)
     """The positions of the keys among the arguments; empty if they are not at fixed positions."""
+    opens_transaction: bool = False
+    """Whether the command is one of `TRANSACTION_OPENERS`."""
+    runs_script: bool = False
+    """Whether the command is one of `SCRIPT_COMMANDS`."""
 
 
 UNKNOWN_COMMAND = CommandInfo()
@@ -73,6 +82,10 @@ class CommandRouter:
         for name in DATABASE_COMMANDS:
             info = self._info_by_name.get(name, UNKNOWN_COMMAND)
             self._info_by_name[name] = info._replace(changes_database=True)
+        for name in TRANSACTION_OPENERS:
+            info = self._info_by_name.get(name, UNKNOWN_COMMAND)
+            self._info_by_name[name] = info._replace(opens_transaction=True)
+        self._info_by_name |= dict.fromkeys(SCRIPT_COMMANDS, CommandInfo(runs_script=True))
 
     def load_command_table(self, entries: Iterable[Sequence[Any]]) -> None:
         """Load each command's flags and key positions from the server's reply to COMMAND."""
@@ -91,6 +104,8 @@ class CommandRouter:
                 keys=slice(first, last + 1 or None, step)
                 if first and "movablekeys" not in flag_names
                 else slice(0),
+                opens_transaction=title in TRANSACTION_OPENERS,
+                runs_script=title in SCRIPT_COMMANDS,
             )
         self.table_loaded = True
 

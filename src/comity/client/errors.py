@@ -6,6 +6,8 @@ that guarantees that nothing was executed counts as a definite failure.
 
 from __future__ import annotations
 
+import re
+
 import redis
 from redis import exceptions
 
@@ -51,6 +53,16 @@ _CODES_WITHOUT_STATUS: dict[type[Exception], str] = {
 """More exception classes and their error codes, for redis-py versions whose exceptions have no
 `status_code`.
 """
+_REJECTION_PHRASES = (
+    "nothing was done",
+    "comity is starting",
+    "has not loaded the list of keyspaces",
+    "are not created yet",
+    "is being created or dropped",
+)
+"""Each of the `TRANSIENT_ERRORS` with which a node can reject a script contains one of these."""
+_SCRIPT_LOCATION = re.compile(r" script: \S+, on @")
+"""Matches the suffix of an error that a command has raised inside a script."""
 _PIPELINE_ERROR_PREFIX = " of pipeline caused error: "
 """redis-py puts the command and these words before the error reply of a command in a pipeline."""
 
@@ -64,6 +76,14 @@ class UnknownOutcomeError(redis.ConnectionError, redis.TimeoutError):
 
     Retry only if the write is idempotent, or after checking whether it took effect.
     """
+
+
+def is_rejection_by_node(error: BaseException) -> bool:
+    """Return whether a transient error in reply to a script means that the script had no effect. A script can
+    also write, and then return or raise an error with the same code.
+    """
+    text = str(error)
+    return any(phrase in text for phrase in _REJECTION_PHRASES) and not _SCRIPT_LOCATION.search(text)
 
 
 def reply_code(error: BaseException) -> str | None:
