@@ -31,7 +31,7 @@ from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.removals import only_removes
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
@@ -168,8 +168,11 @@ class BlockedClients:
             connection.outstanding -= 1  # Submitting counts the command as outstanding again.
         group = self._route(waiter)
         now_ns, size = self.context.now_ns, sum(map(len, args))
+        # Another node rejects a level that the group lacks, as with asynchronous replication.
+        is_weak = isinstance(group, RemoteGroup) and LINEARIZABLE not in group.guarantees.levels
+        level = group.level if is_weak else LINEARIZABLE
         request = ClientRequest(
-            connection, group, info, info.kind, LINEARIZABLE, [args], now_ns, size, finish=finish
+            connection, group, info, info.kind, level, [args], now_ns, size, finish=finish
         )
         error = self.admission.rejection(group, info.kind != READ, only_removes(waiter.args))
         access = self.admission.access

@@ -13,6 +13,7 @@ from comity.store.commands import two_phase
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE
+from comity.store.scripts.effects import ignores_maxmemory
 
 
 def reject_prepares_if_full(group: Replica, commands: list[list[bytes]]) -> dict[int, bytes]:
@@ -31,6 +32,8 @@ def reject_prepares_if_full(group: Replica, commands: list[list[bytes]]) -> dict
         name, participants, writes = prepared
         if name in group.machine.context.txns.votes:
             continue  # A retry: the shard voted before it filled up, and the coordinator needs the replies.
+        if ignores_maxmemory(args[3]):
+            continue
         if any(write[0] in (IMPORT_PART, PATCH, ARRIVE) or adds_data(write) for write in writes):
             commands[position] = two_phase.encode_vote_query(name, participants)
             votes[position] = two_phase.CLIENT_ERROR + error[1:]

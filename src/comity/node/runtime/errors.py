@@ -35,5 +35,7 @@ INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, a
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
 TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-BUSY ")
 """The codes of the errors that depend on the state of the cluster, not on the command."""
+NOT_EXECUTED_PREFIXES = (*TRANSIENT_PREFIXES, b"-OOM", b"-NOPERM", b"-NOAUTH")
+"""The codes of the errors with which a node rejects a command before it reaches the log."""
 FORMAT_TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
 """The reply to a command that needs a newer cluster format than the current one."""

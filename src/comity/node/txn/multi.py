@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import starmap
 from typing import cast
 
 from comity.formats import resp
@@ -24,7 +25,7 @@ from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import keys_read
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
-from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD, MOVED, OVERLOADED
+from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD, MOVED, OVERLOADED, TRANSIENT_PREFIXES
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.cross_shard import CrossShardExecutor
 from comity.node.txn.databases import databases_of, groups_of_keyless_commands
@@ -168,7 +169,7 @@ class MultiExec(Commands):
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, limits = connection.multi_commands, self.context.request_limits
         assert queued is not None
-        if info.admission_class == ADDS and (
+        if self._adds_data(info, args) and (
             rejection := self._route(connection.next_database, info, args).oom_rejection()
         ):
             connection.multi_failed = True
@@ -198,6 +199,12 @@ class MultiExec(Commands):
         queued.clear()
         connection.multi_bytes = 0
         return error
+
+    def _adds_data(self, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether `maxmemory` rejects a queued command before it runs."""
+        return info.admission_class == ADDS or (
+            info.runs_script and self.scripts.runner.declares_growth(args)
+        )
 
     def _busy_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Return BUSY if a script on this node has kept a data command's group busy past the threshold."""
@@ -229,7 +236,8 @@ class MultiExec(Commands):
                         return DISCARDED_BECAUSE + busy[1:]
             return ABORTED
         if is_unguarded:
-            return WATCH_FAILED
+            # A client with other watches retries after a null. Any other might take that for success.
+            return resp.null_array(connection.protocol) if watches else WATCH_FAILED
         connection.executing_commands = commands
         self.node_commands.run_after_commit(connection, commands)
         databases = databases_of(self.databases, connection, commands)
@@ -294,10 +302,7 @@ class MultiExec(Commands):
         if any(not self.router.still_owns(number, key) for number, key in watches):
             # A watched key has migrated, so its versions are not comparable.
             return resp.null_array(connection.protocol)
-        if (
-            any(info.admission_class == ADDS for info, _ in commands)
-            and (rejection := group.oom_rejection()) is not None
-        ):
+        if any(starmap(self._adds_data, commands)) and (rejection := group.oom_rejection()) is not None:
             return DISCARDED_BECAUSE + rejection[1:]
         resolved = self._resolve_local_commands(connection, commands, databases)
         if resolved is None:
@@ -430,9 +435,19 @@ class MultiExec(Commands):
         return replies
 
     def _watch(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        """Handle WATCH: record the keys' versions with a linearizable read."""
+        """Handle WATCH: record the keys' versions with a linearizable read.
+
+        After a transient error, EXEC aborts. Any other error is the client's mistake, and changes nothing.
+        """
+        before = connection.unconfirmed_watch
+        connection.begin_watch(args[1:])
+        error = self._read_versions(connection, args)
+        if error is not None and not error.startswith(TRANSIENT_PREFIXES):
+            connection.unconfirmed_watch = before
+        return error
+
+    def _read_versions(self, connection: Connection, args: list[bytes]) -> bytes | None:
         keys, bounds = args[1:], self.context.bounds
-        connection.begin_watch(keys)
         if not connection.watches:
             connection.watch_epoch = max(self.router.swap_epochs.values(), default=0)
         table = self.router.tables[connection.database]

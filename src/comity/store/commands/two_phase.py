@@ -10,7 +10,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.commands.migration import MOVED
@@ -18,7 +18,7 @@ from comity.store.commands.once_parts import earlier_replies, record_replies
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import translate_nulls
-from comity.store.scripts.effects import NEEDS_FORMAT_9, Read, execute_as_of
+from comity.store.scripts.effects import NEEDS_FORMAT_9, Read, are_current, execute_as_of
 from comity.store.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
@@ -177,7 +177,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             txns.prepare(name, PreparedTxn(participants, [], [], [], ctx.now_ms, ctx.index))
             return known
-    elif not all(ctx.unchanged(*watch) for watch in watches):
+    elif not _are_unchanged(ctx, watches):
         no_vote = CHANGED
     else:
         tried = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index)
@@ -212,6 +212,12 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             ctx.changes.locked_keys += writes
     return bulk(_encode(tried.replies))
+
+
+def _are_unchanged(ctx: CommandContext, watches: list[Read]) -> bool:
+    if ctx.format >= WITH_WHOLE_REQUESTS:
+        return are_current(ctx, watches, ctx.now_ms)
+    return all(ctx.unchanged(*watch) for watch in watches)
 
 
 def _format_and_effects(vote: PreparedTxn) -> tuple[int, list[list[bytes]]]:

@@ -155,3 +155,15 @@ def test_every_way_to_create_a_key_wakes_all_its_clients(command, fill, text):
     commands = text.format(jobs=fill.format("jobs"), other=fill.format("other")).split(";")
     assert not any(isinstance(reply, str) for reply in Client(cluster).pipeline(*commands))
     assert all(has_data(client.receive(within_ms=200)) for client in clients)
+
+
+@pytest.mark.parametrize(
+    ("command", "write"), [("BLPOP q:k 0", "RPUSH q:k a"), ("XREAD BLOCK 0 STREAMS q:k 0", "XADD q:k * a 1")]
+)
+def test_client_without_a_replica_can_block_in_an_asynchronous_keyspace(command, write):
+    cluster = started()
+    admin = Client(cluster)
+    assert admin("KEYSPACE CREATE q REPLICATION primary-backup OPTION mode async REPLICAS 2 NODES 2,3") == OK
+    client = blocked(cluster, 1, command)
+    admin(write)
+    assert has_data(client.receive())

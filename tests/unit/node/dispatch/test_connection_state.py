@@ -123,14 +123,14 @@ def test_exec_after_a_failed_watch_does_not_commit(users, database, keys):
     isolate(client, 3000 * users)
     assert client(f"WATCH {keys}", DEADLINE_MS).startswith(("CLUSTERDOWN", "TRYAGAIN"))
     heal(cluster)
-    assert client.pipeline("WATCH other", "MULTI", "SET k lost", "EXEC")[-1].startswith("EXECABORT")
+    assert client.pipeline("MULTI", "SET k lost", "EXEC")[-1].startswith("EXECABORT")
     assert client.pipeline("MULTI", "GET k", "EXEC")[-1] == [None]
 
 
-@pytest.mark.parametrize("remedy", ["WATCH k", "UNWATCH"])
-def test_failed_watch_can_be_repeated_or_withdrawn(remedy):
+@pytest.mark.parametrize(("remedy", "reply"), [("WATCH k", [OK]), ("UNWATCH", [OK]), ("WATCH other", None)])
+def test_failed_watch_must_be_repeated_or_withdrawn(remedy, reply):
     cluster, _, client = cluster_with_follower()
     isolate(client)
     assert client("WATCH k", DEADLINE_MS).startswith("CLUSTERDOWN")
     heal(cluster)
-    assert client.pipeline(remedy, "MULTI", "SET k v", "EXEC")[-1] == [OK]
+    assert client.pipeline(remedy, "MULTI", "SET k v", "EXEC")[-1] == reply

@@ -281,3 +281,15 @@ def test_flush_works_in_every_cross_shard_transaction(cluster, text, replies, si
     assert client.pipeline("FLUSHALL", "MSET keep 1 other 1") == [OK, OK]
     assert client.pipeline(*text.split(";"), "EXEC")[-1] == replies
     assert [Client(cluster, 2, database)("DBSIZE") for database in range(3)] == sizes
+
+
+def test_maxmemory_treats_scripts_as_redis_does_in_a_transaction_and_through_a_proxy():
+    cluster = started()
+    assert Client(cluster)("KEYSPACE CREATE :db1 REPLICAS 1 NODES 3") == OK
+    full = Client(cluster, 3, 1)
+    assert full.pipeline("RPUSH jobs a b", "CONFIG SET :db1:maxmemory 1") == [2, OK]
+    assert full("SET k v").startswith("OOM")
+    cluster.send(3, full.connection, ("MULTI",), ("EVAL", "#!lua\nreturn 1", 0), ("EXEC",))
+    assert [reply.split()[0] for reply in full.receive(3)] == [OK, "OOM", "EXECABORT"]
+    script = "redis.call('SELECT',1)return(redis.call('ZADD','active',1,redis.call('LPOP','jobs')))"
+    assert Client(cluster, 2)(f"EVAL {script} 0") == 1
