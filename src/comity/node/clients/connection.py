@@ -210,7 +210,7 @@ class Connection(msgspec.Struct, eq=False):
     outstanding, because the write or read before them has shown that the local replica is recent enough.
     """
     maybe_executed: list[list[bytes]] = []
-    """The commands in `queue` that were proxied before, and that another node may have executed."""
+    """The requeued commands that an earlier attempt may have executed, at least in part."""
     requeued_count: int = 0
     """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
     serial_reads: bool = False
@@ -326,7 +326,7 @@ class Connection(msgspec.Struct, eq=False):
         queued = {id(args) for args in self.queue} if self.maybe_executed else ()
         self.maybe_executed = [*(args for args in self.maybe_executed if id(args) in queued), *commands]
 
-    def may_have_executed(self, args: list[bytes]) -> bool:
+    def may_have_executed(self, args: Sequence[bytes]) -> bool:
         """Return whether another node may have executed this command, which is compared by identity."""
         return any(args is each for each in self.maybe_executed)
 

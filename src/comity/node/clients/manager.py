@@ -32,7 +32,7 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED
+from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.metrics import Histogram
 from comity.node.runtime.turn import Turn
 
@@ -246,6 +246,8 @@ class ClientManager:
             connection.suppressed_replies -= 1
             return
         if reply[:1] == b"-":
+            if connection.may_have_executed(args):
+                reply = INDETERMINATE
             name = rejected.name if rejected else connection.last_command
             self.sampler.on_error(connection, name, self.context.now_ns, reply, args)
             if not connection.is_uncounted:
@@ -338,6 +340,8 @@ class ClientManager:
                 own_replies = finished
             connection = request.connection
             connection.outstanding -= request.count
+            if failed and connection.maybe_executed:
+                own_replies = _doubting_rejections(request, own_replies)
             if connection.reply_filter is not None:
                 if (filtered := connection.reply_filter(request, own_replies[0])) is None:
                     continue
@@ -535,6 +539,17 @@ class ClientManager:
             self.resumable.pop(connection.number, None)
             self.parked.park(connection)
 
+    def requeue_maybe_executed(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
+        """Requeue and hold commands of a request that may have taken effect, and are safe to repeat. If they
+        are then rejected, the client is told that their outcome is unknown.
+        """
+        connection = request.connection
+        if connection.original_command is not None:  # Its retry would not be recognized.
+            self.deliver_error([request], INDETERMINATE)
+            return
+        connection.mark_maybe_executed(commands)
+        self.requeue_commands(connection, commands, hold=True)
+
     def fail_uncertain_commands(self, databases: Collection[int]) -> None:
         """Answer as indeterminate the requeued commands in these databases that another node may have
         executed. After a swap they would go to a group that cannot recognize them as duplicates.
@@ -641,6 +656,16 @@ class ClientManager:
             assert connection.outstanding or connection.mode == IDLE, (
                 f"connection {connection.number} waits for nothing in mode {connection.mode}"
             )
+
+
+def _doubting_rejections(request: ClientRequest, replies: list[bytes]) -> list[bytes]:
+    """Return `replies`, with the rejection of a command that may have run before changed to indeterminate."""
+    may_have_executed = request.connection.may_have_executed
+    uncertain = {position for position, args in enumerate(request.commands) if may_have_executed(args)}
+    return [
+        INDETERMINATE if position in uncertain and reply.startswith(NOT_EXECUTED_PREFIXES) else reply
+        for position, reply in enumerate(replies)
+    ]
 
 
 def _unsuppressed(connection: Connection, replies: list[bytes]) -> list[bytes]:

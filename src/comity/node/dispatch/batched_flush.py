@@ -56,7 +56,7 @@ class BatchedFlush:
 
     def _restart(self) -> None:
         """Repeat the whole command, because keys have migrated to other groups."""
-        self.clients.requeue_commands(self.request.connection, self.request.commands, hold=True)
+        self.clients.requeue_maybe_executed(self.request, self.request.commands)
 
     def _scan(self, cursor: bytes) -> None:
         self._send([[b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]], self._on_page, pinned=True)

@@ -147,7 +147,7 @@ class ScatterGather(GroupHandle):
             self.clients.parked.requeue_and_park(connection, args)
             return
         if rejection := next(filter(None, refusals), None):
-            self.clients.answer(connection, rejection, info)
+            self.clients.answer(connection, rejection, info, args)
             return
         self._start(
             FanOut(
@@ -394,7 +394,10 @@ class ScatterGather(GroupHandle):
                 )
             ):
                 # The set of groups changed meanwhile. It is safe to repeat the whole command.
-                self.clients.requeue_commands(request.connection, request.commands, hold=True)
+                if request.info.kind == READ or set(replies) == {MOVED}:
+                    self.clients.requeue_commands(request.connection, request.commands, hold=True)
+                else:
+                    self.clients.requeue_maybe_executed(request, request.commands)
                 return
         error = error_of(replies, writes=request.info.kind != READ)
         self.clients.deliver([request], [error or fan_out.merge(fan_out, self.router)])

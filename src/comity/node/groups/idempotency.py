@@ -8,7 +8,7 @@ from comity.formats.resp import OK
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import INDETERMINATE, MOVED
+from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.client_sessions import UNKNOWN_CLIENT
 from comity.store.commands import two_phase
@@ -18,16 +18,6 @@ IDEMPOTENT_COMMANDS = frozenset(command.name for command in two_phase.COMMANDS)
 """The names of the two-phase commit commands, which are safe to send repeatedly."""
 UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
-NOT_EXECUTED_PREFIXES = (
-    b"-TRYAGAIN",
-    b"-CLUSTERDOWN",
-    b"-LOADING",
-    b"-MISCONF",
-    b"-OOM",
-    b"-NOPERM",
-    b"-NOAUTH",
-)
-"""The prefixes of the errors with which a node rejects a command before it reaches the log."""
 NODE_CLIENT_PREFIX = b"node:"
 """The prefix of the client IDs that nodes generate."""
 MAX_WRAPPED_WRITES = 16

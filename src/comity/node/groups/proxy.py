@@ -229,8 +229,10 @@ class GroupProxy(RemoteGroup):
             run.connection.written |= relayed.written
         elif relayed.written is None and run.mode == LOG:
             self._assume_write(run.connection, relayed.token)
-        if inflight.retried and inflight.swap_epoch != self.swap_epoch and run.mode == LOG:
-            # The database's new group could not recognize commands that an earlier attempt has executed.
+        # A blocking command or COMITY.AT would be repeated without its request ID.
+        loses_id = inflight.client_ids and (run.finish or run.connection.original_command)
+        if inflight.retried and run.mode == LOG and (loses_id or inflight.swap_epoch != self.swap_epoch):
+            # The new group could not recognize commands that an earlier attempt has executed.
             replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]
         if replies[-1] == MOVED and run.finish is None:
             # The two nodes have different catalogue versions. Hold the commands until they agree.

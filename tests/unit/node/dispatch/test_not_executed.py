@@ -1,0 +1,113 @@
+"""An error that says "nothing was done" is true of every attempt and every part of its command."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+from comity.node.groups.proxy import GroupProxy
+from comity.node.runtime import messages
+from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, OVERLOADED
+
+DEADLINE_MS = 7000
+
+
+def answer_proxied(proxy, replies):
+    """Answer a proxy's only request in place of its replica."""
+    ((number, inflight),) = proxy.requests.items()
+    relayed = messages.Relayed(proxy.context.incarnation, number, replies, b"")
+    proxy.on_message(inflight.target, messages.KIND_RELAYED, messages.encode(relayed))
+
+
+def reject_from_now_on(host, monkeypatch, error):
+    def refresh(group, ignores_scripts=False):
+        group.cached_rejections, group.admission_epoch = (error,) * 5, -1
+
+    monkeypatch.setattr(host.admission, "refresh_rejections", refresh)
+    host.context.admission_epoch += 1
+
+
+def retried_request(command):
+    """Return a client whose proxied command has been sent a second time, and the proxy that holds it."""
+    cluster = started()
+    client = Client(cluster)
+    assert client.pipeline("KEYSPACE CREATE far REPLICAS 2 NODES 2,3", "RPUSH far:l a b c") == [OK, 3]
+    proxy = cluster.hosts[1].router.tables[0].route_key(b"far:l")
+    assert isinstance(proxy, GroupProxy)
+    cluster.cut = {(2, 1), (3, 1)}
+    client.send(command)
+    cluster.run(5)
+    cluster.cut = {(1, 2), (1, 3)}
+    proxy.on_peer_lost(next(iter(proxy.requests.values())).target, gone=False)
+    cluster.turn(1)
+    cluster.cut = set()
+    return client, proxy
+
+
+@pytest.mark.parametrize("error", [b"-BUSY script\r\n", NO_QUORUM])
+def test_rejected_retry_of_a_proxied_write_is_indeterminate(error):
+    client, proxy = retried_request("LPOP far:l")
+    answer_proxied(proxy, [error])
+    client.cluster.turn(1)
+    assert client.receive()[0].startswith("INDETERMINATE")
+    assert client("LLEN far:l") == 2
+
+
+@pytest.mark.parametrize("error", [HELD, OVERLOADED])
+def test_rerouted_retry_of_a_proxied_write_that_cannot_run_is_indeterminate(error, monkeypatch):
+    client, proxy = retried_request("LPOP far:l")
+    answer_proxied(proxy, [MOVED])
+    reject_from_now_on(client.cluster.hosts[1], monkeypatch, error)
+    client.cluster.turn(1)
+    assert client.receive(1, DEADLINE_MS)[0].startswith("INDETERMINATE")
+
+
+@pytest.mark.parametrize("command", ["LPOP far:l", "BLPOP far:l 0", "COMITY.AT linearizable LPOP far:l"])
+def test_rerouted_retry_of_a_proxied_write_is_not_executed_twice(command):
+    client, proxy = retried_request(command)
+    answer_proxied(proxy, [MOVED])
+    client.cluster.turn(1)
+    (reply,) = client.receive()
+    assert reply == b"a" if command.startswith("LPOP") else reply.startswith("INDETERMINATE")
+    assert client("LLEN far:l") == 2
+
+
+@pytest.mark.parametrize("error", [HELD, OVERLOADED])
+@pytest.mark.parametrize("command", ["FLUSHALL", "FLUSHDB"])
+def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(command, error, monkeypatch):
+    cluster = started(1)
+    client, host = Client(cluster), cluster.hosts[1]
+    assert client("KEYSPACE ALTER default SHARDS 2") == OK
+    cluster.run(500)
+    assert client("MSET " + " ".join(f"k{n} v" for n in range(20))) == OK
+    cluster.run(10)
+    moved = host.router.tables[0].default_owner.groups[1]
+    submit = type(moved).submit
+
+    def submit_or_reject(self, request):
+        if self is moved:
+            reject_from_now_on(host, monkeypatch, error)
+            host.clients.answer(request.connection, MOVED)
+        else:
+            submit(self, request)
+
+    monkeypatch.setattr(type(moved), "submit", submit_or_reject)
+    assert client(command, DEADLINE_MS).startswith("INDETERMINATE")
+    monkeypatch.undo()
+    assert 0 < client("DBSIZE") < 20
+
+
+def test_starting_node_executes_no_write_behind_one_that_got_loading():
+    cluster = started()
+    cluster.kill(3)
+    cluster.elect()
+    cluster.cut = {(1, 3), (2, 3)}
+    cluster.start(3)
+    cluster.run(10)
+    client = Client(cluster, 3)
+    client.send("INCR a:count", "INCR count", "PING")
+    cluster.cut = set()
+    first, second, third = client.receive(3)
+    assert first.startswith("LOADING")
+    assert (second, third) == (first, b"PONG")
+    assert Client(cluster)("GET count") is None
