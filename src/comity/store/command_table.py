@@ -32,7 +32,7 @@ from comity.store.commands import (
     transfers,
     two_phase,
 )
-from comity.store.scripts import effects
+from comity.store.scripts import effects, listings
 from comity.store.types import (
     bitmaps,
     blocking,
@@ -108,6 +108,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
             *effects.COMMANDS,
             *eviction.COMMANDS,
             *excerpts.COMMANDS,
+            *listings.COMMANDS,
             *migration.COMMANDS,
             *patches.COMMANDS,
             *session_export.COMMANDS,

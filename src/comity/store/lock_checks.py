@@ -13,6 +13,7 @@ from comity.store.commands.migration import READ_KEYS
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import VERSIONS
 from comity.store.scripts.effects import decode_effects as effects_of
+from comity.store.scripts.listings import LIST_KEYS
 from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS
 from comity.store.txn_table import TxnTable
 
@@ -54,6 +55,8 @@ def key_accesses(args: list[bytes], cluster_format: int = WITH_DATABASES) -> Ite
         yield args[1:], False
     elif name in INTERNAL_READS:
         yield keys_of(INTERNAL[name], args), False
+    elif name == LIST_KEYS:
+        yield None, False
     elif name == EVICT:
         yield args[1::2], True
     elif name in TABLE:

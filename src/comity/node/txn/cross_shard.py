@@ -36,9 +36,11 @@ from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
 from comity.store.commands.databases import names_database
 from comity.store.commands.transfers import DEPART
+from comity.store.layout import HASH_BYTES
 from comity.store.scripts.database_overlay import DatabaseOverlay, parse_transfer
 from comity.store.scripts.effects import Read, with_format_check
 from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome
+from comity.store.scripts.listings import Listing, as_read, decode_listed_keys, encode_list_keys
 from comity.store.scripts.overlay import OUTGROWN
 
 PUBLISH_COMMANDS = names_with_flag("publishes")
@@ -99,6 +101,11 @@ class CrossShardRequest(msgspec.Struct, eq=False):
 
 def _reply_ok(_: list[bytes]) -> bytes:
     return resp.OK
+
+
+def _store_keys(state: CrossShardRequest, database: int, keys: list[bytes], reply: bytes) -> None:
+    assert state.fetched is not None
+    state.fetched[database].add(keys, reply.partition(b"\r\n")[2][:-2])
 
 
 @dataclass(eq=False)
@@ -251,9 +258,38 @@ class CrossShardExecutor(Commands):
         state.pending_fetches = len(parts)
         for group, database, group_keys in parts.values():
             command = self._fetch_command(state, database, group_keys)
-            submit_or_fail(group, [command], partial(self._on_fetched, state, database, group_keys))
+            store = partial(_store_keys, state, database, group_keys)
+            submit_or_fail(group, [command], partial(self._on_fetched, state, store))
         if not parts:
             self._speculate(state)
+
+    def _fetch_listings(self, state: CrossShardRequest, fetched: FetchedDatabases) -> None:
+        """Ask for each missing listing in all the groups that its command covers outside a script."""
+        info_of, tables = self.admission.command_index.by_name, self.router.tables
+        parts = [
+            (database, listing, group)
+            for database, keys in fetched.items()
+            for listing, args in keys.missing_listings.items()
+            for group in tables[database].groups_covered(info_of[args[0].upper()], args)
+        ]
+        rejection = self.databases.first_creation_rejection(database for database, _, _ in parts)
+        if self._reject(state, rejection or self.coordinator.rejection([group for _, _, group in parts])):
+            self._release(state)
+            return
+        state.pending_fetches, limit = len(parts), self.context.request_limits.transaction_bytes
+        for keys in fetched.values():
+            keys.missing_listings.clear()
+
+        def store(database: int, listing: Listing, number: int, reply: bytes) -> None:
+            listed = decode_listed_keys(reply)
+            if number in self.router.migration_sources:
+                owns = partial(self.router.still_owns, number)
+                listed.places = [place for place in listed.places if owns(place[HASH_BYTES:])]
+            fetched[database].listings.setdefault(listing, {})[number] = listed
+
+        for database, listing, group in parts:
+            done = partial(self._on_fetched, state, partial(store, database, listing, group.number))
+            submit_or_fail(group, [encode_list_keys(limit, state.catalogue_version, listing)], done)
 
     def _fetch_command(self, state: CrossShardRequest, database: int, keys: list[bytes]) -> list[bytes]:
         """Return the command that fetches keys from one group. From cluster format version 8 on, it fetches
@@ -287,15 +323,14 @@ class CrossShardExecutor(Commands):
         return rejection is not None
 
     def _on_fetched(
-        self, state: CrossShardRequest, database: int, keys: list[bytes], replies: list[bytes]
+        self, state: CrossShardRequest, store: Callable[[bytes], None], replies: list[bytes]
     ) -> None:
-        """Store the keys fetched from one group, and execute the request once all groups have replied."""
+        """Pass one group's reply to `store`, and execute the request once all groups have replied."""
         state.pending_fetches -= 1
-        assert state.fetched is not None
         if replies[0][:1] == b"$":
             state.fetched_bytes += len(replies[0])
             self._fetched_bytes += len(replies[0])
-            state.fetched[database].add(keys, replies[0].partition(b"\r\n")[2][:-2])
+            store(replies[0])
             room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
             if self._fetched_bytes > room:
                 state.error = OVERLOADED
@@ -351,7 +386,7 @@ class CrossShardExecutor(Commands):
         run = partial(self._run, state, fetched)
         if not state.is_long:
             overlay, reply, outcomes = run()
-            if overlay.abort_reason != OUTGROWN or fetched.keys_to_fetch():
+            if overlay.abort_reason != OUTGROWN or fetched.is_incomplete:
                 self._conclude(state, overlay, reply, outcomes)
                 return
         state.is_long = True
@@ -411,13 +446,15 @@ class CrossShardExecutor(Commands):
         """Act on the result of an execution, as `_speculate` describes."""
         fetched, request = state.fetched, state.request
         assert fetched is not None
-        if missing := fetched.keys_to_fetch():
+        if fetched.is_incomplete:
             # `FetchedKeys` bounds the rounds that fetch rows.
-            state.fetch_rounds += any(keys.missing_keys for keys in fetched.values())
+            state.fetch_rounds += any(keys.missing_keys or keys.missing_listings for keys in fetched.values())
             if state.fetch_rounds > MAX_FETCH_ROUNDS:
                 self.clients.deliver([request], [TOO_MANY_FETCH_ROUNDS])
-            else:
+            elif missing := fetched.keys_to_fetch():
                 self._fetch(state, missing)
+            else:
+                self._fetch_listings(state, fetched)
             return
         if overlay.abort_reason:
             self.clients.deliver([request], [overlay.abort_reason])
@@ -444,6 +481,13 @@ class CrossShardExecutor(Commands):
             part.commands += commands
             if needs_memory and commands and commands[0][0] not in (b"DEL", DEPART):
                 growing.append(group)
+        for keys in fetched.values():
+            for listing, results in keys.listings.items():
+                for number, result in results.items():
+                    groups[number] = self.router.serving_handle(number)
+                    part = parts.setdefault(number, TxnParticipant())
+                    part.watches.append(as_read(listing, result.digest))
+                    part.commands.append([b"DBSIZE"])  # It locks the whole group until the commit.
         for part in parts.values():
             if part.commands:
                 part.watches = with_format_check(part.watches, overlay.format, not needs_memory)

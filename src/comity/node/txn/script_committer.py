@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, REROUTED, ClientRequest, Connection
 from comity.node.dispatch.blocking import BlockedClients
@@ -32,6 +32,7 @@ from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.script_clock import ScriptClock
 from comity.node.txn.script_databases import (
     NEEDS_CATALOGUE,
+    NEEDS_CURRENT_REPLICA,
     NEEDS_OTHER_DATABASE,
 )
 from comity.node.txn.script_pipeline import peek_script, return_script, take_script
@@ -54,6 +55,7 @@ SCRIPT_CONTENTION_ERROR = (
     b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
     b"try again\r\n"
 )
+NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
 MIN_REPLIES_SENT_FIRST = 8
@@ -66,6 +68,7 @@ MIN_ATTEMPTS = 6
 """The number of attempts that a script gets even if the request deadline has passed."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
 """How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
+CATCH_UP_REASONS = (NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA)
 
 
 @dataclass(eq=False)
@@ -241,6 +244,13 @@ class ScriptCommitter(Commands):
         queue.on_completed(pop)
         self._schedule(number)
 
+    def _new_overlay(self, group: LogReplicaBase) -> Overlay:
+        """Return an overlay for a run that the log will validate."""
+        overlay = self._clock.new_overlay(group)
+        if (overlay.format if overlay.has_fixed_format else self.context.format) >= WITH_VALIDATED_LISTINGS:
+            overlay.listings = {}
+        return overlay
+
     def _speculate(
         self, group: LogReplicaBase, queue: SpeculationQueue, items: list[SpeculativeRequest]
     ) -> None:
@@ -258,7 +268,7 @@ class ScriptCommitter(Commands):
         below.prefetch(
             [element for item in items for element in item.footprint if isinstance(element, bytes)]
         )
-        overlay = self._clock.new_overlay(group)
+        overlay = self._new_overlay(group)
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
         split = any(item.conflicts for item in items)
@@ -281,13 +291,13 @@ class ScriptCommitter(Commands):
             else:
                 continue
             _execute_on_overlay(item, overlay)
-            if overlay.abort_reason in (OUTGROWN, NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE):
+            if overlay.abort_reason in (OUTGROWN, NEEDS_OTHER_DATABASE, *CATCH_UP_REASONS):
                 if item.is_pipelined:
                     self._requeue([item])
                 elif overlay.abort_reason == NEEDS_OTHER_DATABASE:
                     self._run_across_databases(group, item)
-                elif overlay.abort_reason == NEEDS_CATALOGUE:
-                    self._catch_up_and_retry(group, item)
+                elif overlay.abort_reason in CATCH_UP_REASONS:
+                    self._catch_up_and_retry(group, item, overlay.abort_reason)
                 else:
                     item.is_long, item.footprint = True, frozenset()
                     waiting.appendleft(item)
@@ -295,11 +305,11 @@ class ScriptCommitter(Commands):
             connection = item.request.connection
             size += overlay.written_bytes + len(item.reply) + item.request.size * item.is_pipelined
             footprint = {*overlay.touched_keys, *item.footprint, connection.number}
-            conflict_set = (
-                merge_overlapping(by_key, footprint if item.conflicts else {*footprint, None})
-                if split
-                else combined
-            )
+            conflict_set = combined
+            if split:  # A listing or a flush links all requests.
+                links_all = overlay.listing_count or overlay.all_keys_deleted
+                links = by_key if links_all else () if item.conflicts else (None,)
+                conflict_set = merge_overlapping(by_key, {*footprint, *links})
             conflict_set.add(position, item, overlay.effects, footprint)
             position += 1
             if overlay.is_budget_spent:
@@ -330,8 +340,10 @@ class ScriptCommitter(Commands):
             request.connection, request.info, keys, item.execute, item.requeue, watches, database
         )
 
-    def _catch_up_and_retry(self, group: GroupHandle, item: SpeculativeRequest) -> None:
-        """Queue a request again once this node knows all the databases that its FLUSHALL must empty."""
+    def _catch_up_and_retry(self, group: GroupHandle, item: SpeculativeRequest, reason: bytes) -> None:
+        """Queue a request again once this node has caught up with the metadata group, or with the request's
+        own group, as `reason` demands.
+        """
         catalogue_version = self.context.catalogue_version
 
         def done(error: bytes | None) -> None:
@@ -340,11 +352,19 @@ class ScriptCommitter(Commands):
             elif error is HELD or self.context.catalogue_version != catalogue_version:
                 self._requeue([item])  # Its keys may have a new owner.
             else:
-                item.is_caught_up = True
+                item.is_caught_up |= reason == NEEDS_CATALOGUE
+                item.is_replica_current |= reason == NEEDS_CURRENT_REPLICA
                 self._queues.setdefault(group.number, SpeculationQueue()).incoming.appendleft(item)
                 self._schedule(group.number)
 
-        self.cross_shard.databases.catch_up_for_script(done)
+        def on_applied(replies: list[bytes]) -> None:
+            error = HELD if replies[0] == HELD else NOT_CAUGHT_UP
+            done(error if replies[0][:1] == b"-" else None)
+
+        if reason == NEEDS_CATALOGUE:
+            self.cross_shard.databases.catch_up_for_script(done)
+        else:  # Unlike a linearizable read, an empty entry works in every replication mode.
+            submit(group, [encode_effects([], [], 0)], on_applied)
 
     def peek_call(
         self, group: GroupHandle, connection: Connection
@@ -398,7 +418,7 @@ class ScriptCommitter(Commands):
                 return HELD
             if group.swap_epoch != swap_epoch:
                 return HELD
-            overlay = overlay or self._clock.new_overlay(group)
+            overlay = overlay or self._new_overlay(group)
             if overlay.underlying is not below or group.installing_snapshot:
                 return STALE
             self._expect_commit(overlay, len(overlay.effects), overlay.written_bytes)
@@ -423,8 +443,8 @@ class ScriptCommitter(Commands):
                 self._retry(queue, [item])
             elif overlay.abort_reason == NEEDS_OTHER_DATABASE:
                 self._run_across_databases(group, item)
-            elif overlay.abort_reason == NEEDS_CATALOGUE:
-                self._catch_up_and_retry(group, item)
+            elif overlay.abort_reason in CATCH_UP_REASONS:
+                self._catch_up_and_retry(group, item, overlay.abort_reason)
             else:
                 conflict_set = ConflictSet()
                 footprint = {*overlay.touched_keys, item.request.connection.number}
@@ -475,7 +495,9 @@ class ScriptCommitter(Commands):
         """
         watches = [watch for item in conflict_set.items.values() for watch in item.watches]
         reads = [overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)]
-        return [*watches, *(map(ignoring_deletions, reads) if overlay.format >= WITH_DATABASES else reads)]
+        if overlay.format >= WITH_DATABASES:
+            reads = [*map(ignoring_deletions, reads)]
+        return [*watches, *reads, *(overlay.listings or ())]
 
     def _on_applied(
         self, group: LogReplicaBase, proposed_ms: int, conflict_set: ConflictSet, results: list[bytes]
@@ -508,6 +530,8 @@ class ScriptCommitter(Commands):
             for words in conflict_set.publications:
                 self.publisher.publish(words)
         else:
+            for item in items:
+                item.is_replica_current = True
             self._retry(queue, items)
             queue.conflicted.append(conflict_set)
         self._schedule(number)
@@ -546,7 +570,10 @@ def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
     if item.watches and not all(overlay.underlying.unchanged(*watch) for watch in item.watches):
         # This is final, also if the batch has to run again.
         item.watches, item.execute = (), lambda _: resp.null_array(item.request.connection.protocol)
+    listing_count = overlay.listing_count
     item.reply = item.execute(overlay)
+    if overlay.listing_count > listing_count and overlay.listings is None and not item.is_replica_current:
+        overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA
     if overlay.script_flushed_all and not item.is_caught_up:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CATALOGUE
     if overlay.abort_reason:

@@ -1,6 +1,6 @@
-"""SELECT, MOVE, COPY, FLUSHDB and FLUSHALL in a script that runs on one group.
+"""The commands that may need other groups, such as SELECT, FLUSHDB or KEYS, in a script on one group.
 
-A script starts on the group that owns its keys. If it turns out to need another database, that attempt is
+A script starts on the group that owns its keys. If it turns out to need another group, that attempt is
 discarded, and `CrossShardExecutor` runs the script again.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.databases import Databases
 from comity.node.groups.base import GroupHandle
@@ -24,6 +24,8 @@ NEEDS_OTHER_DATABASE = b"-ERR the script needs another database, and will run ag
 """The `Overlay.abort_reason` of a discarded attempt. No client sees it."""
 NEEDS_CATALOGUE = b"-ERR the script needs the current list of databases, and will run again\r\n"
 """Likewise for an attempt that ran FLUSHALL before this node had caught up with the metadata group."""
+NEEDS_CURRENT_REPLICA = b"-ERR the script needs the current list of keys, and will run again\r\n"
+"""Likewise for an attempt that listed keys on a replica that may lag, if the log cannot validate that."""
 FLUSHALL_UNSUPPORTED = (
     b"-ERR a script on a named keyspace cannot run FLUSHALL across databases or keyspaces; use FLUSHDB\r\n"
 )
@@ -43,6 +45,26 @@ def call_on_one_group(
         return None
     elif isinstance(error := parse_transfer(args, selected, parse_index), bytes):
         return error
+    overlay.abort_reason = NEEDS_OTHER_DATABASE
+    return NEEDS_OTHER_DATABASE
+
+
+def list_on_one_group(
+    databases: Databases, group: GroupHandle, overlay: Overlay, args: list[bytes]
+) -> bytes | None:
+    """Return None if `group` has all the keys that a command such as KEYS covers. Otherwise abort the run.
+
+    Before format 10, a listing cannot span groups. As in a transaction, it then leaves out the named
+    keyspaces unless its pattern names one.
+    """
+    table = databases.router.tables[databases.router.database_of(group.number)]
+    info = databases.admission.command_index.by_name[args[0].upper()]
+    if databases.context.format >= WITH_VALIDATED_LISTINGS:
+        owner = table.common_group(table.groups_covered(info, args))
+    else:
+        owner = table.route_in_transaction(info, args)
+    if owner is group:
+        return None
     overlay.abort_reason = NEEDS_OTHER_DATABASE
     return NEEDS_OTHER_DATABASE
 

@@ -5,14 +5,14 @@ Nothing here is replicated. `script_committer` and `cross_shard` commit the writ
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_TRANSACTIONS
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.additions import adds_data
@@ -28,8 +28,10 @@ from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.script_cache import ScriptCache
 from comity.node.txn.script_databases import (
     DATABASE_COMMANDS,
+    NEEDS_OTHER_DATABASE,
     call_on_one_group,
     flush_on_one_group,
+    list_on_one_group,
 )
 from comity.node.txn.script_memory import OomCheck, declares_growth
 from comity.store import replies
@@ -38,6 +40,7 @@ from comity.store.commands.arguments import recurring_integer
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.errors import CommandError
 from comity.store.scripts.fast_calls import with_fast_path
+from comity.store.scripts.listings import LISTING_COMMANDS
 from comity.store.scripts.lua import (
     LONG_SCRIPT_LIMITS,
     SHORT_SCRIPT_LIMITS,
@@ -45,7 +48,7 @@ from comity.store.scripts.lua import (
     Program,
     ScriptError,
 )
-from comity.store.scripts.overlay import OUTGROWN, Overlay
+from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, OUTGROWN, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 KEY_OUTSIDE_SHARD = (
@@ -210,11 +213,25 @@ class ScriptRunner(Commands):
                 overlay.script_flushed_all |= name == b"FLUSHALL" and self.context.format >= WITH_DATABASES
                 if on_one_group and (reply := flush_on_one_group(self.databases, group, overlay, name)):
                     return reply
-            if only is None and on_one_group:
-                of_key = table.route_key
-                if any(of_key(key) is not group for key in keys_of(command, words)):
-                    return KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
-            return overlay.call(words, command)
+            if only is not None or not on_one_group:
+                return overlay.call(words, command)
+            if name in LISTING_COMMANDS and (
+                reply := list_on_one_group(self.databases, group, overlay, words)
+            ):
+                return reply
+            reply = check_owner(keys_of(command, words)) or overlay.call(words, command)
+            return (name in COMMANDS_READING_UNDECLARED_KEYS and check_owner(overlay.touched_keys)) or reply
+
+        def check_owner(keys: Iterable[bytes]) -> bytes | None:
+            """Abort the run if another group owns one of the keys, and return the reason."""
+            if all(table.route_key(key) is group for key in keys):
+                return None
+            can_span_groups = self.context.format >= WITH_TRANSACTIONS and not connection.on_cluster_port
+            error = KEY_OUTSIDE_SHARD % group.keyspace_name.encode()
+            overlay.abort_reason = overlay.abort_reason or (
+                NEEDS_OTHER_DATABASE if can_span_groups else error
+            )
+            return overlay.abort_reason
 
         def is_permitted(words: list[bytes]) -> bool | None:
             """Return whether the client's ACLs allow a command, or None if it is unknown or has the wrong

@@ -50,6 +50,8 @@ class SpeculativeRequest(msgspec.Struct, eq=False):
     """Whether the request has to run in slices; see `long_scripts`."""
     is_caught_up: bool = False
     """Whether this node has caught up with the metadata group since the request arrived."""
+    is_replica_current: bool = False
+    """Whether the replica has applied every write that was acknowledged before the request arrived."""
     is_pipelined: bool = False
     """Whether the request was taken from its connection's queue behind another; see `script_pipeline`."""
 

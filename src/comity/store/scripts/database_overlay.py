@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.resp import OK, integer
+from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
 from comity.store import replies
 from comity.store.command import Command
 from comity.store.commands.arguments import syntax_error
@@ -14,7 +14,9 @@ from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.transfers import MOVE_FROM
 from comity.store.commands.two_phase import FLUSH_COMMANDS
+from comity.store.errors import CommandError
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
+from comity.store.scripts.listings import LISTING_COMMANDS, listing_of
 from comity.store.scripts.overlay import Overlay
 
 ParseIndex = Callable[[bytes], int | bytes]
@@ -26,6 +28,10 @@ GroupOfKey = Callable[[int, bytes], int]
 """Returns the number of the group that owns a key, given its database and its name."""
 
 SAME_OBJECT = b"-ERR source and destination objects are the same\r\n"
+LISTING_NEEDS_FINALIZE = (
+    b"-CROSSSLOT a script can list or count the keys of several shards only after `comity upgrade finalize`: "
+    b"nothing was done\r\n"
+)
 
 
 class KeyTransfer(NamedTuple):
@@ -118,6 +124,8 @@ class DatabaseOverlay(Overlay):
             return self._transfer(args)
         if self._is_flush(args):
             return self._flush(args)
+        if args[0].upper() in LISTING_COMMANDS:
+            return self._list(args)
         return self._with_abort_reason(self._overlay_of(self._selected).call(args, command))
 
     def execute_in_transaction(self, args: list[bytes]) -> bytes:
@@ -125,12 +133,39 @@ class DatabaseOverlay(Overlay):
             return self._transfer(args)
         if self._is_flush(args):
             return self._flush(args)
+        if args[0].upper() in LISTING_COMMANDS:
+            return self._list(args)
         return self._with_abort_reason(self._overlay_of(self._selected).execute_in_transaction(args))
 
     def _with_abort_reason(self, reply: bytes) -> bytes:
         """Return a command's reply. If the command has aborted its database's overlay, abort the request."""
         self.abort_reason = self.abort_reason or self._overlay_of(self._selected).abort_reason
         return reply
+
+    def _list(self, args: list[bytes]) -> bytes:
+        """Execute one of the `LISTING_COMMANDS` on the keys that the groups have listed. If they have not
+        been asked yet, they will be, and the request runs again.
+        """
+        if self.format < WITH_VALIDATED_LISTINGS:
+            self.abort_reason = self.abort_reason or LISTING_NEEDS_FINALIZE
+            return LISTING_NEEDS_FINALIZE
+        fetched, overlay = self._fetched[self._selected], self._overlay_of(self._selected)
+        try:
+            listing = listing_of(args, self.now_ms)
+        except CommandError as error:
+            return replies.error(error.text)
+        if listing not in fetched.listings:
+            fetched.missing_listings[listing] = args
+        by_group, flushed = fetched.listings.get(listing, {}), self.flushed_groups
+        results = [result for number, result in by_group.items() if number not in flushed]
+        if listing.pattern is not None:
+            fetched.show(listing, results)
+            return self._with_abort_reason(overlay.call(args))
+        count = sum([result.digest for result in results])
+        for key, cell in overlay.dirty.items():
+            was_counted = fetched.version(key)[0] and self._group_of_key(self._selected, key) not in flushed
+            count += (cell[0] is not None) - bool(was_counted)
+        return integer(count)
 
     def _is_flush(self, args: list[bytes]) -> bool:
         """Return whether a command is a flush that two-phase commit can isolate in this cluster format."""
@@ -181,6 +216,6 @@ class DatabaseOverlay(Overlay):
         """Return the reads and writes of each database. They are valid only if no keys remain to be fetched
         afterwards.
         """
-        if self.abort_reason or self._fetched.keys_to_fetch():
+        if self.abort_reason or self._fetched.is_incomplete:
             return {}
         return {database: recorder.outcome() for database, recorder in self._recorders.items()}

@@ -11,11 +11,12 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS, WITH_WHOLE_REQUESTS
 from comity.store.command import command
 from comity.store.commands.arguments import integer
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
+from comity.store.scripts.listings import LISTING, is_listing_current
 from comity.store.scripts.merged_appends import execute_merging_appends
 from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, has_pushes, merge_pushes
 
@@ -49,12 +50,15 @@ def encode_effects(reads: Sequence[Read], commands: Sequence[Sequence[bytes]], n
     return [b"COMITY.EFFECTS", _encode(reads), _encode(commands), b"%d" % now_ms]
 
 
-def decode_effects(args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
-    """Return the keys read and the write commands of COMITY.EFFECTS, or empty lists if it is malformed."""
+def decode_effects(args: list[bytes]) -> tuple[list[bytes] | None, list[list[bytes]]]:
+    """Return the keys read and the write commands of COMITY.EFFECTS, or empty lists if it is malformed. The
+    keys are None if the run has listed keys, and so depends on all of them.
+    """
     try:
-        return [read[0] for read in _decode_reads(args[1])], _decode_commands(args[2])
+        reads, commands = _decode_reads(args[1]), _decode_commands(args[2])
     except (msgspec.MsgspecError, IndexError):
         return [], []
+    return None if any(read[2] == LISTING for read in reads) else [read[0] for read in reads], commands
 
 
 def ignoring_deletions(read: Read) -> Read:
@@ -88,6 +92,9 @@ def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bo
         if deleted == ANY_DELETION:
             cell = ctx.dirty.get(key) or ctx.load(key)
             if cell[0] is not None and not 0 < cell[2] <= tried_ms:
+                return False
+        elif deleted == LISTING and ctx.format >= WITH_VALIDATED_LISTINGS:
+            if not is_listing_current(ctx, key, version):
                 return False
         elif deleted != NEEDS_FORMAT_9 and not ctx.unchanged(key, version, deleted):
             return False

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterator, Sequence
+from heapq import merge
 from typing import NamedTuple
 
 import msgspec
@@ -17,12 +19,14 @@ from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.expired_sessions import ExpiredSessions
-from comity.store.layout import ABSENT, Cell
+from comity.store.layout import ABSENT, HASH_BYTES, Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.scripts.effects import Read
+from comity.store.scripts.listings import ListedKeys, Listing
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.partial_rows import PartialRows
 from comity.store.values.rows import LAST_ROW, ROW_BITS
+from comity.store.values.value import KINDS, new_value
 
 _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 
@@ -50,7 +54,15 @@ class FetchedKeys(CommandContext):
     has not been fetched, so that the command can be retried with it.
     """
 
-    __slots__ = ("excerpts", "missing_keys", "partial_rows", "versions")
+    __slots__ = (
+        "_shown",
+        "excerpts",
+        "listings",
+        "missing_keys",
+        "missing_listings",
+        "partial_rows",
+        "versions",
+    )
 
     has_all_keys = False
 
@@ -67,6 +79,11 @@ class FetchedKeys(CommandContext):
         """For each fetched key, the (version, last deletion) that it had in its own group."""
         self.missing_keys: dict[bytes, None] = {}
         """The keys that were accessed but have not been fetched, as an ordered set."""
+        self.listings: dict[Listing, dict[int, ListedKeys]] = {}
+        """The results of the fetched listings, by group number."""
+        self.missing_listings: dict[Listing, list[bytes]] = {}
+        """The listings that were needed but have not been fetched, each with a command that needs it."""
+        self._shown: tuple[Cell, Sequence[list[bytes]]] = ABSENT, ()
         self.rows = self.partial_rows = PartialRows(_CACHE_BYTES)
         self.rows.set_inline_limit(limits.node_entries)
         self.excerpts: dict[bytes, _PartialValue] = {}
@@ -126,11 +143,17 @@ class FetchedKeys(CommandContext):
             self.missing_keys[key] = None
         return ABSENT
 
+    def show(self, listing: Listing, results: Sequence[ListedKeys]) -> None:
+        """Make `walk` yield the results of a listing. Their values are placeholders of the listed type."""
+        kind = next((kind for kind in KINDS.values() if kind.name == listing.type_name), None)
+        cell = b"" if kind is None else new_value(kind, self.rows), 0, 0
+        self._shown = cell, [result.places for result in results]
+
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """Yield nothing: this view holds only the keys fetched for the script, so it cannot list the
-        database.
-        """
-        return iter(())
+        """Yield the keys that were last passed to `show`."""
+        (cell, lists), start = self._shown, position.to_bytes(HASH_BYTES, "big")
+        rests = [map(places.__getitem__, range(bisect_left(places, start), len(places))) for places in lists]
+        return ((place, cell) for place in merge(*rests))
 
 
 Outcome = list[tuple[bytes, Read, list[list[bytes]]]]
@@ -153,6 +176,11 @@ class FetchedDatabases(dict[int, FetchedKeys]):
     def keys_to_fetch(self) -> list[tuple[int, bytes]]:
         """Return the (database, key) pairs that must be fetched before the request can run."""
         return [(database, key) for database, fetched in self.items() for key in fetched.keys_to_fetch()]
+
+    @property
+    def is_incomplete(self) -> bool:
+        """Whether the last run needed keys or listings that have not been fetched."""
+        return any(fetched.missing_listings or fetched.keys_to_fetch() for fetched in self.values())
 
 
 class OutcomeRecorder:

@@ -19,7 +19,9 @@ from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
 from comity.store.batches import SET_SPELLINGS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
+from comity.store.commands.keys import scan_options
 from comity.store.context import CommandContext
+from comity.store.cursors import parse_cursor
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError, LimitError
 from comity.store.execution import execute_guarded, execute_nested
@@ -27,6 +29,7 @@ from comity.store.layout import ABSENT, Cell
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
+from comity.store.scripts.listings import LISTING_COMMANDS, as_read, digest_of, listing_of
 from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
@@ -113,6 +116,9 @@ class Overlay(CommandContext):
         "effects",
         "hard_limits",
         "has_publications",
+        "initial_key_count",
+        "listing_count",
+        "listings",
         "needs_memory",
         "reads",
         "revalidates",
@@ -130,7 +136,7 @@ class Overlay(CommandContext):
         self.index = below.index + 1
         self.format = below.format
         self.has_fixed_format = below.has_fixed_format
-        self.keys = below.keys
+        self.keys = self.initial_key_count = below.keys
         """The number of keys."""
         self.execute = execute_nested
         self.all_keys_deleted = False
@@ -138,6 +144,10 @@ class Overlay(CommandContext):
         self.script_flushed_all = False
         """Whether a script has called FLUSHALL, which depends on the current list of databases."""
         self.reads: dict[bytes, Read] = {}
+        self.listings: dict[Read, None] | None = None
+        """The reads that validate the listings so far, as an ordered set. None if they are not recorded."""
+        self.listing_count = 0
+        """The number of commands so far that have listed or counted keys."""
         self.effects: list[list[bytes]] = []
         self.has_publications = False
         """Whether any of the `effects` so far has been a command such as PUBLISH."""
@@ -264,7 +274,7 @@ class Overlay(CommandContext):
         """Do nothing, because reads go through the underlying state's cache."""
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
-        """Yield the overlay's keys merged with the underlying ones. Scans are not validated at commit."""
+        """Yield the overlay's keys merged with the underlying ones."""
         start = position.to_bytes(8, "big")
         changed = self.dirty
         mine = sorted(
@@ -315,7 +325,8 @@ class Overlay(CommandContext):
         return self.count_reply(self._execute_and_record(args, command))
 
     def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
-        if not (self.underlying.has_all_keys or command.first_key):
+        is_listing = command.name in LISTING_COMMANDS
+        if not (self.underlying.has_all_keys or command.first_key or is_listing):
             return _CROSSSLOT_ERROR
         keys = () if command.name in COMMANDS_READING_UNDECLARED_KEYS else keys_of(command, args)
         if self.revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
@@ -327,6 +338,9 @@ class Overlay(CommandContext):
                     self.settle(key)
         writes = "write" in command.flags
         reply = execute_guarded(self, args, command.apply if writes else None)
+        if is_listing and reply[:1] != b"-":
+            self.listing_count += 1
+            self._record_listing(args, reply)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
             if command.name in NONDETERMINISTIC_COMMANDS:
@@ -334,6 +348,22 @@ class Overlay(CommandContext):
             else:
                 self.effects.append(args)
         return reply
+
+    def _record_listing(self, args: list[bytes], reply: bytes) -> None:
+        """Record what the reply to one of the `LISTING_COMMANDS` depends on in the underlying state."""
+        if self.listings is None or self.all_keys_deleted:
+            return
+        name, listing, below = args[0].upper(), listing_of(args, self.now_ms), self.underlying
+        if name == b"RANDOMKEY" and reply != self.null:
+            self.cell(reply[reply.index(b"\n") + 1 : -2])  # Any key will do, as long as it exists.
+            return
+        if name == b"DBSIZE" and below.keys != self.initial_key_count:
+            self.abort_reason = STALE
+        if name == b"SCAN":
+            start = scan_options(args, self.short_cursors).cursor
+            end = parse_cursor(reply.split(b"\r\n", 3)[2], start.is_short)
+            listing = msgspec.structs.replace(listing, start=start.position, end=end.position)
+        self.listings[as_read(listing, digest_of(below, listing))] = None
 
 
 class _OverlayWithinBudgets(Overlay):

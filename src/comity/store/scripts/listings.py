@@ -1,0 +1,158 @@
+"""Makes KEYS, SCAN, RANDOMKEY and DBSIZE in a script as safe as the reads of named keys.
+
+A listing has no version to compare. So a run records what it asked for, with a digest of the keys that
+matched, and each replica repeats the listing when it validates the run. Unlike a version of the whole key
+set, this costs other writes nothing, and only a change to the result is a conflict. Since cluster format 10.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+
+import msgspec
+from xxhash import xxh3_64
+
+from comity.store.command import command
+from comity.store.commands.arguments import integer
+from comity.store.commands.keys import scan_options, type_of
+from comity.store.commands.migration import MALFORMED, MOVED
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.glob import matcher
+from comity.store.layout import HASH_BYTES
+from comity.store.probe_keys import count_probe_keys, without_probe_keys
+from comity.store.replies import bulk
+
+LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"RANDOMKEY", b"DBSIZE"})
+LIST_KEYS = b"COMITY.LIST"
+
+LISTING = -3
+"""In place of a `Read`'s last deletion: its key is an encoded `Listing`, and its version is the digest."""
+
+TOO_MANY_KEYS = (
+    b"ERR a script can list at most %d bytes of keys in another shard: nothing was done; scan outside the "
+    b"script"
+)
+
+
+class Listing(msgspec.Struct, array_like=True, frozen=True):
+    """The keys of a group that match a pattern and a type, in a range of the hash order."""
+
+    pattern: bytes | None
+    """None if only the number of all keys matters."""
+    now_ms: int
+    """The time at which the keys are unexpired."""
+    type_name: bytes = b""
+    """Empty for all types."""
+    start: int = 0
+    end: int = 0
+    """The position after the range, or 0 for the end of the hash order."""
+
+
+class ListedKeys(msgspec.Struct, array_like=True):
+    """The reply to COMITY.LIST."""
+
+    digest: int
+    places: list[bytes]
+    """The hash and name of each key, in order."""
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_listing = msgspec.msgpack.Decoder(Listing).decode
+_decode_listed = msgspec.msgpack.Decoder(ListedKeys).decode
+
+
+def listing_of(args: list[bytes], now_ms: int) -> Listing:
+    """Return all that one of the `LISTING_COMMANDS` may depend on. Raises `CommandError` if it is invalid."""
+    name = args[0].upper()
+    if name == b"DBSIZE":
+        return Listing(None, now_ms)
+    if name == b"SCAN":
+        options = scan_options(args)
+        listing = Listing(options.pattern, now_ms, options.type_name)
+    else:
+        listing = Listing(args[1] if name == b"KEYS" else b"*", now_ms)
+    matcher(listing.pattern or b"")
+    return listing
+
+
+def _places(ctx: CommandContext, listing: Listing) -> Iterator[bytes]:
+    matches, end = matcher(listing.pattern or b""), listing.end.to_bytes(HASH_BYTES, "big")
+    for place, (value, _, expires_ms) in without_probe_keys(ctx.walk(listing.start)):
+        if listing.end and place >= end:
+            return
+        if (
+            not 0 < expires_ms <= listing.now_ms
+            and listing.type_name in (b"", type_of(value))
+            and matches(place[HASH_BYTES:])
+        ):
+            yield place
+
+
+def _digest(places: Iterable[bytes]) -> int:
+    state = xxh3_64()
+    for place in places:
+        state.update(place)
+    return state.intdigest()
+
+
+def digest_of(ctx: CommandContext, listing: Listing) -> int:
+    """Return a digest of a listing's result, or the number of keys if it only counts them."""
+    if listing.pattern is None:
+        return ctx.keys - count_probe_keys(ctx.walk)
+    try:
+        return _digest(_places(ctx, listing))
+    except CommandError:  # The pattern is too expensive for one of the keys.
+        return 0
+
+
+def as_read(listing: Listing, digest: int) -> tuple[bytes, int, int]:
+    """Return the `Read` that validates a listing."""
+    return _encode(listing), digest, LISTING
+
+
+def is_listing_current(ctx: CommandContext, encoded: bytes, digest: int) -> bool:
+    """Return whether the listing in a `Read` still has the same result."""
+    try:
+        return digest_of(ctx, _decode_listing(encoded)) == digest
+    except (msgspec.MsgspecError, OverflowError):
+        return False
+
+
+def encode_list_keys(max_bytes: int, version: int, listing: Listing) -> list[bytes]:
+    """Return the COMITY.LIST command. `version` is the catalogue version that chose the group."""
+    return [LIST_KEYS, b"%d" % max_bytes, b"%d" % version, _encode(listing)]
+
+
+def decode_listed_keys(reply: bytes) -> ListedKeys:
+    """Decode the reply to COMITY.LIST."""
+    return _decode_listed(reply.partition(b"\r\n")[2][:-2])
+
+
+def list_keys(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.LIST bytes version listing: return a listing's result. Fail if it exceeds `bytes`."""
+    if integer(args[2]) < ctx.frozen_version:
+        return MOVED
+    try:
+        listing = _decode_listing(args[3])
+    except msgspec.MsgspecError:
+        raise CommandError(MALFORMED) from None
+    if listing.pattern is None:
+        return bulk(_encode(ListedKeys(digest_of(ctx, listing), [])))
+    places, room = [], integer(args[1])
+    for place in _places(ctx, listing):
+        places.append(place)
+        room -= len(place)
+        if room < 0:
+            raise CommandError(TOO_MANY_KEYS % integer(args[1]))
+    return bulk(_encode(ListedKeys(_digest(places), places)))
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.LIST bytes version listing", 4, "readonly internal", list_keys, "comity", "7.0.0",
+        "Return the names of keys to a node that runs a script across shards",
+    ),
+)
+# fmt: on

@@ -1,0 +1,111 @@
+"""KEYS, SCAN, DBSIZE, RANDOMKEY and SORT in a script see the current keys of all shards."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+from tests.support.scripts import call, clients, evaluate, send_together
+
+from comity.formats.versions import FIRST, WITH_DATABASES, Formats
+
+SCAN_ALL = """(function()
+  local cursor, count = '0', 0
+  repeat
+    local page = redis.call('SCAN', cursor, 'COUNT', 3, 'TYPE', 'string')
+    cursor, count = page[1], count + #page[2]
+  until cursor == '0'
+  return count
+end)()"""
+COUNTS = {
+    "KEYS": "#redis.call('KEYS', '*')",
+    "SCAN": SCAN_ALL,
+    "DBSIZE": "redis.call('DBSIZE')",
+    "RANDOMKEY": "(redis.call('RANDOMKEY') and 1 or 0)",
+}
+each_command = pytest.mark.parametrize("count", COUNTS.values(), ids=COUNTS)
+SHARDED, REMOTE = 2, 3
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    cluster = started()
+    admin = Client(cluster)
+    assert admin("KEYSPACE CREATE :db2 PARTITION hash SHARDS 3") == OK
+    assert admin("KEYSPACE CREATE :db3 REPLICAS 1 NODES 3") == OK
+    cluster.run(500)
+    return cluster
+
+
+@pytest.fixture(autouse=True)
+def _empty(cluster):
+    assert Client(cluster)("FLUSHALL") == OK
+
+
+@each_command
+@pytest.mark.parametrize("database", [0, SHARDED, REMOTE])
+@pytest.mark.parametrize("in_transaction", [False, True])
+def test_only_one_of_three_concurrent_scripts_finds_no_key(cluster, count, database, in_transaction):
+    text = f"if {count} > 0 then return 0 end redis.call('SET', KEYS[1], 1) return 1"
+    nodes = (3, 3, 3) if in_transaction and database == REMOTE else (1, 2, 3)
+    racers = [Client(cluster, node, database) for node in nodes]
+    scripts = [[("EVAL", text, 1, f"holder{number}")] for number in range(3)]
+    if in_transaction:
+        scripts = [[("MULTI",), *script, ("EXEC",)] for script in scripts]
+    send_together(*zip(racers, scripts, strict=True))
+    replies = [racer.receive(len(scripts[0]))[-1] for racer in racers]
+    assert sorted(replies) == ([[0], [0], [1]] if in_transaction else [0, 0, 1])
+
+
+@each_command
+@pytest.mark.parametrize("newest_format", [WITH_DATABASES, 10])
+def test_read_only_script_on_a_lagging_follower_sees_an_acknowledged_key(count, newest_format):
+    cluster = started(formats=Formats(FIRST, newest_format))
+    leader = cluster.elect()
+    writer, reader = clients(cluster, leader, leader % 3 + 1)
+    cluster.cut.add((leader, reader.node))
+    assert writer("SET k 1") == OK
+    cluster.send(reader.node, reader.connection, ("EVAL_RO", f"return {count}", 0))
+    cluster.cut.clear()
+    assert reader.receive() == [1]
+
+
+@pytest.mark.parametrize("name", ["KEYS", "SCAN", "DBSIZE"])
+def test_listing_covers_all_shards_and_the_scripts_own_writes(cluster, name):
+    client, count = Client(cluster, 2, SHARDED), COUNTS[name]
+    client.pipeline(*[f"SET key{number} 1" for number in range(20)])
+    text = f"""local before = {count}
+    redis.call('DEL', 'key1', 'key2', 'none') redis.call('SET', 'new', 1) redis.call('SET', 'key3', 2)
+    local after = {count}
+    redis.call('FLUSHDB') redis.call('SET', 'key4', 1)
+    return {{before, after, {count}}}"""
+    assert evaluate(client, text) == [20, 19, 1]
+    assert client("KEYS *") == [b"key4"]
+
+
+def test_key_outside_the_pattern_is_no_conflict(cluster):
+    writer, client = clients(cluster, 2, 2)
+    runner = cluster.hosts[2].scripts.runner
+    script = ("EVAL", "return #redis.call('KEYS', 'a*')", 0)
+    start = runner.work
+    assert call(client, script) == 0
+    work_of_one_run = runner.work - start
+    send_together((writer, [("SET", "b", 1)]), (client, [script]))
+    assert (client.receive(), runner.work - start) == ([0], 2 * work_of_one_run)
+
+
+def test_undeclared_keys_and_sort_patterns_reach_other_shards(cluster):
+    client = Client(cluster, 2, SHARDED)
+    client.pipeline("RPUSH list 1 2 3 4 5 6", *[f"SET weight{n} {-n}" for n in range(1, 7)])
+    ordered = evaluate(client, "return redis.call('SORT', KEYS[1], 'BY', 'weight*')", "list")
+    assert ordered == b"6 5 4 3 2 1".split()
+    assert evaluate(client, "for n = 1, 6 do redis.call('DEL', 'weight' .. n) end return 1", "list") == 1
+    assert client("KEYS *") == [b"list"]
+
+
+def test_listing_that_cannot_be_atomic_is_rejected_without_effect():
+    client = Client(started())
+    assert client("KEYSPACE CREATE carts REPLICATION quorum") == OK
+    client.cluster.run(500)
+    assert "nothing was done" in evaluate(client, "redis.call('SET', 'k', 1) redis.pcall('KEYS', '*')")
+    assert evaluate(client, "return redis.call('KEYS', 'other:*')") == []
+    assert client("EXISTS k") == 0
