@@ -62,6 +62,7 @@ from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
@@ -219,6 +220,7 @@ class Components:
         self.databases = Databases(
             *common, upcalls.create_database, upcalls.refresh_catalogue, self.scatter_gather
         )
+        self.catalogue_lease = CatalogueLease(*common, upcalls.refresh_catalogue, upcalls.local_reply)
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.coordinator = TxnCoordinator(*common, control.was_dropped)
@@ -230,7 +232,13 @@ class Components:
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
         self.long_scripts = LongScripts(self.context, self.peers, statuses)
         self.cross_shard = CrossShardExecutor(
-            *common, self.coordinator, read_only, publisher.publish, self.long_scripts, self.databases
+            *common,
+            self.coordinator,
+            read_only,
+            publisher.publish,
+            self.long_scripts,
+            self.databases,
+            self.catalogue_lease,
         )
         nested = NestedNodeCommands(*common, upcalls.local_reply)
         self.scripts = ScriptExecutor(
@@ -313,7 +321,7 @@ class Components:
         """Build the table of the commands that the node answers itself."""
         common, config, control, peers = self._common_arguments, self.config, self.metadata_group, self.peers
         locator = NodeLocator(self.context, self.router, peers, control)
-        updates = CatalogueUpdates(*common, control)
+        updates = CatalogueUpdates(*common, control, self.catalogue_lease)
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub, self.sentinel_ports)
         roles = PortRoles(locator, self.sentinel)
         self.authenticator = Authenticator(
@@ -375,6 +383,7 @@ class Components:
             SignedCommands(*common, self.byzantine_replicas),
         ):
             handlers.update(commands.handlers)
+        self.catalogue_lease.guard(handlers)
         self.local_commands = LocalCommands(self.clients, handlers)
 
     def _build_input(self) -> None:

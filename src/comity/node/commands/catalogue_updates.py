@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 
 from comity.formats import resp
 from comity.formats.versions import FIRST
@@ -14,6 +15,7 @@ from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest,
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import FORMAT_TOO_OLD
@@ -29,6 +31,7 @@ class CatalogueUpdates:
     admission: Admission
     control: MetadataGroup
     """The metadata group, which stores the catalogue."""
+    lease: CatalogueLease
 
     def change(
         self,
@@ -59,7 +62,12 @@ class CatalogueUpdates:
 
         def begin(done: Callable[[bytes], None]) -> None:
             """Check the external backend, if there is one, and then propose the edit."""
-            on_result = lambda reply: done(answer if reply == resp.OK else reply)  # noqa: E731
+
+            def on_result(reply: bytes) -> None:
+                if reply == resp.OK:
+                    self.lease.after_expiry(self.context.now_ns, partial(done, answer))
+                else:
+                    done(reply)
 
             def change(_: object = None) -> None:
                 self.control.change(edit, what, holds, on_result, begun, refused)

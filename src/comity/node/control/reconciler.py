@@ -286,6 +286,8 @@ class CatalogueReconciler:
         self.metadata.version = self.context.catalogue_version = version
         self.cluster_version.adopt_format()
         self._adopted_ns = self.context.now_ns
+        if (before.libraries, before.settings) != (catalogue.libraries, catalogue.settings):
+            self.context.definitions_changed_ns = self.context.now_ns
         self.acl_lease.on_catalogue_changed()
         self.identities.load_from_catalogue()
         self.peers.set_locations(self.metadata.catalogue.machines)

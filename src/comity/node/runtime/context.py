@@ -21,7 +21,7 @@ from comity.node.runtime.timeout_extension import TimeoutExtension
 from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
-from comity.replica import NodeId
+from comity.replica import NEVER, NodeId
 from comity.store.change_feed import ChangeFeed
 
 Result = TypeVar("Result")
@@ -43,6 +43,8 @@ class NodeContext:
         """The format version that this node writes, see `comity.formats.versions`."""
         self.catalogue_version = 0
         """The version of the catalogue that this node has adopted."""
+        self.definitions_changed_ns = -NEVER
+        """When this node last adopted new function libraries or settings; see `catalogue_lease`."""
         self.metrics = Metrics()
         self.timers = TimerQueue()
         self.settings = DynamicConfig()

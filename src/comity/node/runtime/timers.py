@@ -20,6 +20,7 @@ class TimerId(IntEnum):
 
     STORAGE_JOBS = auto()
     CATALOGUE = auto()
+    CATALOGUE_LEASE = auto()
     SENTINEL = auto()
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()

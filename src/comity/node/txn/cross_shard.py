@@ -20,6 +20,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
+from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
@@ -31,6 +32,7 @@ from comity.node.txn.databases import groups_of_flush
 from comity.node.txn.long_scripts import LongScript, LongScripts
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
+from comity.node.txn.script_databases import NEEDS_CATALOGUE
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
@@ -118,6 +120,7 @@ class CrossShardExecutor(Commands):
     """Runs a PUBLISH or SPUBLISH command that a script issued, after the script has committed."""
     long_scripts: LongScripts
     databases: Databases
+    lease: CatalogueLease
     _attempt_counter: int = 0
     _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
@@ -405,11 +408,12 @@ class CrossShardExecutor(Commands):
             lambda database, key: self.router.tables[database].route_key(key).number,
         )
         overlay.set_protocol(connection.protocol)
+        overlay.is_caught_up = state.is_caught_up
         reply = state.execute(overlay)
         return overlay, reply, overlay.outcomes()
 
     def _catch_up_and_restart(self, state: CrossShardRequest) -> None:
-        """Run a request again once this node knows all the databases that its FLUSHALL must empty."""
+        """Run a request again once this node has the current databases and function libraries."""
         retry = msgspec.structs.replace(
             state, is_caught_up=True, fetched=None, fetched_bytes=0, fetch_rounds=0, reserved_keys=()
         )
@@ -418,7 +422,7 @@ class CrossShardExecutor(Commands):
             if not self._reject(retry, error):
                 self._start(retry)
 
-        self.databases.catch_up_for_script(done)
+        self.lease.catch_up(done)
 
     def _fetch_again(self, state: CrossShardRequest) -> None:
         self._fetched_bytes -= state.fetched_bytes
@@ -456,11 +460,11 @@ class CrossShardExecutor(Commands):
             else:
                 self._fetch_listings(state, fetched)
             return
+        if overlay.abort_reason == NEEDS_CATALOGUE or (overlay.script_flushed_all and not state.is_caught_up):
+            self._catch_up_and_restart(state)
+            return
         if overlay.abort_reason:
             self.clients.deliver([request], [overlay.abort_reason])
-            return
-        if overlay.script_flushed_all and not state.is_caught_up:
-            self._catch_up_and_restart(state)
             return
         parts: dict[int, TxnParticipant] = {}
         groups: dict[int, GroupHandle] = {}

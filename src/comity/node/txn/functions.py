@@ -19,11 +19,17 @@ class FunctionLibraries:
     sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of each library in the catalogue, by name."""
     _libraries: dict[str, Library] = field(default_factory=dict)
+    _programs: dict[bytes, Program] = field(default_factory=dict)
+    """The functions of all libraries, by lower-case name."""
     _loaded_sources: Mapping[str, bytes] = field(default_factory=dict)
 
     @property
     def libraries(self) -> dict[str, Library]:
         """The current libraries by name. Reading this loads any that have changed."""
+        self._refresh()
+        return self._libraries
+
+    def _refresh(self) -> None:
         codes = self.sources()
         if codes is not self._loaded_sources:
             if codes != self._loaded_sources:
@@ -34,8 +40,12 @@ class FunctionLibraries:
                     self._libraries[name] = (
                         loaded if loaded and loaded.code == code else self._load(name, code)
                     )
+                self._programs = {
+                    name.encode().lower(): Program(name.encode(), library.code, True, function.flags, True)
+                    for library in reversed(self._libraries.values())
+                    for name, function in library.functions.items()
+                }
             self._loaded_sources = codes
-        return self._libraries
 
     def _load(self, name: str, code: bytes) -> Library:
         try:
@@ -46,9 +56,5 @@ class FunctionLibraries:
 
     def find(self, name: bytes) -> Program | None:
         """Return the function with this name, ignoring case, or None."""
-        wanted = name.decode("latin-1").lower()
-        for library in self.libraries.values():
-            for known, function in library.functions.items():
-                if known.lower() == wanted:
-                    return Program(known.encode(), library.code, True, function.flags, declares_flags=True)
-        return None
+        self._refresh()
+        return self._programs.get(name.lower())

@@ -362,7 +362,7 @@ class ScriptCommitter(Commands):
             done(error if replies[0][:1] == b"-" else None)
 
         if reason == NEEDS_CATALOGUE:
-            self.cross_shard.databases.catch_up_for_script(done)
+            self.cross_shard.lease.catch_up(done)
         else:  # Unlike a linearizable read, an empty entry works in every replication mode.
             submit(group, [encode_effects([], [], 0)], on_applied)
 
@@ -375,6 +375,8 @@ class ScriptCommitter(Commands):
             return None
         args = connection.queue[0]
         if self.router.tables[connection.database].route_command(info, args) is not group:
+            return None
+        if self.runner.awaits_lease(args):
             return None
         try:
             return info, args, self.runner.parse_call(args)
@@ -570,7 +572,7 @@ def _execute_on_overlay(item: SpeculativeRequest, overlay: Overlay) -> None:
     if item.watches and not all(overlay.underlying.unchanged(*watch) for watch in item.watches):
         # This is final, also if the batch has to run again.
         item.watches, item.execute = (), lambda _: resp.null_array(item.request.connection.protocol)
-    listing_count = overlay.listing_count
+    listing_count, overlay.is_caught_up = overlay.listing_count, item.is_caught_up
     item.reply = item.execute(overlay)
     if overlay.listing_count > listing_count and overlay.listings is None and not item.is_replica_current:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA

@@ -22,8 +22,8 @@ DATABASE_COMMANDS = frozenset({b"SELECT", b"MOVE", b"COPY"})
 
 NEEDS_OTHER_DATABASE = b"-ERR the script needs another database, and will run again\r\n"
 """The `Overlay.abort_reason` of a discarded attempt. No client sees it."""
-NEEDS_CATALOGUE = b"-ERR the script needs the current list of databases, and will run again\r\n"
-"""Likewise for an attempt that ran FLUSHALL before this node had caught up with the metadata group."""
+NEEDS_CATALOGUE = b"-ERR the script needs the current catalogue, and will run again\r\n"
+"""Likewise for an attempt that reached FLUSHALL or FCALL before this node had caught up on the catalogue."""
 NEEDS_CURRENT_REPLICA = b"-ERR the script needs the current list of keys, and will run again\r\n"
 """Likewise for an attempt that listed keys on a replica that may lag, if the log cannot validate that."""
 FLUSHALL_UNSUPPORTED = (

@@ -16,6 +16,7 @@ from comity.formats.versions import WITH_DATABASES, WITH_TRANSACTIONS
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.additions import adds_data
+from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import keys_read
@@ -28,6 +29,7 @@ from comity.node.txn.publisher import ScriptPublisher
 from comity.node.txn.script_cache import ScriptCache
 from comity.node.txn.script_databases import (
     DATABASE_COMMANDS,
+    NEEDS_CATALOGUE,
     NEEDS_OTHER_DATABASE,
     call_on_one_group,
     flush_on_one_group,
@@ -80,6 +82,7 @@ class ScriptCall(msgspec.Struct, frozen=True):
     keys: list[bytes]
     args: list[bytes]
     read_only: bool
+    command: list[bytes]
 
 
 @dataclass(eq=False)
@@ -94,6 +97,7 @@ class ScriptRunner(Commands):
     library_sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of the cluster's function libraries, by name."""
     long_scripts: LongScripts
+    lease: CatalogueLease
     work: int = 0
     """The total work of all scripts so far; see `LuaLimits.slice_work`."""
 
@@ -105,6 +109,14 @@ class ScriptRunner(Commands):
 
     def _configure(self) -> None:
         self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
+
+    def awaits_lease(self, args: list[bytes]) -> bool:
+        """Return whether a command calls a function, and this node's libraries may be out of date."""
+        return args[0].upper() in _FUNCTION_COMMANDS and not self.lease.is_valid()
+
+    def lacks_script(self, args: list[bytes]) -> bool:
+        """Return whether a command names a script that is not in this node's cache."""
+        return args[0].upper() in _SHA_COMMANDS and args[1].lower() not in self.cache.programs
 
     def parse_call(self, args: list[bytes]) -> ScriptCall:
         """Parse a script command and look up its script or function. Raises `ScriptError`."""
@@ -130,7 +142,7 @@ class ScriptRunner(Commands):
         if read_only and program.declares_flags and "no-writes" not in program.flags:
             raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
         read_only = read_only or "no-writes" in program.flags
-        return ScriptCall(program, args[3 : 3 + count], args[3 + count :], read_only)
+        return ScriptCall(program, args[3 : 3 + count], args[3 + count :], read_only, args)
 
     def declares_growth(self, args: list[bytes]) -> bool:
         """Return whether a script command is rejected at `maxmemory` before it starts."""
@@ -149,6 +161,10 @@ class ScriptRunner(Commands):
     ) -> bytes:
         """Run a script or function on an overlay, which buffers its writes, and return its reply."""
         program, read_only = script_call.program, script_call.read_only
+        if program.is_function and self.functions.find(program.name) is not program:
+            return self._parse_and_evaluate(
+                group, connection, script_call.command, overlay
+            )  # It was replaced.
         limit = self.context.request_limits.transaction_bytes
         database, on_one_group = self.router.database_of(group.number), overlay.underlying.has_all_keys
         table = self.router.tables[database]
@@ -309,8 +325,16 @@ class ScriptRunner(Commands):
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(given))
             return overlay.execute_in_transaction(given)
+        if not overlay.is_caught_up and self.awaits_lease(given):
+            overlay.abort_reason = NEEDS_CATALOGUE
+            return NEEDS_CATALOGUE
+        return self._parse_and_evaluate(group, connection, given, overlay)
+
+    def _parse_and_evaluate(
+        self, group: GroupHandle, connection: Connection, args: list[bytes], overlay: Overlay
+    ) -> bytes:
         try:
-            script_call = self.parse_call(given)
+            script_call = self.parse_call(args)
         except ScriptError as error:
             return replies.error(error.text)
         return overlay.count_reply(self.evaluate(group, connection, script_call, overlay))

@@ -62,6 +62,7 @@ class ScriptExecutor(Commands):
             self.publisher,
             self.library_sources,
             self.long_scripts,
+            self.cross_shard.lease,
         )
         self.committer = ScriptCommitter(
             *common, runner, self.cross_shard, self.publisher, self.long_scripts, self.blocked_clients
@@ -85,6 +86,16 @@ class ScriptExecutor(Commands):
 
     def submit(self, request: ClientRequest) -> None:
         """Handle EVAL, EVALSHA, FCALL and their read-only variants."""
+        connection, info, args = request.connection, request.info, request.commands[0]
+        if self.runner.awaits_lease(args):
+            self.runner.lease.defer(connection, info, args, partial(self._start, request), is_required=True)
+        elif self.runner.lacks_script(args) and self.peers.up:
+            # Another node may have acknowledged SCRIPT LOAD. A round trip lets its copy arrive.
+            self.runner.lease.defer(connection, info, args, partial(self._start, request), is_required=False)
+        else:
+            self._start(request)
+
+    def _start(self, request: ClientRequest) -> None:
         connection, info, args = request.connection, request.info, request.commands[0]
         if connection.proxied_group == REROUTED:
             self.clients.answer(connection, MOVED)

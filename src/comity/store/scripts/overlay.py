@@ -117,6 +117,7 @@ class Overlay(CommandContext):
         "hard_limits",
         "has_publications",
         "initial_key_count",
+        "is_caught_up",
         "listing_count",
         "listings",
         "needs_memory",
@@ -143,6 +144,8 @@ class Overlay(CommandContext):
         """Whether a command has flushed the overlay, which hides all underlying keys."""
         self.script_flushed_all = False
         """Whether a script has called FLUSHALL, which depends on the current list of databases."""
+        self.is_caught_up = False
+        """Whether the node has caught up with the metadata group since the current request arrived."""
         self.reads: dict[bytes, Read] = {}
         self.listings: dict[Read, None] | None = None
         """The reads that validate the listings so far, as an ordered set. None if they are not recorded."""
