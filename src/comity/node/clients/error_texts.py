@@ -332,7 +332,7 @@ ERROR_TEXTS = (
     "ERR the script exceeded its memory limit and was aborted: nothing was done",
     "ERR the script failed",
     "ERR the script needs another database, and will run again",
-    "ERR the script needs the current list of databases, and will run again",
+    "ERR the script needs the current catalogue, and will run again",
     "ERR the script needs the current list of keys, and will run again",
     "ERR the script ran for too long",
     "ERR the script's reply exceeds … bytes",

@@ -512,7 +512,12 @@ class CrossShardExecutor(Commands):
         if self._reject_if_unavailable(state, list(groups.values()), growing):
             return
         retry = msgspec.structs.replace(
-            state, retry_count=state.retry_count + 1, fetched=None, fetched_bytes=0, reserved_keys=()
+            state,
+            retry_count=state.retry_count + 1,
+            fetch_rounds=0,
+            fetched=None,
+            fetched_bytes=0,
+            reserved_keys=(),
         )
         txn = Txn(
             request, dict(sorted(parts.items())), [], join, state.requeue, self.context.catalogue_version

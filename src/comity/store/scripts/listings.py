@@ -26,6 +26,8 @@ from comity.store.replies import bulk
 LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"RANDOMKEY", b"DBSIZE"})
 LIST_KEYS = b"COMITY.LIST"
 
+POSITIONS = 1 << 8 * HASH_BYTES
+
 LISTING = -3
 """In place of a `Read`'s last deletion: its key is an encoded `Listing`, and its version is the digest."""
 
@@ -114,7 +116,10 @@ def as_read(listing: Listing, digest: int) -> tuple[bytes, int, int]:
 def is_listing_current(ctx: CommandContext, encoded: bytes, digest: int) -> bool:
     """Return whether the listing in a `Read` still has the same result."""
     try:
-        return digest_of(ctx, _decode_listing(encoded)) == digest
+        listing = _decode_listing(encoded)
+        if listing.pattern is not None:  # The work counts towards the budget of the log entry.
+            ctx.scanned_count += ctx.keys * ((listing.end - listing.start - 1) % POSITIONS + 1) // POSITIONS
+        return digest_of(ctx, listing) == digest
     except (msgspec.MsgspecError, OverflowError):
         return False
 

@@ -77,7 +77,7 @@ def test_concurrent_changes_are_recorded_in_order(cluster: Cluster) -> None:
     cluster.cut.add((leader, other))
     assert cluster.call(leader, ("CONFIG", "SET", "timeout", 10)) == OK
     cluster.cut.clear()
-    assert history(cluster, other) == []
+    assert not cluster.hosts[other].metadata_group.catalogue.revisions
     assert cluster.call(other, ("CONFIG", "SET", "timeout", 20), within_ms=2000) == OK
     assert [each["before"] for each in history(cluster, other)] == [{"timeout": None}, {"timeout": "10"}]
 

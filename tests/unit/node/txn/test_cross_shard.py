@@ -257,9 +257,6 @@ def test_commands_forbidden_in_a_transaction_are_also_rejected_across_keyspaces(
     replies = call_each(cluster, *multi(once, ("SET", "a:y", 1), ("SET", "b:x", 2)))
     assert b"'client' cannot be inside another command" in replies
     assert call_each(cluster, once, ("GET", "x")) == OK + b"$1\r\n1\r\n"
-    for command in ("DBSIZE", "RANDOMKEY"):
-        script = f"redis.call('SET', KEYS[1], 1) return redis.call('{command}')"
-        assert b"-CROSSSLOT a command on all keys" in call_each(cluster, ("EVAL", script, 2, "a:x", "b:x"))
     assert call_each(cluster, ("GET", "a:y")) == b"$1\r\n1\r\n"
 
 

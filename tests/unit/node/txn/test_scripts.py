@@ -217,7 +217,7 @@ def test_transaction_runs_scripts_and_aborts_if_a_watched_key_changed(
     assert cluster.call(1, ("GET", "a")) == b"$3\r\n100\r\n"
 
 
-def test_script_is_proxied_and_an_undeclared_key_of_another_keyspace_is_rejected(
+def test_script_is_proxied_and_an_undeclared_key_of_another_keyspace_is_fetched(
     cluster: Cluster,
 ) -> None:
     four = settled_cluster(Cluster(4))
@@ -227,9 +227,9 @@ def test_script_is_proxied_and_an_undeclared_key_of_another_keyspace_is_rejected
     for node in (1, 2, 3, 4):
         text = "return redis.call('INCR', KEYS[1])"
         assert four.call(node, ("EVAL", text, 1, "q:n"), within_ms=500) == b":%d\r\n" % node
-    assert b"CROSSSLOT" in four.call(
-        1, ("EVAL", "return redis.call('GET', 'other')", 1, "q:n"), within_ms=500
-    )
+    for node in (1, 2, 3, 4):
+        text = "return redis.call('INCR', 'other')"
+        assert four.call(node, ("EVAL", text, 1, "q:n"), within_ms=500) == b":%d\r\n" % node
 
 
 def test_multi_key_commands_in_a_script_see_existing_keys(cluster: Cluster) -> None:
