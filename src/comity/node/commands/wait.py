@@ -15,6 +15,8 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.formats.versions import WITH_REPLICA_COUNTS
+from comity.keyspaces.catalogue import DEFAULT
+from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection, Written
 from comity.node.commands.replica_counts import GroupCount
@@ -150,13 +152,17 @@ class WaitCommands(Commands):
         metadata group stands in.
         """
         counts: dict[int, GroupCount] = {}
+        catalogue = self.metadata.catalogue
+        shard_maps = {DEFAULT: METADATA_SHARDS} | catalogue.shard_maps()
+        owners = {number for shards in shard_maps.values() for number in shards.groups}
         for (number, keyspace, term), index in connection.written.items():
             group = self.router.serving_handle(number)
-            if group is not self.router.unknown_placeholder:
+            if number in owners or group is not self.router.unknown_placeholder:
                 self._add(counts, group, term, index, connection.session_tokens.get(number, b""))
+            if number in owners:
                 continue
             # A migration has copied the writes to other groups, unless the keyspace was dropped.
-            for spec in self.metadata.catalogue.groups_of(keyspace):
+            for spec in catalogue.groups_of(keyspace):
                 heir = self.router.serving_handle(spec.number)
                 for token in spec.floor:
                     self._add(counts, heir, ANY_TERM, int.from_bytes(token[:8], "big"), token)

@@ -165,11 +165,12 @@ def test_failover_is_reported_only_if_it_lost_the_write(
     assert client("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
 
 
-def test_writes_are_followed_to_the_group_that_they_migrated_to() -> None:
+@pytest.mark.parametrize(("name", "change"), [("fast", "REPLICATION chain"), ("default", "SHARDS 2")])
+def test_writes_are_followed_to_the_group_that_they_migrated_to(name: str, change: str) -> None:
     cluster = cluster_with("raft")
     client = Client(cluster, 1)
-    assert client("SET fast:k 1") == b"+OK\r\n"
-    assert Client(cluster, 2)("KEYSPACE ALTER fast REPLICATION chain REPLICAS 2", run_ms=4000) == b"+OK\r\n"
+    assert client(f"SET {name}:k 1") == b"+OK\r\n"
+    assert Client(cluster, 2)(f"KEYSPACE ALTER {name} {change} REPLICAS 2", run_ms=4000) == b"+OK\r\n"
     assert client("WAIT 2 0") == b":1\r\n"
 
 
