@@ -13,6 +13,7 @@ from comity.client.topology import parse_address
 from comity.formats import resp
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.client import BftClient, SignedReply
+from comity.store.execution import POSTPONED
 from comity.system.dialing import open_stream
 
 MAX_BATCH_COMMANDS = 1024
@@ -96,10 +97,16 @@ class Quorum:
                         [self._queued_commands.popleft()],
                         [self._error("CLUSTERDOWN", "nothing was done")],
                     )
-                for each, reply in zip(taken, replies, strict=True):
-                    if not each.reply.done():
-                        each.reply.set_result(reply)
+                self._answer(taken, replies)
             self._submitted.clear()
+
+    def _answer(self, taken: list[QueuedCommand], replies: list[bytes]) -> None:
+        """Deliver the replies of a request. Queue again the commands that its block had no budget for."""
+        for each, reply in reversed(list(zip(taken, replies, strict=True))):
+            if reply == POSTPONED:
+                self._queued_commands.appendleft(each)
+            elif not each.reply.done():
+                each.reply.set_result(reply)
 
     def _next_batch(self) -> list[QueuedCommand]:
         waiting, room, protocol = self._queued_commands, self.max_bytes, self._queued_commands[0].protocol

@@ -14,6 +14,8 @@ from comity.store.batches import Batch
 from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.change_feed import UNWATCHED
 from comity.store.engines.memory import MemoryEngine
+from comity.store.execution import POSTPONED
+from comity.store.limits import ReplicatedLimits, StoreLimits
 
 ALL = [template for kind in GRAMMAR for template in templates(kind)]
 ALL += [*OTHERS.split("|"), "FLUSHALL", "PEXPIRE K 1500", "RANDOMKEY", "SCAN 0", "KEYS *", "MEMORY USAGE K"]
@@ -57,3 +59,24 @@ def test_replies_and_checkpoints_are_identical_despite_flushes_and_snapshots(see
         if rng.random() < 0.1:
             busy = copy_of(busy)
     assert chunks(quiet) == chunks(busy)
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_budget_ends_a_block_at_the_same_command_on_all_replicas(seed: int) -> None:
+    rng = random.Random(seed)
+    limits = StoreLimits(replicated=ReplicatedLimits(made_per_entry=40, visited_per_entry=3))
+    machines = [ByzantineStateMachine(1, MemoryEngine(), limits, (node, 1), UNWATCHED) for node in (1, 2)]
+    postponed = 0
+    for index in range(1, 80):
+        stock, signed = ([fill_template(rng, rng.choice(ALL)) for _ in range(8)] for _ in range(2))
+        batches = [
+            Batch(1, 1, index, 0, 0, 2, stock, refusals=machines[0].rejected_batch_count(1)),
+            Batch(FIRST_SESSION_ORIGIN, 0, index, 0, 0, 2, signed),
+        ]
+        first, second = (
+            each.apply_block(index, 1, index, batches, SUPPORTED.newest)[-1] for each in machines
+        )
+        assert first == second, (stock, signed)
+        postponed += POSTPONED in (first.replies or ())
+    assert postponed
+    assert chunks(machines[0]) == chunks(machines[1])
