@@ -106,6 +106,15 @@ def simulate(
         bool, typer.Option("--no-shrink", help="Save failing cases without shrinking them.")
     ] = False,
     as_json: AsJson = False,
+    generated: Annotated[
+        bool | None,
+        typer.Option(
+            "--generated/--no-generated",
+            help="Run only the generated workload, or leave it out (default: each seed of raft, chain and "
+            "primary-backup runs it after its other workload).",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -137,7 +146,9 @@ def simulate(
         mutants or replay is not None or replication in TWO_PHASE_MODES
     ):
         simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
-    simulations.mixed = mixed
+    simulations.mixed, simulations.generated = mixed, generated
+    if generated and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
+        simulations.usage_error("--generated cannot be combined with --all, --mutants, --replay or two-phase")
     if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):
         simulations.usage_error(
             "--mixed cannot be combined with --mutants, --mutant, --replay, two-phase or byzantine"
@@ -170,8 +181,13 @@ def simulate(
         simulate_every_mode(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
+    if generated and not plan.can_generate:
+        simulations.usage_error(
+            "--generated requires raft, chain or primary-backup, and cannot be combined with --mutant, "
+            "--byzantine, --topology or --schedule"
+        )
     if seed is not None:
-        simulations.run_one(plan.case(seed), diagram, window, title, history)
+        simulations.run_one(simulations.case_to_show(plan, seed), diagram, window, title, history)
     elif replay is not None:
         simulations.run_one(simulations.read_case(replay), diagram, window, title, history, replayed=replay)
     else:

@@ -46,7 +46,7 @@ def simulate_every_mode(
         outcomes[trial.name] = {"level": trial.level, **summary.to_json()}
         for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]:
             violation = summary.failures[number]
-            saved = simulations.save_failing_case(plan.case(number))
+            saved = simulations.save_failing_case(plan.failing_case(number, violation))
             if not simulations.as_json:
                 simulations.print_violation(number, violation, f"\n{trial.name}: ")
                 simulations.print_paths(saved)

@@ -51,7 +51,7 @@ def exit_code_of(summary: Summary) -> int:
     codes = [exit_codes.HELD if summary.operations.get("ok") else exit_codes.NOTHING_TESTED]
     if summary.failures:
         codes.append(exit_codes.BROKEN)
-    if summary.unknown_keys:
+    if summary.unknown_keys or summary.undecided_rounds:
         codes.append(exit_codes.UNDECIDED)
     if summary.lost:
         codes.append(exit_codes.CRASHED)
@@ -84,6 +84,8 @@ class Simulations:
         self.as_json = as_json
         self.mixed = False
         """Whether --mixed was passed, which runs a rolling upgrade with mixed node versions in every seed."""
+        self.generated: bool | None = None
+        """True for --generated, False for --no-generated, and None if both parts of each seed run."""
         self.scenario = ScenarioOptions()
         self.interrupted = False
         self.schedule_unmatched = False
@@ -161,6 +163,7 @@ class Simulations:
             per_second=rate,
             mutant=mutant,
             mixed=self.mixed,
+            generated="also" if self.generated is None else "only" if self.generated else "no",
         )
         try:
             return self.scenario.apply_to(plan)
@@ -218,6 +221,14 @@ class Simulations:
         return msgspec.structs.replace(case, source=self.source)
 
     # -- one simulation
+
+    def case_to_show(self, plan: Plan, seed: int) -> Case:
+        """Return the case that --seed runs: the seed's generated part if that fails, and else the other."""
+        from comity.simulator.generate import run_case
+
+        if plan.generated == "also" and plan.can_generate and run_case(plan.generated_case(seed)).violation:
+            return plan.generated_case(seed)
+        return plan.case(seed)
 
     def run_one(
         self,
@@ -302,8 +313,11 @@ class Simulations:
             self.console.print(
                 f"  Byzantine nodes: {', '.join(map(str, case.liars))} ({', '.join(case.lies)})"
             )
+        workload = f"{len(case.operations)} operations from {len(case.clients)} clients"
+        if case.rounds:
+            workload = f"{_format_rounds(case)} ({result.undecided_rounds} undecided)"
         self.console.print(
-            f"  {len(case.operations)} operations from {len(case.clients)} clients, "
+            f"  {workload}, "
             f"{_format_fault_count(case)}, "
             f"loss {settings.loss:g}, duplicates {settings.duplicate:g}, reordered {settings.reorder:g}, "
             f"{'leases, ' if settings.lease else ''}{settings.groups} keyspace(s)"
@@ -394,7 +408,7 @@ class Simulations:
         self.require_startup(plan.case(self.start_seed))
         [summary] = self.run([plan], seeds)
         saved = {
-            number: self.save_failing_case(plan.case(number))
+            number: self.save_failing_case(plan.failing_case(number, summary.failures[number]))
             for number in list(summary.failures)[:MAX_SHRUNK_FAILURES]
         }
         if self.as_json:
@@ -498,6 +512,8 @@ class Simulations:
             ("restarts", f"{summary.restarts:,}"),
             ("corrupt logs rejected", f"{summary.refused_logs:,}"),
             ("keys undecided", f"{summary.unknown_keys:,}"),
+            *[("generated rounds", f"{summary.rounds:,}, {summary.undecided_rounds:,} undecided")]
+            * bool(summary.rounds),
             *confidence_rows(summary.confidence),
         ]
         self.console.print("")
@@ -531,7 +547,14 @@ def _format_fault_count(case: Case) -> str:
     return f"{pluralize(len(case.faults) + len(case.delays), 'fault')}{of_them}"
 
 
+def _format_rounds(case: Case) -> str:
+    steps = sum(len(session.steps) for each in case.rounds for session in each.sessions)
+    return f"{pluralize(steps, 'generated step')} in {pluralize(len(case.rounds), 'round')}"
+
+
 def _format_case_size(case: Case) -> str:
+    if case.rounds:
+        return f"{_format_fault_count(case)}, {_format_rounds(case)}"
     clients = pluralize(len(case.clients), "client") + " and the listeners" * case.settings.listeners
     sizes = (
         _format_fault_count(case),
@@ -549,6 +572,8 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
+    if plan.generated != "also":
+        words.append("--generated" if plan.generated == "only" else "--no-generated")
     if plan.liars:
         words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]
     if plan.mutant:

@@ -6,7 +6,7 @@ import gc
 import time
 from collections.abc import Iterator, Sequence
 from functools import cache, partial
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 
@@ -15,6 +15,7 @@ from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
 from comity.simulator.plugins import include
+from comity.simulator.rounds.plan import PROTOCOLS, generated_case, with_suitable_faults
 from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import Trial, trial_of
@@ -24,6 +25,12 @@ from comity.workers import Notify, silent, spread
 
 COLLECT_EVERY = 50_000
 """Net container allocations between two collections of the youngest garbage collector generation."""
+
+_COUNTS = (
+    *("simulated_ms", "events", "elections", "entries", "messages", "restarts"),
+    *("refused_logs", "unknown_keys", "rounds", "undecided_rounds"),
+)
+"""The fields of a `Result` that add up."""
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,6 +59,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """
     choice: Choice = Choice()
     """The user's restrictions on the faults, topology and schedule."""
+    generated: Literal["no", "also", "only"] = "no"
+    """Whether a seed runs the generated workload after its other case, or instead of it; see `rounds`."""
+
+    @property
+    def can_generate(self) -> bool:
+        """Whether the generated workload suits the protocol and the other parameters."""
+        is_fixed = self.source or self.mutant or self.liars or self.choice.story or self.choice.topology
+        return self.protocol in PROTOCOLS and not is_fixed
 
     @property
     def trial(self) -> Trial:
@@ -63,6 +78,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def case(self, seed: int) -> Case:
         """Generate the case for `seed`, deterministically. Raises `KeyError` for an unknown mutant."""
         include(self.source)
+        if self.generated == "only":
+            return self.generated_case(seed)
         if not self.mutant:
             case = case_of(
                 seed,
@@ -74,7 +91,19 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             )
             return self.choice.applied(with_liars(case, self.liars, self.lies))
         case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
+        case = with_suitable_faults(case) if case.rounds else case
         return case if self.bug else msgspec.structs.replace(case, mutant="")
+
+    def generated_case(self, seed: int) -> Case:
+        """Return the generated part of `seed`. It has a cluster of its own size."""
+        allowed, without = self.choice.only, self.choice.without
+        may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
+        case = generated_case(seed, self.protocol, self.duration_ms, self.mixed if may_upgrade else None)
+        return with_suitable_faults(self.choice.applied(case))
+
+    def failing_case(self, seed: int, violation: Violation) -> Case:
+        """Return the case of `seed` in which `run_seed` has found a violation."""
+        return self.generated_case(seed) if violation.is_generated and not self.mutant else self.case(seed)
 
 
 class Summary(msgspec.Struct, kw_only=True):
@@ -103,6 +132,10 @@ class Summary(msgspec.Struct, kw_only=True):
     """Number of nodes that failed permanently because recovery rejected their corrupted WAL."""
     unknown_keys: int = 0
     """Number of keys for which the linearizability checker hit its search limit."""
+    rounds: int = 0
+    """Number of rounds of the generated workload."""
+    undecided_rounds: int = 0
+    """Number of those for which the search hit its limit."""
     operations: dict[str, int] = {}
     """The number of client operations by outcome."""
     faults: dict[str, int] = {}
@@ -117,10 +150,8 @@ class Summary(msgspec.Struct, kw_only=True):
         if result.violation is not None:
             self.failures = dict(sorted({**self.failures, result.seed: result.violation}.items()))
         self.cpu_ns += cpu_ns
-        for name in ("simulated_ms", "events", "elections", "entries", "messages", "restarts"):
+        for name in _COUNTS:
             setattr(self, name, getattr(self, name) + getattr(result, name))
-        self.refused_logs += result.refused_logs
-        self.unknown_keys += result.unknown_keys
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
         self.covered.add(result)
@@ -159,7 +190,8 @@ class Summary(msgspec.Struct, kw_only=True):
 
         There is no bound if any seed failed, was lost or had no verdict, or if no operation succeeded.
         """
-        inconclusive = self.failures or self.lost or self.unknown_keys or not self.operations.get("ok")
+        undecided = self.unknown_keys or self.undecided_rounds
+        inconclusive = self.failures or self.lost or undecided or not self.operations.get("ok")
         return self.covered.confidence(self.protocol, bool(inconclusive))
 
     def to_json(self) -> dict[str, Any]:
@@ -199,6 +231,15 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
     before = time.process_time_ns()
     coverage = Coverage()
     result = coverage.added_to(run_case(plan.case(seed), coverage.attach))
+    if plan.generated == "also" and plan.can_generate and result.violation is None:
+        second = run_case(plan.generated_case(seed))
+        result = msgspec.structs.replace(
+            result,
+            violation=second.violation,
+            operations=_sum(result.operations, second.operations),
+            faults=_sum(result.faults, second.faults),
+            **{name: getattr(result, name) + getattr(second, name) for name in _COUNTS},
+        )
     return result, time.process_time_ns() - before
 
 

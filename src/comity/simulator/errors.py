@@ -25,6 +25,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - election-safety: two nodes led the same term.
     - invariant: a replica or node failed an internal check.
     - linearizability, level, session, order, total, elements, transactions: clients saw impossible results.
+    - model: the replies to generated commands, or the data after them, fit no run of one server.
+    - sleeper: a client stays blocked beside data that it could take.
     - cache, message: a client missed a cache invalidation, or got a Pub/Sub message twice or out of order.
     - reply: a client got an error that a correct node never returns.
     - digest: replicas have different data at the same index.
@@ -43,6 +45,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """The node on which it was detected, or 0 for none in particular."""
     guilt: Witness | None = None
     """The offending operations, if a history checker found the violation."""
+    is_generated: bool = False
+    """Whether the generated part of the seed found it."""
 
 
 class ViolationFound(Exception):

@@ -20,6 +20,9 @@ from comity.simulator.faults.write_bursts import plan_write_bursts
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
+from comity.simulator.rounds.plan import generated_case
+from comity.simulator.rounds.simulation import RoundsSimulation
+from comity.simulator.rounds.thresholds import replacements_for
 from comity.simulator.settings import Case, Fault, Settings
 from comity.simulator.sim_profiles import trial_of
 from comity.simulator.simulation import Result, Simulation
@@ -136,6 +139,8 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
 
 def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
+    if mutant.generated:
+        return msgspec.structs.replace(generated_case(seed, mutant.protocol), mutant=mutant.name)
     case = case_of(
         seed,
         nodes=mutant.nodes,
@@ -160,6 +165,8 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     starts.
     """
     include(case.source)
+    if case.rounds:
+        return _run_rounds(case, attach)
     with (
         inserted(mutant_named(case.mutant) if case.mutant else None),
         patched_attributes(IDEAL_SIGNATURE_PATCHES),
@@ -168,3 +175,15 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
         if attach is not None:
             attach(simulation)
         return simulation.run()
+
+
+def _run_rounds(case: Case, attach: Callable[[Simulation], None] | None) -> Result:
+    with (
+        patched_attributes(replacements_for(case.settings.thresholds)),
+        inserted(mutant_named(case.mutant) if case.mutant else None),
+    ):
+        simulation = RoundsSimulation(case)
+        if attach is not None:
+            attach(simulation)
+        result = simulation.run()
+    return simulation.checked(result)

@@ -9,6 +9,7 @@ from typing import Any
 
 import msgspec
 
+from comity.simulator.generated.shrinking import show
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.settings import Case, Delay, DelayKind, Fault, Operation
 from comity.values.scalars import InvalidValueError, parse_duration
@@ -102,9 +103,19 @@ def command_of(operation: Operation) -> str:
 
 def describe_case(case: Case) -> list[str]:
     """Return one line per fault, delay and operation, in time order. Return [] if there are too many."""
-    if len(case.faults) + len(case.delays) + len(case.operations) > MAX_DESCRIBED_EVENTS:
-        return []
     lines: list[tuple[float, str]] = []
+    for turn in case.rounds:
+        lines += [(turn.at_ms, f"before the round at {turn.at_ms} ms: {show(step)}") for step in turn.setup]
+        lines += [
+            (
+                turn.at_ms,
+                f"in the round at {turn.at_ms} ms, client {number} asks node {session.node}: {show(step)}",
+            )
+            for number, session in enumerate(turn.sessions, 1)
+            for step in session.steps
+        ]
+    if len(lines) + len(case.faults) + len(case.delays) + len(case.operations) > MAX_DESCRIBED_EVENTS:
+        return []
 
     def say(kind: str, at_ms: float, nodes: tuple[int, ...] = (), **gaps: Any) -> None:
         """Add the line for one event, filling its template with `gaps`."""

@@ -6,6 +6,8 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
+from comity.simulator.generated.steps import Step
+
 FORMAT = 1
 """Format version of saved cases."""
 
@@ -73,6 +75,17 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The database that the workload's clients select. Only the `raft` profile with one keyspace supports
     another than 0, and the background clients do not.
     """
+    thresholds: dict[str, int] = {}
+    """Smaller values for internal thresholds, by their names in `rounds.thresholds`."""
+
+    def thresholds_of(self, limits: type) -> dict[str, Any]:
+        """Return the `thresholds` that are fields of a class of limits."""
+        named = (name.rpartition(".") for name in self.thresholds)
+        return {
+            field: self.thresholds[owner + dot + field]
+            for owner, dot, field in named
+            if owner == limits.__name__
+        }
 
 
 Milliseconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
@@ -144,6 +157,25 @@ class Client(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Whether this is a BFT client, which trusts no single node; see `byzantine.clients`."""
 
 
+class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What one client of the generated workload does in one round, on a new connection."""
+
+    node: int
+    steps: tuple[Step, ...]
+    is_checked: bool = True
+    """If False, the model does not follow the session, which must leave the model's keys alone."""
+
+
+class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Concurrent sessions of the generated workload. The cluster comes to rest between two rounds."""
+
+    at_ms: int
+    """The case's faults from this time until that of the next round strike during this round."""
+    setup: tuple[Step, ...] = ()
+    """What an operator does before the sessions start."""
+    sessions: tuple[Session, ...] = ()
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -168,6 +200,8 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     """The IDs of the Byzantine nodes."""
     lies: tuple[str, ...] = ()
     """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
+    rounds: tuple[Round, ...] = ()
+    """The generated workload. A case has either these, or `clients` and `operations`."""
     format: int = FORMAT
 
     @property

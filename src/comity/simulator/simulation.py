@@ -64,6 +64,10 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """Number of nodes that failed permanently because recovery rejected their corrupted WAL."""
     unknown_keys: int = 0
     """Number of keys for which the linearizability checker hit its search limit."""
+    rounds: int = 0
+    """The number of rounds of the generated workload, up to the first that fails."""
+    undecided_rounds: int = 0
+    """The number of those in which the search for an order that fits the model hit its limit."""
     began_ms: int = 0
     """Virtual time at which the workload started. The times in a case are relative to it."""
     states: tuple[int, ...] = ()

@@ -2,11 +2,12 @@
 
 A guarantee counts as verified when thousands of seeds pass and every mutant is caught. A mutant declares its
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
-are in the module named after it; those of the node are in `node`, of migrations in `moving`, and of
-cross-shard transactions in `transactions`.
+are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
+cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`.
 """
 
 from comity.simulator.mutants import (
+    atomicity,
     byzantine,
     chain,
     clocks,
@@ -38,6 +39,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *values.MUTANTS,
     *moving.MUTANTS,
     *transactions.MUTANTS,
+    *atomicity.MUTANTS,
     *paxos.MUTANTS,
     *quorum.MUTANTS,
     *chain.MUTANTS,

@@ -49,6 +49,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The simulation profile, if not the protocol's default; see `sim_profiles`."""
     lies: tuple[str, ...] = ()
     """The misbehaviors of one Byzantine node that exploits the bug."""
+    generated: bool = False
+    """Whether the generated workload has to find the bug, with the seed's own features and faults."""
 
 
 def always(value: Any) -> Callable[..., Any]:

@@ -59,8 +59,13 @@ class Environment(ABC):
         if self.trial.source:
             self.protocols = {self.trial.replication: read(self.trial.source).protocol, **self.protocols}
         remembered = case.settings.remembered or ReplicatedLimits().clients
+        small = {
+            "node_entries": COLLECTION_ENTRIES_PER_RECORD,
+            **case.settings.thresholds_of(ReplicatedLimits),
+        }
         self.limits = StoreLimits(
-            replicated=ReplicatedLimits(clients=remembered, node_entries=COLLECTION_ENTRIES_PER_RECORD)
+            replicated=ReplicatedLimits(clients=remembered, **small),
+            **case.settings.thresholds_of(StoreLimits),
         )
         self.members = tuple(
             Member(node, f"node{node}:1", f"node{node}:2") for node in range(1, case.nodes + 1)

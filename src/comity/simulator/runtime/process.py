@@ -176,13 +176,14 @@ class Process:
             options["clock_drift"] = max(2 * case.settings.drift_ppm / 1e6, 0.001)
         keyspaces = ["default", *(f"group{number}" for number in range(1, case.settings.groups))]
         first = "raft" if self.environment.trial.prefix else case.protocol
+        bounds = {**SMALL_NODE_LIMITS, **case.settings.bounds, **case.settings.thresholds_of(NodeLimits)}
         config = HostConfig(
             node=self.number,
             members=self.environment.members,
             keyspaces=tuple(
                 KeyspaceConfig(name=name, replication=first, options=options) for name in keyspaces
             ),
-            bounds=msgspec.convert({**SMALL_NODE_LIMITS, **case.settings.bounds}, NodeLimits),
+            bounds=msgspec.convert(bounds, NodeLimits),
             directory=self.directory,
             checks_clock=case.checks_clocks,
             formats=self.formats,

@@ -12,7 +12,7 @@ import msgspec
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
 from comity.simulator.settings import Case
-from comity.simulator.shrinking import reductions
+from comity.simulator.shrinking import reductions, rounds
 from comity.simulator.simulation import Result, Simulation
 
 Item = TypeVar("Item")
@@ -109,6 +109,9 @@ class _Shrinker:
 
     def reduce(self) -> None:
         """Apply all reductions in rounds until none helps, starting with those that make runs cheaper."""
+        if self.case.rounds:
+            self._reduce_rounds()
+            return
         self._apply(reductions.earlier_end)
         while True:
             before = self.case
@@ -127,6 +130,15 @@ class _Shrinker:
             if _size(self.case) == _size(before) and not self._try_lateral_changes():
                 break
         self._apply(reductions.closer_operations, reductions.earlier_end, reductions.rounder_times)
+
+    def _reduce_rounds(self) -> None:
+        before = None
+        while self.case != before:
+            before = self.case
+            self._apply(rounds.fewer_rounds)
+            self._minimise_list("faults")
+            self._apply(rounds.fewer_sessions, rounds.simpler_steps, rounds.less_setup)
+            self._apply(rounds.fewer_thresholds, reductions.milder_settings)
 
     def _spend_run(self) -> None:
         if self.runs >= self._max_runs or self._expired():

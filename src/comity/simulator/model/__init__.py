@@ -1,0 +1,1 @@
+"""A model of one Redis server, and the check that concurrent clients cannot tell the cluster from it."""

@@ -1,0 +1,305 @@
+"""Turns the exchanges of a round into actions: the steps that one server would take in some order.
+
+The state of a connection (its database, protocol, user and open transaction) depends only on its own commands
+and their replies. It is therefore followed here, once, and the search does not need it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+
+from comity.formats import resp
+from comity.formats.reply_arrays import split_array
+from comity.simulator.generated import programs
+from comity.simulator.generated.differences import mismatch
+from comity.simulator.generated.replies import parse
+from comity.simulator.generated.steps import Words, without_once
+from comity.simulator.model import allowed
+from comity.simulator.model.data import LIBRARIES, Key
+from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
+from comity.simulator.model.server import (
+    ERROR,
+    FLUSHES,
+    LISTINGS,
+    OUT_OF_MEMORY,
+    SORTS,
+    Request,
+    has_flag,
+    needs_memory,
+    parse_database,
+    rejection,
+)
+from comity.store.command_table import arity_fits, find, keys_of
+
+_QUEUED = b"+QUEUED\r\n"
+_ABORTED = b"-EXECABORT \r\n"
+_SUMMED = frozenset({b"DEL", b"UNLINK", b"EXISTS", b"TOUCH"})
+_ON_ALL_KEYS = LISTINGS | FLUSHES | SORTS | {b"SWAPDB"}
+
+
+class WrongReply(Exception):
+    """A reply is wrong in every order of the actions."""
+
+
+class Kind(Enum):
+    """What an action does."""
+
+    REQUEST = auto()
+    WATCH = auto()
+    """Starts to watch one key."""
+    SUMMAND = auto()
+    """One shard's part of a command that returns a sum."""
+    LISTING = auto()
+    """Lists the keys of several shards, which is exact only if nobody writes meanwhile."""
+
+
+@dataclass(eq=False)
+class Action:
+    """One atomic step."""
+
+    connection: ConnectionHistory
+    exchange: Exchange
+    request: Request
+    reply: bytes | None
+    """None if the outcome is unknown: the action happens at any later time, or never."""
+    kind: Kind = Kind.REQUEST
+    shard: Hashable = None
+    """The shard of a plain command, which does not wait for the other shards' commands in its pipeline."""
+    watches: list[Action] = field(default_factory=list)
+
+    @property
+    def commands(self) -> list[Words]:
+        """The request's commands."""
+        return list(self.request.commands)
+
+    @property
+    def may_write(self) -> bool:
+        """Whether the action can change anything."""
+        return bool(self.request.once) or any(map(_may_write, self.commands))
+
+    def named_keys(self) -> list[bytes]:
+        """Return the keys of the request's commands and of its scripts' calls."""
+        runs_program = [words for words in self.commands if has_flag(words, "script")]
+        commands = [*self.commands, *(call for words in runs_program for call in programs.calls_of(words))]
+        return [
+            key
+            for words in commands
+            if (command := find(words[0])) and arity_fits(command, len(words))
+            for key in keys_of(command, words)
+        ]
+
+    def names(self, known: set[bytes]) -> set[bytes] | None:
+        """Return those of the `known` names of keys that the action may use, or None for all of them."""
+        words = {word for command in self.commands for word in command}
+        if any(word.upper() in _ON_ALL_KEYS for word in words if len(word) < 10):
+            return None
+        words.update(watch.commands[0][1] for watch in self.watches)
+        uses_functions = any(
+            command[0].upper().startswith((b"FCALL", b"FUNCTION")) for command in self.commands
+        )
+        return words & known | ({b"FUNCTION"} if uses_functions else set())
+
+
+def _may_write(words: Words) -> bool:
+    return has_flag(words, "write") or has_flag(words, "script") or words[0] == b"FUNCTION"
+
+
+def actions_of(history: RoundHistory) -> list[Action]:
+    """Return the actions of all connections, each connection's in order. Raise `WrongReply`."""
+    keys = {key for key in (*history.before, *history.after) if key[0] > LIBRARIES}
+    databases = {key[0] for key in keys} | {0}
+    words = {word for each in history.connections for exchange in each.exchanges for word in exchange.words}
+    databases.update(number for word in words if len(word) == 1 and (number := parse_database(word)))
+    keys.update((database, word) for database in databases for word in words if 1 < len(word) < 20)
+    return [action for each in history.connections for action in _Session(history, each, keys).actions()]
+
+
+class _Session:
+    """The state of one connection, as Redis keeps it."""
+
+    def __init__(self, history: RoundHistory, connection: ConnectionHistory, keys: set[Key]) -> None:
+        self._history = history
+        self._connection = connection
+        self._keys = keys
+        """At least the keys that can exist during the round."""
+        self._state = Request(())
+        self._queued: list[Words] | None = None
+        self._has_failed = False
+        self._watches: dict[Key, Action] = {}
+        self._actions: list[Action] = []
+        self._exchange = Exchange([], 0)
+
+    def actions(self) -> list[Action]:
+        for exchange in self._connection.exchanges:
+            self._exchange = exchange
+            self._follow(exchange.words, exchange.reply)
+        used = {watch for action in self._actions for watch in action.watches}
+        return [
+            action
+            for action in self._actions
+            if (action in used if action.kind is Kind.WATCH else action.reply is not None or action.may_write)
+        ]
+
+    def _follow(self, words: Words, reply: bytes | None) -> None:
+        state, rules, causes = self._state, self._history.rules, self._history.causes
+        inner = without_once(words)
+        name = inner[0].upper()
+        if allowed.is_unknown(reply, causes):
+            reply = None
+        error = rejection(words, state.user, state.database, rules) or rejection(
+            inner, state.user, state.database, rules
+        )
+        # A node that lacks a replica of the keyspace learns only at EXEC that it is full.
+        if not error and rules.is_full and needs_memory(inner) and reply != _QUEUED:
+            error = OUT_OF_MEMORY
+        is_refused = reply is not None and allowed.is_refusal(reply, causes)
+        if error or is_refused:
+            if error and not is_refused:
+                self._expect(error)
+            self._has_failed = self._queued is not None
+            if name == b"EXEC":
+                self._end_transaction()
+        elif self._queued is not None:
+            self._follow_in_transaction(name, words, reply)
+        elif name == b"WATCH":
+            self._expect(resp.OK)
+            for key in words[1:] if reply else ():
+                if (state.database, key) not in self._watches:
+                    self._watches[state.database, key] = self._add([[name, key]], reply, Kind.WATCH)
+        elif not self._change_connection(name, words):
+            self._add_command(words, reply)
+
+    def _change_connection(self, name: bytes, words: Words) -> bool:
+        """Follow a command that concerns only the connection. Return False for any other command."""
+        state, wanted = self._state, resp.OK
+        if name == b"MULTI":
+            self._queued = []
+        elif name == b"UNWATCH":
+            self._watches = {}
+        elif name in (b"EXEC", b"DISCARD") or (name == b"SELECT" and parse_database(words[1]) is None):
+            wanted = ERROR
+        elif name == b"SELECT":
+            self._state = state._replace(database=int(words[1]))
+        elif name == b"AUTH":
+            self._state = state._replace(user=words[1])
+        elif name == b"HELLO":
+            self._state = state._replace(protocol=int(words[1]))
+            wanted = resp.mapping([], self._state.protocol)
+        else:
+            return False
+        self._expect(wanted)
+        return True
+
+    def _follow_in_transaction(self, name: bytes, words: Words, reply: bytes | None) -> None:
+        assert self._queued is not None
+        if name in (b"MULTI", b"WATCH"):
+            self._expect(ERROR)
+        elif name == b"DISCARD":
+            self._expect(resp.OK)
+            self._end_transaction()
+        elif name != b"EXEC":
+            self._expect(_QUEUED)
+            self._queued.append(words)
+        else:
+            self._execute_transaction(self._queued, words, reply)
+            self._end_transaction()
+
+    def _execute_transaction(self, queued: list[Words], words: Words, reply: bytes | None) -> None:
+        if self._history.rules.is_full and any(map(needs_memory, queued)):
+            self._expect(OUT_OF_MEMORY if reply and reply.startswith(b"-OOM") else _ABORTED)
+        elif self._has_failed:
+            self._expect(_ABORTED)
+        else:
+            action = self._add(queued, reply, is_transaction=True, once=b" ".join(words[2:4]))
+            action.watches = list(self._watches.values())
+            if self._exchange.reply is None or (reply and parse(reply).kind == "*"):
+                for each in queued:
+                    if (
+                        each[0].upper() == b"SELECT"
+                        and len(each) == 2
+                        and parse_database(each[1]) is not None
+                    ):
+                        self._state = self._state._replace(database=int(each[1]))
+
+    def _end_transaction(self) -> None:
+        self._queued, self._has_failed, self._watches = None, False, {}
+
+    def _expect(self, wanted: bytes) -> None:
+        exchange = self._exchange
+        if allowed.is_unknown(exchange.reply, self._history.causes):
+            return
+        assert exchange.reply is not None
+        if found := mismatch(exchange.words, exchange.reply, wanted):
+            raise WrongReply(f"client {self._connection.client}: {found}")
+
+    def _add(
+        self,
+        commands: list[Words],
+        reply: bytes | None,
+        kind: Kind = Kind.REQUEST,
+        is_transaction: bool = False,
+        once: bytes = b"",
+        flushed: frozenset[Key] | None = None,
+    ) -> Action:
+        request = self._state._replace(
+            commands=commands, is_transaction=is_transaction, once=once, flushed=flushed
+        )
+        self._actions.append(Action(self._connection, self._exchange, request, reply, kind))
+        return self._actions[-1]
+
+    def _add_command(self, words: Words, reply: bytes | None) -> None:
+        """Add a command, in parts if it is not atomic across shards."""
+        inner, database, shard_of = without_once(words), self._state.database, self._history.shard_of
+        name, command = inner[0].upper(), find(inner[0])
+        assert command is not None
+        is_valid = reply is None or reply[:1] != b"-"
+        keys = keys_of(command, inner) if is_valid else inner[1:2]
+        positions: dict[Hashable, list[int]] = {}
+        for position, key in enumerate(keys):
+            positions.setdefault(shard_of((database, key)), []).append(position)
+        if inner is not words:
+            action = self._add([inner], reply, once=b" ".join(words[2:4]))
+        elif name in FLUSHES and is_valid:
+            shards: dict[Hashable, set[Key]] = {}
+            for each in sorted(self._keys):
+                if name == b"FLUSHALL" or each[0] == database:
+                    shards.setdefault((each[0], shard_of(each)), set()).add(each)
+            for covered in shards.values():
+                self._add([words], reply, flushed=frozenset(covered))
+            return
+        elif len(positions) > 1 and (name in _SUMMED or name == b"MGET"):
+            for part in positions.values():
+                commands = [[name, *(keys[at] for at in part)]]
+                if name in _SUMMED:
+                    self._add(commands, reply, Kind.SUMMAND)
+                else:
+                    self._add(commands, reply and resp.array([split_array(reply)[at] for at in part]))
+            return
+        elif name in LISTINGS and allowed.SHARDS in self._history.causes:
+            action = self._add([words], reply, Kind.LISTING)
+        else:
+            action = self._add([_without_dollars(words, reply)], reply)
+        if len(positions) == 1 and not has_flag(inner, "script"):
+            (action.shard,) = positions
+
+
+def _without_dollars(words: Words, reply: bytes | None) -> Words:
+    """Return an XREAD that has blocked and received entries with the ID before them in place of each `$`."""
+    if words[0].upper() != b"XREAD" or b"BLOCK" not in words or reply is None or b"$" not in words:
+        return words
+    streams = parse(reply).items
+    if reply[:1] == b"*":
+        streams = tuple(item for pair in streams for item in pair.items)
+    firsts = {
+        name.text: entries.items[0].items[0].text
+        for name, entries in zip(streams[::2], streams[1::2], strict=True)
+    }
+    count = (len(words) - words.index(b"STREAMS") - 1) // 2
+    resolved = list(words)
+    for at in range(len(words) - count, len(words)):
+        if words[at] == b"$" and words[at - count] in firsts:
+            time, sequence = map(int, firsts[words[at - count]].split(b"-"))
+            resolved[at] = b"%d-%d" % divmod((time << 64 | sequence) - 1, 1 << 64)
+    return resolved

@@ -1,0 +1,65 @@
+"""The errors with which a cluster may refuse a request that one Redis server executes, and their causes."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+FAULTS = "faults"
+"""Nodes, links or disks fail."""
+MIGRATION = "migration"
+"""Keys move to another group."""
+SHARDS = "shards"
+"""A database has several groups."""
+DATABASES = "databases"
+"""The clients use several databases."""
+PROXIES = "proxies"
+"""A node lacks a replica of a group."""
+KILLS = "kills"
+"""An operator kills long scripts, or has lowered `busy-reply-threshold`."""
+RESTARTS = "restarts"
+"""A node has restarted or missed messages at some time, and may lack a script."""
+CONTENTION = "contention"
+"""The round has lasted longer than the request deadline."""
+
+
+class Refusal(NamedTuple):
+    """An error which promises that nothing was executed."""
+
+    text: bytes
+    """A part of the reply."""
+    causes: tuple[str, ...]
+    """The error is allowed only in a round with one of these, or in any round if there are none."""
+
+
+REFUSALS = (
+    Refusal(b"CLUSTERDOWN ", (FAULTS,)),
+    Refusal(b"LOADING ", (FAULTS,)),
+    Refusal(b"MISCONF ", (FAULTS,)),
+    Refusal(b"TRYAGAIN this node is ", (FAULTS,)),
+    Refusal(b"TRYAGAIN timed out waiting for keys", (FAULTS, MIGRATION)),
+    Refusal(b"TRYAGAIN the keys are migrating", (FAULTS, MIGRATION)),
+    Refusal(b"TRYAGAIN the keyspace has been reconfigured", (FAULTS, MIGRATION)),
+    Refusal(b"so the swap was cancelled", (FAULTS,)),
+    Refusal(b"an earlier WATCH failed", (FAULTS, MIGRATION)),
+    Refusal(b"kept conflicting", (FAULTS, CONTENTION)),
+    Refusal(b"BUSY comity is busy", (KILLS,)),
+    Refusal(b"Script killed by user", (KILLS,)),
+    Refusal(b"NOSCRIPT ", (RESTARTS,)),
+    Refusal(b"CROSSSLOT a command on all keys can be in no", (SHARDS, DATABASES)),
+    Refusal(b"CROSSSLOT Keys in request", (SHARDS,)),
+    Refusal(b"cannot be in a transaction with CLIENT ONCE", (SHARDS,)),
+    Refusal(b"CLIENT ONCE cannot store a reply that can differ", ()),
+    Refusal(b"must run on a replica", (PROXIES,)),
+)
+
+
+def is_refusal(reply: bytes, causes: frozenset[str]) -> bool:
+    """Return whether a reply is an error that means "not executed", and has one of its causes."""
+    return reply[:1] == b"-" and any(
+        each.text in reply and not (each.causes and causes.isdisjoint(each.causes)) for each in REFUSALS
+    )
+
+
+def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
+    """Return whether a request may or may not have been executed."""
+    return reply is None or (reply.startswith(b"-INDETERMINATE ") and FAULTS in causes)

@@ -1,0 +1,62 @@
+"""The model's data: immutable values that a search can share between its states."""
+
+from __future__ import annotations
+
+from typing import Any, NamedTuple
+
+import msgspec
+
+from comity.store.context import CommandContext
+from comity.store.layout import Cell
+from comity.store.values.value import HASH, KINDS, new_value
+
+Key = tuple[int, bytes]
+"""A database, or one of the two numbers below, and a name."""
+LIBRARIES = -1
+"""In place of a database: the source of each function library."""
+RECEIPTS = -2
+"""In place of a database: the reply to each request in CLIENT ONCE."""
+STRING = 0
+
+
+class Stored(NamedTuple):
+    """A key's value, without any trace of how a replica lays it out."""
+
+    content: bytes
+    kind: int = STRING
+    """`STRING`, or a collection's `Kind.number`."""
+    expires_ms: int = 0
+
+    @property
+    def first_expiry_ms(self) -> int:
+        """The time at which the key or one of its fields expires first, or 0 for never."""
+        field_ms = msgspec.msgpack.decode(self.content)[0] if self.kind == HASH.number else 0
+        return min(filter(None, (self.expires_ms, field_ms)), default=0)
+
+
+Data = dict[Key, Stored]
+
+
+def freeze(cell: Cell) -> Stored:
+    """Return the value in a store's cell."""
+    value, _, expires_ms = cell
+    if isinstance(value, bytes):
+        return Stored(value, STRING, expires_ms)
+    trees = []
+    for tree in value.trees:
+        spans = list(tree.spans())
+        trees.append([[item for span in spans for item in span[side]] for side in (0, 1)])
+    if not any(keys for keys, _ in trees[value.kind.first :]):
+        del trees[value.kind.first :]
+    return Stored(msgspec.msgpack.encode((value.metadata or None, trees)), value.kind.number, expires_ms)
+
+
+def thaw(stored: Stored, context: CommandContext) -> Any:
+    """Return a new string or collection for `context.put`."""
+    if stored.kind == STRING:
+        return stored.content
+    value = new_value(KINDS[stored.kind], context.rows)
+    value.metadata, trees = msgspec.msgpack.decode(stored.content)
+    if len(trees) > len(value.trees):
+        value.add_optional_trees()
+    return value.fill(*trees)

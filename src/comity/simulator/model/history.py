@@ -1,0 +1,48 @@
+"""What the clients of one round sent and received, and the data before and after."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable
+from dataclasses import dataclass
+
+from comity.simulator.generated.steps import Words
+from comity.simulator.model.data import Data, Key
+from comity.simulator.model.server import Rules
+
+
+@dataclass(eq=False)
+class Exchange:
+    """A command and its reply, which is None if the connection ended first."""
+
+    words: Words
+    sent_ns: int
+    reply: bytes | None = None
+    replied_ns: int = 0
+
+
+@dataclass(eq=False)
+class ConnectionHistory:
+    """The exchanges of one connection, in order."""
+
+    client: int
+    node: int
+    exchanges: list[Exchange]
+
+
+@dataclass(eq=False)
+class RoundHistory:
+    """One round. The cluster was idle and its replicas were equal before it and after it."""
+
+    at_ms: int
+    """The round's `Round.at_ms`."""
+    connections: list[ConnectionHistory]
+    before: Data
+    after: Data
+    rules: Rules
+    shard_of: Callable[[Key], Hashable]
+    """Returns equal values for keys that one group has held during the whole round."""
+
+    @property
+    def causes(self) -> frozenset[str]:
+        """The circumstances that allow an error or a difference; see `allowed`."""
+        return self.rules.causes

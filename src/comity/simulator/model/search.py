@@ -1,0 +1,273 @@
+"""Checks that a round is strictly serializable: its actions, in some order that respects real time, give the
+model the same replies and the same final data.
+
+The search is depth-first and remembers the states that it has seen (Wing and Gong 1993, Lowe 2017). It tries
+the actions in the order of their replies, and reorders only those that share a key (stubborn sets, Valmari
+1990). Sets of actions are bit masks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from xxhash import xxh3_64_intdigest
+
+from comity.formats import resp
+from comity.simulator.generated.differences import mismatch
+from comity.simulator.model import allowed
+from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of
+from comity.simulator.model.data import LIBRARIES, Data, Key
+from comity.simulator.model.explanation import describe_round
+from comity.simulator.model.final_data import difference
+from comity.simulator.model.history import RoundHistory
+from comity.simulator.model.server import NULLS, Model, Outcome
+from comity.store.context import WATCH_BUCKETS
+
+MAX_STATES = 30_000
+"""The most states that the search of one round visits before it gives up without a verdict."""
+
+_UNCHANGED, _MAY_ABORT, _CHANGED = range(3)
+"""The states of a watched key."""
+
+
+class Undecided(Exception):
+    """The search has reached `MAX_STATES`."""
+
+
+class _State(NamedTuple):
+    done: int
+    """The actions that have happened, or never will."""
+    data: Data
+    notes: dict[int, int]
+    """By action: the state of a watched key, or the sum of a command's parts so far."""
+
+
+class _Run(NamedTuple):
+    """The outcomes of an action on some data, and those of them that have the right reply."""
+
+    data: Data
+    outcomes: list[Outcome]
+    fitting: list[Outcome]
+
+    def holds_for(self, data: Data) -> bool:
+        """Return whether other data differs only in keys that the action has not read."""
+        return all(
+            self.data == data
+            if each.reads is None
+            else all(self.data.get(key) == data.get(key) for key in each.reads)
+            for each in self.outcomes
+        )
+
+
+def find_fault(model: Model, history: RoundHistory) -> str | None:
+    """Return why no order of a round's actions fits the model, or None if one does. Raise `Undecided`."""
+    try:
+        search = _Search(model, history, actions_of(history))
+    except WrongReply as error:
+        return f"{error}\n{describe_round(history)}"
+    if search.run(reorders_all=False):
+        return None
+    # Keys also meet in ways that `Action.names` leaves out, such as in a bucket of WATCH.
+    try:
+        if search.run(reorders_all=True):
+            return None
+    except Undecided:
+        pass
+    return f"no order of the requests fits; in the best one, {search.obstacle}\n{describe_round(history)}"
+
+
+def _members(mask: int) -> Iterator[int]:
+    while mask:
+        lowest = mask & -mask
+        yield lowest.bit_length() - 1
+        mask ^= lowest
+
+
+class _Search:
+    def __init__(self, model: Model, history: RoundHistory, actions: list[Action]) -> None:
+        self._model = model
+        self._history = history
+        position = {action: at for at, action in enumerate(actions)}
+        self._actions = sorted(actions, key=lambda each: (each.reply is None, each.exchange.replied_ns))
+        self._numbers = {action: number for number, action in enumerate(self._actions)}
+        self._all = (1 << len(actions)) - 1
+        self._known = (1 << sum(action.reply is not None for action in actions)) - 1
+        known_names = {key[1] for key in (*history.before, *history.after)}
+        known_names.update(key for action in actions for key in action.named_keys())
+        names = [action.names(known_names) for action in self._actions]
+        self._writers = sum(action.may_write << number for number, action in enumerate(self._actions))
+        self._earlier = [0] * len(actions)
+        """For each action, the known actions that precede it."""
+        self._rules_out = [0] * len(actions)
+        """For each action with an unknown outcome, those of its connection that cannot follow it."""
+        self._conflicts = [0] * len(actions)
+        self._parts = [0] * len(actions)
+        """For each action, those of the same command."""
+        for number, action in enumerate(self._actions):
+            mine = names[number]
+            for other_number, other in enumerate(self._actions):
+                bit, theirs = 1 << other_number, names[other_number]
+                conflicts = (bit | 1 << number) & self._writers and (None in (mine, theirs) or mine & theirs)  # type: ignore[operator]
+                self._conflicts[number] |= bit if conflicts else 0
+                if other.exchange is action.exchange:
+                    self._parts[number] |= bit
+                elif other.connection is action.connection and position[other] < position[action]:
+                    is_parallel = None not in (action.shard, other.shard) and action.shard != other.shard
+                    if other.reply is None:
+                        self._rules_out[number] |= bit if conflicts and action.reply is None else 0
+                    elif not is_parallel or other.exchange.replied_ns <= action.exchange.sent_ns:
+                        self._earlier[number] |= bit
+                elif other.reply is not None and other.exchange.replied_ns < action.exchange.sent_ns:
+                    self._earlier[number] |= bit
+        self._runs: list[list[_Run]] = [[] for _ in actions]
+        self.obstacle = ""
+        self._best_depth = -1
+
+    def run(self, reorders_all: bool) -> bool:
+        """Return whether some order fits."""
+        seen = set()
+        stack = [iter([_State(0, self._history.before, {})])]
+        while stack:
+            if (state := next(stack[-1], None)) is None:
+                stack.pop()
+                continue
+            identity = state.done, frozenset(state.data.items()), frozenset(state.notes.items())
+            if identity in seen:
+                continue
+            seen.add(identity)
+            if len(seen) > MAX_STATES:
+                raise Undecided
+            if state.done & self._known == self._known:
+                if (found := difference(self._model, state.data, self._history)) is None:
+                    return True
+                self._note_obstacle(state, found)
+            if state.done != self._all:
+                stack.append(self._successors(state, reorders_all))
+        return False
+
+    def _note_obstacle(self, state: _State, text: object) -> None:
+        if (depth := (state.done & self._known).bit_count()) > self._best_depth:
+            self._best_depth, self.obstacle = depth, str(text)
+
+    def _successors(self, state: _State, reorders_all: bool) -> Iterator[_State]:
+        left = self._all & ~state.done
+        enabled = [number for number in _members(left) if not self._earlier[number] & left]
+        for number in enabled:
+            # A read that gives the right reply now gains nothing by waiting.
+            action = self._actions[number]
+            if action.kind is Kind.REQUEST and not self._writers >> number & 1 and not action.watches:
+                fitting = self._outcomes(number, state)
+                if fitting and not fitting[0].writes:
+                    yield state._replace(done=state.done | 1 << number)
+                    return
+        chosen = left if reorders_all else self._stubborn_set(enabled[0], left)
+        for number in enabled:
+            if chosen >> number & 1:
+                yield from self._after(number, state)
+        if not left & self._known:
+            yield state._replace(done=state.done | 1 << enabled[0])
+
+    def _stubborn_set(self, first: int, left: int) -> int:
+        """Return actions of which one can come next in any order that fits."""
+        chosen, unexamined = 1 << first, [first]
+        while unexamined:
+            number = unexamined.pop()
+            if waits_for := self._earlier[number] & left:
+                needed = 0 if waits_for & chosen else waits_for & -waits_for
+            else:
+                needed = self._conflicts[number] & left & ~chosen
+            chosen |= needed
+            unexamined += _members(needed)
+        return chosen
+
+    def _after(self, number: int, state: _State) -> Iterator[_State]:
+        """Yield the states to which an action can lead with the reply that its client has seen."""
+        action, done = self._actions[number], state.done | 1 << number | self._rules_out[number]
+        notes = dict(state.notes)
+        if action.kind is Kind.WATCH:
+            notes[number] = _MAY_ABORT if self._may_abort_anyway(action, state.data) else _UNCHANGED
+            yield _State(done, state.data, notes)
+            return
+        if action.kind is Kind.LISTING and self._overlaps_write(number):
+            yield _State(done, state.data, notes)
+            return
+        watched = max((notes.pop(self._numbers[watch]) for watch in action.watches), default=_UNCHANGED)
+        if action.watches and action.reply == resp.null_array(action.request.protocol):
+            if watched != _UNCHANGED:
+                yield _State(done, state.data, notes)
+            self._note_obstacle(state, f"client {action.connection.client}: EXEC fails without a change")
+            return
+        if watched == _CHANGED:
+            self._note_obstacle(state, f"client {action.connection.client}: EXEC ignores a change")
+            return
+        for outcome in self._outcomes(number, state):
+            data, after = state.data, dict(notes)
+            if action.kind is Kind.SUMMAND and action.reply is not None:
+                first = next(_members(self._parts[number]))
+                after[first] = after.get(first, 0) + int(outcome.reply[1:])
+                if not self._parts[number] & ~done and resp.integer(after.pop(first)) != action.reply:
+                    self._note_obstacle(state, f"client {action.connection.client}: a sum is wrong")
+                    continue
+            if outcome.writes or outcome.emptied:
+                self._mark_watches(after, outcome, data)
+                data = {key: value for key, value in {**data, **outcome.writes}.items() if value is not None}
+            yield _State(done, data, after)
+
+    def _outcomes(self, number: int, state: _State) -> list[Outcome]:
+        """Return the outcomes of an action that have the reply which its client has seen."""
+        data, action = state.data, self._actions[number]
+        run = next((each for each in self._runs[number] if each.holds_for(data)), None)
+        if run is None:
+            outcomes = list(self._model.outcomes(action.request, data, self._history.rules))
+            run = _Run(data, outcomes, [each for each in outcomes if self._mismatch(action, each) is None])
+            self._runs[number].append(run)
+        _, outcomes, fitting = run
+        if not fitting and (state.done & self._known).bit_count() > self._best_depth:
+            self._note_obstacle(
+                state, f"client {action.connection.client}: {self._mismatch(action, outcomes[0])}"
+            )
+        return fitting
+
+    def _mismatch(self, action: Action, outcome: Outcome) -> object:
+        if action.reply is None or action.kind is Kind.SUMMAND:
+            return None
+        request = action.request
+        if action.reply in NULLS and outcome.reply in NULLS and request.may_block:
+            return None  # A timeout has a null reply of its own.
+        words = [b"EXEC"] if request.is_transaction else request.commands[0]
+        return mismatch(words, action.reply, outcome.reply, request.commands)
+
+    def _overlaps_write(self, number: int) -> bool:
+        return any(
+            not self._earlier[number] >> other & 1 and not self._earlier[other] >> number & 1
+            for other in _members(self._writers)
+        )
+
+    # -- WATCH
+
+    def _may_abort_anyway(self, watch: Action, data: Data) -> bool:
+        """Return whether a watched key may migrate, or it or another key of its bucket may expire."""
+        name, latest_ms = watch.commands[0][1], self._history.rules.latest_ms
+        return allowed.MIGRATION in self._history.causes or any(
+            _same_bucket(key[1], name) and 0 < stored.first_expiry_ms <= latest_ms
+            for key, stored in data.items()
+        )
+
+    def _mark_watches(self, notes: dict[int, int], outcome: Outcome, data: Data) -> None:
+        for number, level in notes.items():
+            watch = self._actions[number]
+            if watch.kind is not Kind.WATCH:
+                continue
+            key: Key = watch.request.database, watch.commands[0][1]
+            if key in outcome.writes:
+                notes[number] = _CHANGED
+            elif key[0] in outcome.emptied or (
+                key not in data
+                and any(other[0] > LIBRARIES and _same_bucket(other[1], key[1]) for other in outcome.writes)
+            ):
+                notes[number] = max(level, _MAY_ABORT)
+
+
+def _same_bucket(one: bytes, other: bytes) -> bool:
+    return (xxh3_64_intdigest(one) - xxh3_64_intdigest(other)) % WATCH_BUCKETS == 0

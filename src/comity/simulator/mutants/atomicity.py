@@ -1,0 +1,109 @@
+"""Mutants of transactions, scripts and pipelines, each a bug that a release has had. None has a scenario: the
+generated workload has to find them.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+import hiredis
+
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.dispatch.dispatcher import Dispatcher
+from comity.node.groups.base import GroupHandle
+from comity.node.txn.script_memory import OomCheck
+from comity.node.txn.speculation import SpeculativeRequest
+from comity.simulator.mutants.mutation import Mutant, Replacement, always
+from comity.store.command import Command
+from comity.store.command_table import keys_of
+from comity.store.context import CommandContext
+from comity.store.errors import CommandError
+from comity.store.scripts.lua import Lua
+from comity.store.scripts.overlay import Overlay
+
+
+def fail_past_budget(self: CommandContext, error: bytes) -> None:
+    """Fail the command that finds the log entry's budget spent."""
+    raise CommandError(error)
+
+
+def parse_with_shared_reader(self: Lua, reply: bytes) -> Any:
+    """Keep one parser for all scripts, with whatever an earlier reply has left in it."""
+    reader = vars(self).setdefault("shared_reader", hiredis.Reader())
+    reader.feed(reply)
+    return reader.gets()
+
+
+def pipeline_behind_exec(
+    self: Dispatcher, connection: Connection, group: GroupHandle, info: CommandInfo
+) -> bool:
+    """Let a command start while the EXEC before it may still be requeued."""
+    return (
+        (not connection.runs_alone or connection.last_command == "exec")
+        and connection.original_command is None
+        and group.number == connection.group_id
+        and group.can_pipeline(connection, info.kind)
+    )
+
+
+def check_memory_at_every_write(self: OomCheck, command: Command, args: list[bytes]) -> bytes | None:
+    """Reject a write at `maxmemory` even if the script has written before."""
+    return self.oom_error(keys_of(command, args)) if "denyoom" in command.flags else None
+
+
+def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
+    return Mutant(name=name, wrong=wrong, rule=rule, replacements=replacements, generated=True)
+
+
+MUTANTS = (
+    _mutant(
+        "budget-fails-commands",
+        "A command fails if earlier commands have spent the work budget of its log entry",
+        "No reply depends on which requests share a log entry",
+        (CommandContext, "on_budget_spent", fail_past_budget),
+    ),
+    _mutant(
+        "budget-cuts-scripts",
+        "A script's commands fail once the script has spent the work budget",
+        "A script runs whole, or has no effect",
+        (Overlay, "on_budget_spent", fail_past_budget),
+    ),
+    _mutant(
+        "watch-misses-own-batch",
+        "A transaction with a script ignores the writes of earlier scripts in its batch",
+        "EXEC fails if a watched key has changed",
+        (SpeculativeRequest, "watches_writes_of", always(False)),
+    ),
+    _mutant(
+        "scripts-share-parser",
+        "The rest of a truncated reply stays in a parser that the next script uses",
+        "No state outlives a script's run",
+        (Lua, "_parse_reply", parse_with_shared_reader),
+    ),
+    _mutant(
+        "command-joins-exec",
+        "A command that is pipelined behind EXEC joins the transaction when that is retried",
+        "A connection's commands run in order",
+        (Dispatcher, "can_pipeline", pipeline_behind_exec),
+    ),
+    _mutant(
+        "oom-stops-script-halfway",
+        "At maxmemory, a script's write fails after an earlier one has succeeded",
+        "Memory is checked only at a script's first write",
+        (OomCheck, "write_rejection", check_memory_at_every_write),
+    ),
+    _mutant(
+        "script-lists-stale-keys",
+        "KEYS and SCAN in a script are not validated at the commit",
+        "A script's reads are current when its writes are applied",
+        (Overlay, "_record_listing", always(None)),
+    ),
+    _mutant(
+        "fcall-runs-replaced-code",
+        "A node runs a function without knowing that its copy of the library is current",
+        "FCALL runs the library of the last FUNCTION LOAD that has replied",
+        (CatalogueLease, "is_valid", always(True)),
+    ),
+)

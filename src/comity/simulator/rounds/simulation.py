@@ -1,0 +1,262 @@
+"""Runs the rounds of a case, and records a history of each for the model.
+
+In a round, a few clients send a few steps each while faults strike. Then the faults end, the cluster comes to
+rest, and its data is read straight from the replicas. Each round can therefore be checked by itself, from the
+data before it to the data after it, and its few actions keep the search small.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Hashable
+
+import msgspec
+
+from comity.replica import NEVER, SeededRng
+from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.generated import programs
+from comity.simulator.generated.shrinking import show
+from comity.simulator.generated.steps import Step, command, wire
+from comity.simulator.model import allowed
+from comity.simulator.model.data import Data, Key
+from comity.simulator.model.history import RoundHistory
+from comity.simulator.model.search import Undecided, find_fault
+from comity.simulator.model.server import NULLS, Model, Request, Rules
+from comity.simulator.rounds.client import GeneratedClient
+from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
+from comity.simulator.settings import Case, Fault, Round, Session
+from comity.simulator.simulation import MILLISECOND_NS, Result, Simulation
+from comity.store.scripts.lua import sha_of
+
+POLL_NS = 10 * MILLISECOND_NS
+CALM_PAUSE_NS = MILLISECOND_NS
+FAULTY_PAUSE_NS = 40 * MILLISECOND_NS
+"""The longest pauses between a client's steps. With faults, the steps spread over a longer time."""
+FAULTY_REST_NS = 400 * MILLISECOND_NS
+"""After faults, the cluster is at rest only if no log has grown for this long."""
+WAKE_UP_NS = 2_500 * MILLISECOND_NS
+"""The time within which a blocked client must get data that it can take. A node may poll once a second."""
+
+
+class RoundsSimulation(Simulation):
+    """Runs a case of the generated workload. `checked` adds the model's verdict to the result of `run`."""
+
+    def __init__(self, case: Case) -> None:
+        super().__init__(case)
+        self.histories: list[RoundHistory] = []
+        self._observer = Observer(self.cluster)
+        self._model = Model()
+        self._outcomes: Counter[str] = Counter()
+        self._data: Data = {}
+        self._deadline_ns = 0
+        self._is_lossy = bool(case.settings.loss or case.settings.reorder)
+
+    def _start(self) -> None:
+        for process in self.cluster.processes.values():
+            process.boot()
+        self._extend_deadline()
+        self._rest(POLL_NS)
+        self.began_ns = self.world.now_ns
+        ends = [*(each.at_ms for each in self.case.rounds[1:]), self.case.duration_ms + 1]
+        for each, end_ms in zip(self.case.rounds, ends, strict=True):
+            self._extend_deadline()
+            for step in each.setup:
+                self._administer(step)
+            self._run_round(each, [fault for fault in self.case.faults if each.at_ms <= fault.at_ms < end_ms])
+
+    def _recover(self) -> None:
+        """Do nothing, because the cluster has recovered after each round."""
+
+    def _extend_deadline(self) -> None:
+        self._deadline_ns = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
+
+    def _wait(self, reason: str, duration_ns: int = POLL_NS) -> None:
+        if self.world.now_ns > self._deadline_ns:
+            raise ViolationFound("liveness", f"{self.case.recovery_ms} ms after a round began, {reason}")
+        self.world.run_until(self.world.now_ns + duration_ns)
+
+    def _rest(self, quiet_ns: int) -> None:
+        """Wait until nothing has happened for `quiet_ns`, and read the data."""
+        before = None
+        while (now := self._observer.progress()) != before or isinstance(now, str):
+            before = now
+            self._wait(
+                now if isinstance(now, str) else "the logs keep growing",
+                POLL_NS if isinstance(now, str) else quiet_ns,
+            )
+        self._data = self._observer.data()
+
+    def _administer(self, step: Step) -> None:
+        """Send an operator's command until it succeeds, and let it take effect everywhere."""
+        while True:
+            session = Session(node=1, steps=(step,))
+            operator = GeneratedClient(self.cluster, 0, session, SeededRng(self.case.seed, "operator"), 0)
+            while not operator.is_done:
+                self._wait(f"{show(step)} has no reply")
+            operator.close()
+            reply = operator.histories[0].exchanges[-1].reply or b"-"
+            if reply[:1] != b"-" or b"there is a keyspace" in reply:
+                break
+            self._wait(f"{show(step)} fails: {reply!r}", 10 * POLL_NS)
+        self._rest(POLL_NS)
+
+    def _run_round(self, plan: Round, faults: list[Fault]) -> None:
+        observer, start_ns = self._observer, self.world.now_ns
+        before, times_ms, routing = self._data, observer.times_ms(), observer.routing()
+        causes, elections = self._layout_causes(), self.cluster.oracle.election_count
+        for fault in faults:
+            delay_ns = int(fault.at_ms * MILLISECOND_NS) % FAULTY_PAUSE_NS
+            self.world.after(delay_ns, self.nemesis.inject, fault)
+        clients = [
+            GeneratedClient(
+                self.cluster,
+                number,
+                session,
+                SeededRng(self.case.seed, f"generated client {plan.at_ms} {session.node} {number}"),
+                FAULTY_PAUSE_NS if faults else CALM_PAUSE_NS,
+            )
+            for number, session in enumerate(plan.sessions, 1)
+        ]
+        if faults:
+            self._outlast(faults)
+        self._finish(clients, FAULTY_REST_NS if faults else POLL_NS)
+        times_ms += observer.times_ms()
+        causes |= self._layout_causes() | self._causes_in(plan)
+        if faults or self._is_lossy or self.cluster.oracle.election_count != elections:
+            causes.add(allowed.FAULTS)
+        if self.nemesis.injected_counts or self._is_lossy:
+            causes.add(allowed.RESTARTS)
+        if self.world.now_ns - start_ns > observer.hosts[0].context.bounds.request_deadline_ns:
+            causes.add(allowed.CONTENTION)
+        connections = [
+            history
+            for client, session in zip(clients, plan.sessions, strict=True)
+            for history in client.histories * session.is_checked
+        ]
+        rules = self._rules(min(times_ms), max(*times_ms, observer.log_time_ms()))._replace(
+            causes=frozenset(causes)
+        )
+        shard_of = _either(routing, observer.routing())
+        history = RoundHistory(plan.at_ms, connections, before, self._data, rules, shard_of)
+        self.histories.append(history)
+        for exchange in (exchange for each in connections for exchange in each.exchanges):
+            if allowed.is_unknown(exchange.reply, history.causes):
+                self._outcomes["info"] += 1
+            else:
+                self._outcomes[
+                    "fail" if allowed.is_refusal(exchange.reply or b"", history.causes) else "ok"
+                ] += 1
+
+    def _outlast(self, faults: list[Fault]) -> None:
+        """Run until the faults have ended, and start the nodes that they have left down."""
+        longest_ms = max(800 if fault.kind == "flap" else fault.duration_ms for fault in faults)
+        self.world.run_until(self.world.now_ns + FAULTY_PAUSE_NS + longest_ms * MILLISECOND_NS)
+        for process in self.cluster.processes.values():
+            process.crash_in_turn = False
+            process.boot()
+
+    def _finish(self, clients: list[GeneratedClient], quiet_ns: int) -> None:
+        """Run until the clients are done and the cluster is at rest. End the waits that have no timeout."""
+        while busy := [client for client in clients if not client.is_done]:
+            if all(map(self._blocked_request, busy)):
+                self._rest(quiet_ns)
+                if all(map(self._blocked_request, busy)):
+                    self._check_sleeper(busy[0], quiet_ns)
+            self._wait(f"{[each.words[0] for each in busy[0].unanswered]} have no reply")
+        for client in clients:
+            client.close()
+        self._rest(quiet_ns)
+
+    def _blocked_request(self, client: GeneratedClient) -> Request | None:
+        """Return the command for which a client's node keeps it waiting without a timeout, if it does."""
+        host = self.cluster.processes[client.node].host
+        waiter = host.blocked_clients.waiters.get(client.connection) if host else None
+        if waiter is None or waiter.deadline_ns < NEVER:
+            return None
+        return Request([waiter.args], waiter.request.connection.database)
+
+    def _check_sleeper(self, client: GeneratedClient, quiet_ns: int) -> None:
+        """Check that a blocked client gets data if there is some. If there is none, end its wait."""
+        exchange, deadline_ns = client.unanswered[0], self.world.now_ns + WAKE_UP_NS
+        while exchange in client.unanswered and (request := self._blocked_request(client)):
+            now_ms = max(*self._observer.times_ms(), self._observer.log_time_ms())
+            reply = next(self._model.outcomes(request, self._data, self._rules(now_ms, now_ms))).reply
+            if reply[:1] == b"-" or reply in NULLS:
+                host = self.cluster.processes[client.node].host
+                assert host is not None
+                if exchange.sent_ns % 2:
+                    client.close()
+                else:
+                    self._administer(
+                        command("CLIENT", "UNBLOCK", host.clients.connections[client.connection].client_id)
+                    )
+                return
+            if self.world.now_ns > deadline_ns:
+                raise ViolationFound(
+                    "sleeper",
+                    f"{request.commands[0]} stays blocked although it would get {reply!r}",
+                    client.node,
+                )
+            self._wait("a client stays blocked", 5 * POLL_NS)
+            self._rest(quiet_ns)
+
+    def _layout_causes(self) -> set[str]:
+        routers = [host.router for host in self._observer.hosts]
+        tables = [table for number, table in routers[0].tables.items() if number < MODELLED_DATABASES]
+        holds = {
+            allowed.SHARDS: any(len(table.groups()) > 1 for table in tables),
+            allowed.DATABASES: len(routers[0].tables) > 1,
+            allowed.PROXIES: any(router.proxies for router in routers),
+        }
+        return {cause for cause, is_true in holds.items() if is_true}
+
+    def _causes_in(self, plan: Round) -> set[str]:
+        commands = [words for each in plan.sessions for step in each.steps for words in wire(step)]
+        holds = {
+            allowed.MIGRATION: any(words[0] == b"KEYSPACE" for words in commands),
+            allowed.KILLS: any(words[1:] == [b"KILL"] for words in commands),
+        }
+        return {cause for cause, is_true in holds.items() if is_true}
+
+    def _rules(self, earliest_ms: int, latest_ms: int) -> Rules:
+        host, script = self._observer.hosts[0], programs.SCRIPT.encode()
+        return Rules(
+            earliest_ms,
+            latest_ms,
+            dict(host.access.users),
+            is_full=bool(host.context.settings.number("maxmemory")),
+            keyspaces=frozenset(host.router.tables[0].owners),
+            scripts={sha_of(script): script},
+        )
+
+    def checked(self, result: Result) -> Result:
+        """Return `result` with the first round that does not fit the model, and the number of undecided ones.
+
+        Call it when mutants and small thresholds are gone, so that the model is free of them.
+        """
+        model, violation, undecided = Model(), result.violation, 0
+        rounds = len(self.histories) + (violation is not None)
+        for count, history in enumerate(self.histories, 1):
+            try:
+                fault = find_fault(model, history)
+            except Undecided:
+                undecided += 1
+                continue
+            if fault is not None:
+                times_ns = (exchange.sent_ns for each in history.connections for exchange in each.exchanges)
+                violation = Violation(
+                    kind="model", detail=fault, time_ms=max(times_ns, default=0) // MILLISECOND_NS
+                )
+                rounds = count
+                break
+        return msgspec.structs.replace(
+            result,
+            violation=violation and msgspec.structs.replace(violation, is_generated=True),
+            operations=dict(self._outcomes),
+            rounds=rounds,
+            undecided_rounds=undecided,
+        )
+
+
+def _either(first: Callable[[Key], Hashable], second: Callable[[Key], Hashable]) -> Callable[[Key], Hashable]:
+    return lambda key: (first(key), second(key))

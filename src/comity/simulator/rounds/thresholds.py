@@ -1,0 +1,115 @@
+"""The internal thresholds that a seed may shrink, so that ten elements reach the code that 200,000 reach in
+production. No reply may depend on any of them.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from importlib import import_module
+
+from comity.replica import SeededRng
+from comity.simulator.mutants.mutation import Replacement
+from comity.store.scripts import lua
+
+WORK_BUDGETS = ("ReplicatedLimits.visited_per_entry", "ReplicatedLimits.made_per_entry")
+"""Before format 10, a command that exceeds these fails."""
+
+THRESHOLDS: dict[str, tuple[int, ...]] = {
+    # Work budgets
+    "ReplicatedLimits.visited_per_entry": (1, 8, 40),
+    "ReplicatedLimits.made_per_entry": (1, 60, 600),
+    "ReplicatedLimits.reclaimed_per_entry": (1,),
+    "node.host.APPLY_BYTES_PER_TURN": (256,),
+    "node.txn.script_committer.MAX_BATCH_WORK": (3000, 20_000),
+    # Batches
+    "NodeLimits.batch_commands": (2, 5),
+    "NodeLimits.batch_bytes": (64, 4096),
+    "NodeLimits.batch_ahead_commands": (4, 256),
+    "node.txn.speculation.MAX_BATCH_REQUESTS": (2,),
+    "node.txn.speculation.CONFLICTS_BEFORE_HOLD": (1,),
+    "node.txn.script_committer.MIN_REPLIES_SENT_FIRST": (2,),
+    "node.txn.scripts.MAX_PROXIED_SCRIPTS": (2,),
+    "node.txn.model.MAX_BATCHED_TXN_BYTES": (40,),
+    "node.txn.wait_queue.MAX_BATCH_TXNS": (2,),
+    "node.txn.wait_queue.MAX_SCANNED_TXNS": (1,),
+    "node.txn.read_only.LOCK_FREE_ATTEMPTS": (1,),
+    "node.dispatch.dispatcher.MIN_FAST_PATH_COMMANDS": (2,),
+    "node.dispatch.scatter_gather.MAX_CONCURRENT_PARTS": (1,),
+    "node.dispatch.batched_flush.BATCH_KEYS": (1,),
+    "node.fast_path.leader.MAX_DELAYED_BYTES": (100,),
+    "store.runs.MIN_RUN_COMMANDS": (2,),
+    "store.batches.MIN_COMPACT_COMMANDS": (2,),
+    "store.context.MAX_MULTI_PASS_KEYS": (2,),
+    "store.scripts.merged_pushes.MIN_MERGED_COMMANDS": (2,),
+    "store.scripts.merged_pushes.MIN_MERGED_PUSHES": (2,),
+    # Trees and caches
+    "ReplicatedLimits.node_entries": (8, 128),
+    "StoreLimits.cache_bytes": (1000,),
+    "store.values.tree.MAX_LEAF_BYTES": (64,),
+    "store.state_machine.PREFETCH_THRESHOLD_MISSES": (0,),
+    "store.types.lists.SCAN_STEP_ELEMENTS": (3,),
+    "store.scripts.overlay.MAX_SHORTCUT_BYTES": (24, 120),
+    "store.scripts.list_shortcuts.READ_AHEAD_ELEMENTS": (2,),
+    "store.scripts.list_shortcuts.MAX_SEARCHED_ELEMENTS": (4,),
+    "store.scripts.list_shortcuts.MAX_REWRITTEN_ELEMENTS_PER_WRITE": (1,),
+    # Partial fetches
+    "store.commands.patches.LARGE_BYTES": (1, 1, 500),
+    "store.commands.migration.PART_BYTES": (40,),
+    "store.scripts.fetched_keys.EXCERPTS_BEFORE_WHOLE_FETCH": (1, 2),
+    "store.scripts.fetched_keys.MAX_EXCERPTS": (3,),
+    # Long scripts
+    "short scripts.slice_work": (4000, 30_000, 30_000),
+    "short scripts.reply_lines": (12,),
+    "long scripts.slice_work": (4000, 30_000),
+    "node.txn.long_scripts.MAX_RUNNING_SCRIPTS": (1,),
+    "store.scripts.lua.MAX_VARARGS": (8,),
+    "store.scripts.lua.MAX_UNPACKED_BYTES": (16, 40),
+    "store.scripts.lua.MAX_UNSLICED_ELEMENTS": (6,),
+    "store.scripts.lua.RESULT_ELEMENTS_PER_SLICE": (8,),
+    "store.scripts.lua.MAX_DIRECT_ELEMENTS": (2,),
+    "store.scripts.lua.MAX_CACHED_SOURCE_BYTES": (100,),
+    # Buffers
+    "NodeLimits.connection_commands": (3,),
+    "node.clients.manager.READ_BYTES_PER_TURN": (64,),
+    "node.clients.manager.UNCOUNTED_INPUT_BYTES": (64,),
+    "node.dispatch.client_input.MAX_QUEUE_BYTES": (64,),
+    "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (32,),
+    "node.dispatch.tracking.MAX_EVICTED_KEYS": (1,),
+}
+"""The small values of each threshold: a module's constant, or a field of some limits."""
+
+_SCRIPT_LIMITS = {"short scripts": "SHORT_SCRIPT_LIMITS", "long scripts": "LONG_SCRIPT_LIMITS"}
+_NO_TIME_LIMIT_S = 1e9
+
+
+def draw_thresholds(stream: SeededRng) -> dict[str, int]:
+    """Return small values for a random subset of the thresholds."""
+    share = stream.pick((0.2, 0.5, 0.5, 0.8))
+    return {name: stream.pick(values) for name, values in THRESHOLDS.items() if stream.chance(share)}
+
+
+def replacements_for(thresholds: Mapping[str, int]) -> tuple[Replacement, ...]:
+    """Return the patches that set the constants among `thresholds`. The simulator passes the other limits to
+    the nodes. Slices of scripts then end only by their work, which keeps the run deterministic.
+    """
+    found: list[Replacement] = []
+    for owner, constant in _SCRIPT_LIMITS.items():
+        fields = {
+            name.partition(".")[2]: value for name, value in thresholds.items() if name.startswith(owner)
+        }
+        limits = getattr(lua, constant)._replace(slice_seconds=_NO_TIME_LIMIT_S, **fields)
+        found += _everywhere("store.scripts.lua", constant, limits)
+    for name, value in thresholds.items():
+        module, _, constant = name.rpartition(".")
+        if constant.isupper():
+            found += _everywhere(module, constant, value)
+    return tuple(found)
+
+
+def _everywhere(module: str, constant: str, value: object) -> Iterator[Replacement]:
+    """Yield a patch for a constant in its module, and in each module of the node that has imported it."""
+    original = getattr(import_module(f"comity.{module}"), constant)
+    for name, other in list(sys.modules.items()):
+        if name.startswith(("comity.node", "comity.store")) and vars(other).get(constant) is original:
+            yield other, constant, value

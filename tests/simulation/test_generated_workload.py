@@ -1,0 +1,42 @@
+"""Concurrent generated clients cannot tell a simulated cluster from the model of one server."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from comity.simulator.campaign import Plan, run_seed
+from comity.simulator.generate import run_case
+from comity.simulator.rounds.plan import PROTOCOLS, generated_case
+from comity.simulator.rounds.thresholds import THRESHOLDS, replacements_for
+from comity.simulator.settings import decode_case, encode_case
+
+SAMPLE = [("raft", seed) for seed in range(1, 7)] + [(protocol, 1) for protocol in PROTOCOLS[1:]]
+
+
+@pytest.mark.parametrize(("protocol", "seed"), SAMPLE)
+def test_generated_seed_fits_the_model(protocol: str, seed: int) -> None:
+    result = run_case(generated_case(seed, protocol))
+    assert result.violation is None, result.violation.detail
+    assert (result.rounds, result.undecided_rounds) == (16, 0)
+    assert result.operations["ok"] > 50
+
+
+def test_saved_generated_case_replays_with_the_same_trace() -> None:
+    case = generated_case(4, duration_ms=2_000)
+    assert run_case(decode_case(encode_case(case))) == run_case(case)
+
+
+def test_seed_runs_the_generated_part_after_its_other_case() -> None:
+    plan = Plan(nodes=3, duration_ms=1_000)
+    alone, both = run_seed(plan, 1)[0], run_seed(replace(plan, generated="also"), 1)[0]
+    assert (alone.rounds, both.rounds) == (0, 2)
+    assert both.trace_hash == alone.trace_hash
+    assert both.operations["ok"] > alone.operations["ok"]
+
+
+def test_every_threshold_that_names_a_constant_replaces_it() -> None:
+    patched = {
+        name for _, name, _ in replacements_for({name: values[0] for name, values in THRESHOLDS.items()})
+    }
+    assert patched >= {constant for name in THRESHOLDS if (constant := name.rpartition(".")[2]).isupper()}
