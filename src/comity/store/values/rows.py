@@ -115,7 +115,7 @@ class Rows:
                 self.misses += 1
                 data = self.engine.get(layout.row_key(self.family, number))
                 assert data is not None, f"row {number} is missing"
-                node = unpack_node(decode(data), number >> ROW_BITS, len(data))
+                node = unpack_node(decode(data), number >> ROW_BITS)
             if 2 * self.hot_bytes > self.cache_bytes:
                 self.rotate()
             self.hot[number] = node
@@ -198,14 +198,15 @@ def pack_node(node: Node) -> Packed:
     return node.keys, values, node.counts
 
 
-def unpack_node(stored: Packed, value: int, size: int = -1) -> Node:
+def unpack_node(stored: Packed, value: int) -> Node:
     """Build a node of the collection with ID `value` from its stored form.
 
-    For a leaf, the encoded `size` serves as its approximate size. With -1, the size is computed.
+    Its size is computed exactly. The size decides where a leaf splits, so with an estimate a replica that has
+    read the leaf from disk would build another tree than a replica that has kept it in memory.
     """
     keys, values, counts = stored
     if counts is None:
-        return Node(keys, values, None, SHARED_EPOCH, size)
+        return Node(keys, values, None, SHARED_EPOCH)
     return Node(keys, [value << ROW_BITS | row for row in values], counts, SHARED_EPOCH)
 
 
