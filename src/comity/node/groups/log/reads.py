@@ -240,7 +240,7 @@ class ReadPipeline:
         for run in runs:
             read = replies[position : position + run.count]
             position += run.count
-            if run.finish is not None and len(read) < run.count:
+            if (run.finish is not None or run.connection.is_internal) and len(read) < run.count:
                 if run is runs[0]:
                     # The replies exceed the budget even on their own.
                     self.clients.deliver_error([run], OVERLOADED)
