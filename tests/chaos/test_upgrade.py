@@ -17,7 +17,7 @@ from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
-LAST_RELEASE, LAST_RELEASE_FORMAT = "0da88543", 7
+LAST_RELEASE, LAST_RELEASE_FORMAT = "4cec186f", 9
 
 
 @pytest.fixture
@@ -107,8 +107,9 @@ def test_rolling_upgrade_from_last_release_loses_no_write(faults: str, tmp_path:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
-def test_rolling_upgrade_with_format_change_loses_no_write(faults: str, tmp_path: Path) -> None:
-    rolling_upgrade("bb57eea3", 6, faults, tmp_path)
+@pytest.mark.parametrize(("source", "written"), [("bb57eea3", 6), ("0da88543", 7)])
+def test_rolling_upgrade_across_formats_loses_no_write(source, written, faults, tmp_path) -> None:
+    rolling_upgrade(source, written, faults, tmp_path)
 
 
 @pytest.mark.soak

@@ -9,7 +9,7 @@ import textwrap
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-FIRST, SECOND = "8432aa1", "0da88543"
+FIRST, SECOND, THIRD = "8432aa1", "0da88543", "4cec186f"
 
 _FENCED = re.compile(r"^ *```python\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _INDENTED = re.compile(r"(?<=\n\n)    (?:from comity\S* import|import comity).*\n(?:    .*\n)*")

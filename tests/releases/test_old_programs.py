@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.releases.old_sources import FIRST, SECOND, blocks_of, files_of, write_examples
+from tests.releases.old_sources import FIRST, SECOND, THIRD, blocks_of, files_of, write_examples
 from tests.support.real_nodes import free_ports, running_cluster
 
 import comity
@@ -24,7 +24,16 @@ from comity.replica import CoreContext, Members, Recovered, SeededRng
 
 pytestmark = pytest.mark.slow
 
+SELF_CONTAINED = {
+    *("replication-modes#0", "blocking-commands#0", "clients-and-failover#0", "cluster-clients#0"),
+    *("leases#0", "quick-start#0", "logical-clocks#0", "python-api#0", "recording-histories#0"),
+    *(f"{page}#{number}" for page in ("caching", "pubsub", "histories") for number in range(2)),
+    *(f"{page}#{number}" for page in ("embedded", "python-client") for number in range(4)),
+    *("laboratory#0", "model-checker#0", "workbench#0", "writing-a-protocol#0"),
+}
+"""The blocks of the third release that are whole programs."""
 RUN = {
+    THIRD: SELF_CONTAINED,
     FIRST: {
         *("README#0", "README#1", "clocks#0", "choose-a-guarantee#0", "histories#0", "histories#1"),
         *(f"record-a-history#{number}" for number in range(4)),
@@ -45,8 +54,16 @@ NOT_RUN = {
         "see-a-cluster#0": "needs an application that has set up OpenTelemetry",
         "survive-a-liar#0": "needs four nodes and a signed charter",
     },
+    THIRD: {
+        **{f"source-guide#{number}": "a patch to comity's own source" for number in range(10)},
+        **{f"recording-histories#{number}": "as in the second release" for number in (1, 2, 3)},
+        **{f"deployment#{number}": "needs a deployed cluster with TLS" for number in range(2)},
+        "monitoring#0": "needs an application that has set up OpenTelemetry",
+        "byzantine-keyspaces#0": "needs four nodes and a signed charter",
+    },
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
+all_releases = pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
 
 
 @pytest.fixture(autouse=True)
@@ -97,17 +114,18 @@ def cli(words):
     return python("-m", "comity.console.main", *words.split())
 
 
-@both_releases
+@all_releases
 def test_every_block_is_run_or_has_a_reason_not_to(release):
     assert blocks_of(release).keys() == RUN[release] | NOT_RUN[release].keys()
 
 
-@both_releases
+@all_releases
 def test_every_import_from_comity_resolves(release):
     programs = [
         data.decode() for path, data in files_of(release).items() if re.match(r"examples/.*py$", path)
     ]
-    programs += [code for name, code in blocks_of(release).items() if not name.startswith("find-your-way")]
+    patches = ("find-your-way", "source-guide")
+    programs += [code for name, code in blocks_of(release).items() if not name.startswith(patches)]
     statements = {
         ast.unparse(node)
         for code in programs
@@ -120,7 +138,7 @@ def test_every_import_from_comity_resolves(release):
         exec(statement, {})
 
 
-# -- blocks of both releases
+# -- blocks of the first two releases
 
 
 @both_releases
@@ -308,3 +326,19 @@ def test_client_examples_of_the_second_release_run(node, store):
     store.flushall()
     loaded = python("examples/copy_data.py", "load", address, input=saved.stdout)
     assert store.get("greeting") == "hello", saved.stderr + loaded.stderr
+
+
+# -- the third release
+
+
+@pytest.mark.parametrize("name", sorted(SELF_CONTAINED))
+def test_block_of_the_third_release_prints_what_its_comments_say(name, store, capsys):
+    store.mset({"greeting": "hello", "city": "Porto"})
+    store.config_set("notify-keyspace-events", "KA" if name == "pubsub#1" else "")
+    if name == "workbench#0":
+        write_examples(THIRD, Path())
+    if name == "writing-a-protocol#0":
+        assert cli("new protocol relay").returncode == 0
+    run_block(THIRD, name)
+    expected = re.findall(r"print\(.*\)  # (.*)", blocks_of(THIRD)[name])
+    assert not expected or capsys.readouterr().out.splitlines() == expected

@@ -36,8 +36,8 @@ def assert_still_offered(release, problems):
         )
 
 
-def test_both_first_releases_have_full_baselines():
-    for release in ("8432aa1", "0da88543"):
+def test_every_release_has_a_full_baseline():
+    for release in ("8432aa1", "0da88543", "4cec186f"):
         assert all(BASELINES[release][part] for part in (*STATIC_PARTS, "live"))
 
 

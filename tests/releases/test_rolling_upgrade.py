@@ -13,7 +13,7 @@ import pytest
 pytestmark = pytest.mark.slow
 
 REPOSITORY = Path(__file__).parents[2]
-FIRST_RELEASE, LAST_RELEASE = "8432aa1", "0da88543"
+FIRST_RELEASE, LAST_RELEASE = "8432aa1", "4cec186f"
 
 
 def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:

@@ -28,6 +28,7 @@ FULL_SET = FIRST_SET | {
     *("encrypted-killed", "encrypted-stopped", "encrypted-audit", "encrypted-backup"),
 }
 FIRST_MODES = {"raft", "paxos", "primary-backup", "chain", "quorum", "gossip"}
+ALL_TYPES = {"string", "hash", "list", "set", "zset", "stream"}
 
 
 @pytest.mark.parametrize("version", range(FIRST, SUPPORTED.newest + 1))
@@ -45,12 +46,8 @@ def test_every_archive_has_a_manifest():
     ("release", "fixtures", "modes", "types"),
     [
         ("8432aa15", FIRST_SET, FIRST_MODES, {"string"}),
-        (
-            "0da88543",
-            FULL_SET,
-            FIRST_MODES | {"byzantine"},
-            {"string", "hash", "list", "set", "zset", "stream"},
-        ),
+        ("0da88543", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
+        ("4cec186f", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
     ],
 )
 def test_release_has_a_full_set_with_its_modes_and_types(release, fixtures, modes, types):

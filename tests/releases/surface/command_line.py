@@ -48,7 +48,7 @@ def _sample_values(parameter):
     """Values of which one should fit the parameter."""
     default = parameter.default
     defaults = [str(default)] if default and isinstance(default, str | Path | int | float) else []
-    return [*defaults, "1", _FILE]
+    return [*defaults, "1", _FILE, *getattr(parameter.type, "choices", ())]
 
 
 def _uses(command):
