@@ -13,14 +13,15 @@ from tests.support.protocols.raft_cluster import MS, Cluster, encoded
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.fast_path import StableFollower, StableLeader, is_stable
-from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
+from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply, ReadIndex
 from comity.replica import AddMember, Member, RemoveMember, Send, TransferLeadership
-from comity.replica.logged import COMMAND, MEMBERS, NOOP, Entry
+from comity.replica.logged import COMMAND, MEMBERS, NOOP, REPLICATE, Entry
 
 LEADER, FOLLOWER, DEPOSED, STRANGER = 1, 2, 3, 9
 SHAPES = [(1, 1), (2, 0), (2, 2), (3, 0), (3, 1), (4, 0), (4, 1), (5, 0), (6, 0)]
 """The numbers of voters and learners."""
 NEAR = (-1, 0, 1)
+SENDERS = (0, LEADER, DEPOSED)
 IGNORED = {"context", "history", "_call", "max_leader_gap_ns"}
 """Attributes that are not compared. The last is an estimate, which joined Appends update only once."""
 
@@ -143,7 +144,7 @@ def test_follower_stores_an_append_as_the_core_does(uncommitted):
         return record and stored(core, [record], commit_one(core, message))
 
     def frames(core):
-        return product((LEADER, DEPOSED), zip(appends_near(core, core.log.last)))
+        return product(SENDERS, zip(appends_near(core, core.log.last)))
 
     assert count_accepted(partial(follower_behind_by, uncommitted), FOLLOWER, step, frames) == 2
 
@@ -167,7 +168,7 @@ def test_follower_stores_joined_appends_as_the_core_does(uncommitted):
         )
         pairs = [(each, second) for each in appends_near(core, log.last)]
         pairs += [(first, each) for each in appends_near(core, log.last + 1)]
-        return product((LEADER, DEPOSED), pairs)
+        return product(SENDERS, pairs)
 
     accepted = count_accepted(partial(follower_behind_by, uncommitted), FOLLOWER, step, frames)
     assert accepted == 2 * uncommitted + 3
@@ -182,7 +183,7 @@ def test_follower_answers_a_heartbeat_as_the_core_does(uncommitted):
 
     def frames(core):
         for sender, newer, ahead, number, quiet in product(
-            (LEADER, DEPOSED), NEAR, range(-1, 4), (0, 7), (False, True)
+            SENDERS, NEAR, range(-1, 4), (0, 7), (False, True)
         ):
             yield sender, [Heartbeat(core.term + newer, core.log.commit + ahead, number, quiet)]
 
@@ -295,13 +296,22 @@ def test_leader_appends_as_the_core_does_until_a_followers_window_is_full(window
         assert outcome(fast, fast.effects, [record], sent) == outcome(general, expected)
 
 
-def test_leader_starts_one_read_round_at_a_time_as_the_core_does():
-    fast, general = group(4, 1)[LEADER], group(4, 1)[LEADER]
+@pytest.mark.parametrize("readers", [(), (LEADER,), (FOLLOWER,)])
+def test_leader_starts_one_read_round_at_a_time_as_the_core_does(readers):
+    clusters = [group(4, 1), group(4, 1)]
+    for cluster in clusters:
+        cluster.propose(LEADER)
+        cluster.settle()  # The commit notice is now due in 2 ms.
+    fast, general = (cluster[LEADER] for cluster in clusters)
     for request in (1, 2):
-        fast.read(0, request)
-        general.read(0, request)
-        StableLeader(fast).send_read_round(0)
-        general.end_leader_turn(0)
+        now_ns = clusters[0].now_ns + request * MS
+        for core, reader in product((fast, general), readers):
+            if reader == LEADER:
+                core.read(now_ns, request)
+            else:
+                core.receive(now_ns, reader, ReadIndex(core.term, request))
+        StableLeader(fast).send_read_round(now_ns)
+        general.end_leader_turn(now_ns)
         assert outcome(fast, fast.effects) == outcome(general, general.effects)
 
 
@@ -381,3 +391,19 @@ def test_replica_is_not_stable_when(reason):
     assert is_stable(cluster[node])
     disturb(cluster)
     assert not is_stable(cluster[node])
+
+
+def test_new_leader_is_not_stable_until_its_first_entry_is_committed():
+    cluster = group()
+    cluster.administer(LEADER, TransferLeadership(FOLLOWER))
+    core = cluster[FOLLOWER]
+    while core.leader != FOLLOWER:
+        cluster.deliver(cluster.network.pop(0))
+        for node in cluster.nodes:
+            cluster.sync(node)
+    for node in (LEADER, DEPOSED):
+        cluster.receive(FOLLOWER, node, AppendReply(core.term, core.log.commit))
+    assert [peer.state for peer in core.followers.peers] == [REPLICATE] * 2
+    assert not is_stable(core)
+    cluster.settle()
+    assert is_stable(core)

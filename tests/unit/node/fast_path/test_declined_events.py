@@ -1,15 +1,19 @@
 """The fast path leaves an event to a turn whenever one of its conditions does not hold."""
 
 import random
+from functools import partial
 from operator import attrgetter
 
 import pytest
 from tests.support.interleaved_cluster import Interleaved
 from tests.support.memory_cluster import encode
 
+from comity.node.fast_path.leader import Leader
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, KIND_REPORT
 from comity.protocols.raft.messages import CODEC, Append, AppendReply, Heartbeat, ReadIndex, ReadIndexReply
-from comity.replica.logged import COMMAND, Entry
+from comity.replica import Committed
+from comity.replica.logged import COMMAND, NOOP, Entry
+from comity.store.batches import INTERNAL_COMMAND_PREFIX
 
 
 class IdleCluster(Interleaved):
@@ -52,6 +56,14 @@ class IdleCluster(Interleaved):
 
 def core(message):
     return 0, KIND_CORE, CODEC.encode(message)
+
+
+def replace(monkeypatch, host, path, value):
+    """Replace the attribute or property of a host's component that a dotted path names."""
+    owner_path, _, name = path.rpartition(".")
+    owner = attrgetter(owner_path)(host)
+    is_property = isinstance(getattr(type(owner), name, None), property)
+    monkeypatch.setattr(type(owner) if is_property else owner, name, value)
 
 
 @pytest.fixture(scope="module")
@@ -113,12 +125,8 @@ NODE_CONDITIONS = [
 def test_node_with_other_work_does_not_enter_the_fast_path(unchanged, monkeypatch, role, path, value):
     cluster, host = unchanged, getattr(unchanged, role)
     message = ReadIndex(cluster.term, 1) if role == "leader" else Heartbeat(cluster.term, 0, 0)
-    owner_path, _, name = path.rpartition(".")
-    owner = attrgetter(owner_path)(host)
     with monkeypatch.context() as patch:
-        if isinstance(getattr(type(owner), name, None), property):
-            owner = type(owner)
-        patch.setattr(owner, name, value)
+        replace(patch, host, path, value)
         host.context.on_fast_path = False
         assert not cluster.accepts(host, [core(message)])
     assert cluster.accepts(host, [core(message)])
@@ -184,25 +192,61 @@ def test_leader_declines_a_read_index_of_another_term_or_a_stranger(unchanged, n
     assert not unchanged.accepts(unchanged.leader, [core(ReadIndex(unchanged.term + newer, 1))], sender)
 
 
-@pytest.mark.parametrize(("newer", "refused", "ahead"), [(1, False, 0), (0, True, 0), (0, False, 1)])
-def test_follower_answers_no_read_at_an_index_that_it_cannot_use(cluster, newer, refused, ahead):
+@pytest.mark.parametrize(
+    ("newer", "refused", "ahead"), [(0, False, 0), (1, False, 0), (0, True, 0), (0, False, 1)]
+)
+def test_follower_answers_a_read_only_at_an_index_that_it_can_use(cluster, newer, refused, ahead):
     host = cluster.follower
-    cluster.ask(host, "GET k")
-    raft = host.default.core
+    for _ in range(2):  # The first read renews the ACL lease, which takes a turn.
+        cluster.settle(1)
+        cluster.ask(host, "GET k")
+    raft, is_usable = host.default.core, not (newer or refused or ahead)
     reply = ReadIndexReply(cluster.term + newer, raft.read_index.batch_id, raft.log.commit + ahead, refused)
-    assert not cluster.accepts(host, [core(reply)])
-    assert not cluster.outputs[host.config.node].take().replies
+    assert cluster.accepts(host, [core(reply)]) == is_usable
+    assert bool(cluster.outputs[host.config.node].take().replies) == is_usable
 
 
-def test_leader_declines_a_batch_from_a_rejected_node(cluster):
-    cluster.ask(cluster.follower, "INCR k")
-    host, node = cluster.leader, cluster.leader.config.node
-    (forward,) = [
-        each for each in cluster.pending[node, cluster.follower.config.node] if each[1] == KIND_FORWARD
-    ]
-    host.peers.rejected[9], last = "a removed node", host.default.core.log.last
-    assert not cluster.accepts(host, [forward], sender=9)
-    assert (host.default.core.log.last, bool(host.default.writes.forwarded)) == (last, False)
+@pytest.mark.parametrize(("kind", "sender"), [(KIND_FORWARD, 9), (KIND_REPORT, 0)])
+def test_leader_takes_batches_only_from_forwards_of_accepted_nodes(unchanged, monkeypatch, kind, sender):
+    host, taken = unchanged.leader, []
+    monkeypatch.setattr(Leader, "on_forward", lambda _, peer, body: taken.append(body) or True)
+    monkeypatch.setitem(host.peers.rejected, 9, "a removed node")
+    assert unchanged.accepts(host, [(0, KIND_FORWARD, b"good")])
+    assert not unchanged.accepts(host, [(0, kind, b"bad")], sender)
+    assert taken == [b"good"]
+
+
+@pytest.mark.parametrize(("name", "value"), [("on_fast_path", False), ("dirty_groups", {0: None})])
+def test_timer_runs_no_step_after_an_event_on_the_general_path(unchanged, monkeypatch, name, value):
+    host = unchanged.leader
+    assert unchanged.accepts(host, [core(ReadIndex(unchanged.term, 1))])
+    monkeypatch.setattr(Leader, "on_timer", lambda _: pytest.fail("the replica may no longer be the leader"))
+    monkeypatch.setattr(host.context, name, value)
+    host.fast_path.on_timer()
+
+
+def test_follower_takes_no_step_until_a_turn_has_seen_the_new_leader(unchanged, monkeypatch):
+    host = unchanged.follower
+    monkeypatch.setattr(type(host.context.events), "is_announced_to", lambda *_: True)
+    monkeypatch.setattr(host.default, "leader", 6 - host.config.node - host.default.leader)
+    host.context.on_fast_path = False
+    assert not unchanged.accepts(host, [core(Heartbeat(unchanged.term, 0, 0))])
+
+
+@pytest.mark.parametrize(("kind", "payload"), [(NOOP, b""), (COMMAND, INTERNAL_COMMAND_PREFIX)])
+def test_follower_leaves_a_special_entry_that_joined_appends_commit_to_a_turn(cluster, kind, payload):
+    host, term = cluster.follower, cluster.term
+    log = host.default.core.log
+    ordinary = log.entry(log.last)
+    cluster.writes_at_once = True
+    frame = [core(Append(term, log.last, term, log.commit, [Entry(term, kind, payload)]))]
+    receive = partial(host.peer_input.on_frame, cluster.leader.config.node, frame)
+    host.context.on_fast_path = False
+    cluster.handle(host.config.node, receive, receive)
+    frame = [core(Append(term, log.last + n, term, log.last + n, [ordinary])) for n in range(2)]
+    applied = host.default.machine.applied
+    assert not cluster.accepts(host, frame)
+    assert (log.commit, host.default.machine.applied) == (applied + 2, applied)
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -216,3 +260,64 @@ def test_leader_appends_in_no_step_while_its_last_write_is_in_flight(cluster, ro
     cluster.settle(1)
     assert host.default.core.log.durable == host.default.core.log.last - 2
     assert host.wal.last_sequence == writes[0]
+
+
+def test_leader_takes_no_other_message_for_a_read_index(unchanged):
+    assert not unchanged.accepts(unchanged.leader, [core(Heartbeat(unchanged.term, 0, 0))])
+
+
+@pytest.mark.parametrize(
+    ("kind", "payload"),
+    [(NOOP, b""), (COMMAND, INTERNAL_COMMAND_PREFIX), (COMMAND, bytes(1 << 22))],
+    ids=["no-op", "internal", "large"],
+)
+def test_step_applies_no_special_or_large_entry(unchanged, monkeypatch, kind, payload):
+    host = unchanged.follower
+    assert unchanged.accepts(host, [core(Heartbeat(unchanged.term, 0, 0))])
+    monkeypatch.setattr(host.context, "dirty_groups", {})
+    monkeypatch.setattr(host.default, "committed_entries", [Committed(99, unchanged.term, kind, payload)])
+    monkeypatch.setattr(host.default, "committed_bytes", len(payload))
+    monkeypatch.setattr(type(host.default), "apply_entries", lambda *_: pytest.fail("it needs a turn"))
+    host.fast_path.replicas[0].apply_queued()
+    assert not host.context.on_fast_path
+
+
+@pytest.mark.parametrize(
+    "path",
+    [
+        "context.backup_buffers.readers",
+        "blocked_clients.waiters",
+        "default.machine.blocked_keys",
+        "default.reads.awaiting_apply",
+        "default.eviction.budget",
+    ],
+)
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_entries_that_something_observes_are_not_applied_as_ordinary(unchanged, monkeypatch, role, path):
+    host = getattr(unchanged, role)
+    message = ReadIndex(unchanged.term, 1) if role == "leader" else Heartbeat(unchanged.term, 0, 0)
+    replace(monkeypatch, host, path, True)
+    host.context.on_fast_path = False
+    assert unchanged.accepts(host, [core(message)])
+    assert not host.fast_path.replicas[0].ordinary_bytes
+    host.context.on_fast_path = False
+
+
+@pytest.mark.parametrize(
+    ("path", "value"),
+    [
+        ("context.frames", {3: []}),
+        ("context.background_due", True),
+        ("context.timers.cached_deadline_ns", 0),
+        ("clients.has_other_work", True),
+        ("coordinator.has_pending_work", True),
+        ("scripts.committer.dirty_groups", True),
+    ],
+)
+def test_step_that_causes_other_work_ends_with_a_turn(unchanged, monkeypatch, path, value):
+    host = unchanged.follower
+    assert unchanged.accepts(host, [core(Heartbeat(unchanged.term, 0, 0))])
+    monkeypatch.setattr(host.context, "dirty_groups", {})
+    replace(monkeypatch, host, path, value)
+    host.fast_path.replicas[0].send_replies()
+    assert not host.context.on_fast_path
