@@ -100,14 +100,11 @@ def _keyspaces(stream: SeededRng, protocol: str) -> tuple[list[Step], tuple[str,
     """Return the commands that lay out database 0, and the prefixes of keys that suit the layout."""
     replicas = ("REPLICAS", stream.pick((NODES, NODES, NODES - 1)))
     layout = stream.pick(("one group", "one group", "shards", "keyspace", "keyspace"))
-    steps = [_alter("default", protocol)] if protocol != "raft" else []
-    if layout == "shards":
-        return [_alter("default", protocol, *replicas, "SHARDS", 2)], ("",)
-    if layout == "keyspace":
-        shards = ("SHARDS", stream.pick((1, 1, 2)))
+    if layout == "keyspace" or protocol != "raft":  # The keyspace `default` always uses Raft.
+        shards = ("SHARDS", 2 if layout == "shards" else stream.pick((1, 1, 2)))
         create = command("KEYSPACE", "CREATE", "t", "REPLICATION", protocol, *replicas, *shards)
-        return [*steps, create], ("", "t:", "t:")
-    return steps, ("",)
+        return [create], ("", "t:") if layout == "keyspace" else ("t:",)
+    return [_alter("default", protocol, *replicas, "SHARDS", 2)] if layout == "shards" else [], ("",)
 
 
 def _rounds(stream: SeededRng, features: Features, count: int, first_setup: list[Step]) -> tuple[Round, ...]:
