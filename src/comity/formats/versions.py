@@ -49,6 +49,7 @@ WITH_WHOLE_REQUESTS = 10
 WITH_REPLICA_COUNTS = 10
 WITH_CHARTER_FORMATS = 10
 WITH_VALIDATED_LISTINGS = 10
+WITH_CORRECTED_REPLIES = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -22,7 +22,7 @@ from comity.store.commands.arguments import INTEGER_MAX
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import ONE, ZERO, bulk
-from comity.store.types.elements import member_keys, parse_doubles, try_to_charge_returned
+from comity.store.types.elements import member_keys, parse_scores, try_to_charge_returned
 from comity.store.types.hashes import hset
 from comity.store.types.lists import lpop, lpush, rpop, rpush
 from comity.store.types.sets import sadd
@@ -135,7 +135,7 @@ def _sadd(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
 def _zadd(ctx: CommandContext, key: bytes, run: Run) -> ReplyGroups:
     _, _, texts, members = zip(*run[1:], strict=True)
     try:
-        scores = parse_doubles(texts)
+        scores = parse_scores(ctx, texts)
     except CommandError:
         return  # The text may be an option, which has another error.
     yield [zadd(ctx, run[0])]

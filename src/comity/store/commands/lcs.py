@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, TWO_KEYS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError, LimitError
 from comity.store.replies import bulk
+from comity.store.values.value import Value
 
 MAX_BYTE_PAIRS = 4 << 20
 """The limit on the product of the two lengths, since every pair of bytes is compared."""
@@ -54,6 +56,10 @@ def _matching_runs(left: bytes, right: bytes, rows: list[list[int]]) -> list[Mat
 
 def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LCS: find the longest common subsequence of two strings."""
+    if ctx.format >= WITH_CORRECTED_REPLIES:
+        cells = [ctx.cell(key) for key in args[1:3]]
+        if any(cell is not None and cell[0].__class__ is Value for cell in cells):
+            raise CommandError(b"ERR The specified keys must contain string values")
     wants_length = wants_places = with_length = False
     min_length = 0
     remaining = iter(args[3:])

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
 from comity.store.replies import bulk
-from comity.store.types.elements import array_reply, check_bytes, check_count, member_key, parse_double
+from comity.store.types.elements import (
+    array_reply,
+    check_bytes,
+    check_count,
+    member_key,
+    parse_score,
+)
 from comity.store.values.field_ttl import unexpired_fields
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value, new_value
@@ -27,6 +34,8 @@ class _Options:
         """Parse the options. `stores` says whether STORE is allowed, which it is not in SORT_RO."""
         self.by_pattern = b"#"
         """The BY pattern. "#" stands for the element itself."""
+        self.keeps_order = False
+        """Whether any BY pattern lacks a star."""
         self.get_patterns: list[bytes] = []
         self.start, self.count = 0, -1
         self.reverse = self.alphabetic = False
@@ -44,6 +53,7 @@ class _Options:
                 self.store_key = args.pop()
             elif name == b"BY" and args:
                 self.by_pattern = args.pop()
+                self.keeps_order |= b"*" not in self.by_pattern
             elif name == b"GET" and args:
                 self.get_patterns.append(args.pop())
             else:
@@ -96,7 +106,7 @@ def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[
             for weight, element in zip(weights, found, strict=True)
         ]
         return [element for _, _, element in sorted(order, reverse=options.reverse)]
-    numbers = [0.0 if weight is None else parse_double(weight, NOT_A_NUMBER) for weight in weights]
+    numbers = [0.0 if weight is None else parse_score(ctx, weight, NOT_A_NUMBER) for weight in weights]
     return [element for _, element in sorted(zip(numbers, found, strict=True), reverse=options.reverse)]
 
 
@@ -104,11 +114,14 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SORT and SORT_RO: sort a list, a set or a sorted set."""
     options = _Options(args[2:], stores=args[0].upper() == b"SORT")
     found, ordered, ranked = _elements(ctx, args[1])
-    if options.by_pattern == b"#" or b"*" in options.by_pattern:
+    is_corrected = ctx.format >= WITH_CORRECTED_REPLIES
+    if not options.keeps_order or (
+        not is_corrected and (options.by_pattern == b"#" or b"*" in options.by_pattern)
+    ):
         found = _sorted(ctx, options, found)
     elif not ordered:
         found = sorted(found)
-    elif options.reverse and ranked:
+    elif options.reverse and (ranked or is_corrected):
         found.reverse()
     start = max(0, options.start)
     found = found[start : start + options.count] if options.count >= 0 else found[start:]

@@ -10,6 +10,7 @@ from operator import add
 
 from xxhash import xxh3_64_digest
 
+from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
 from comity.store.cursors import bucket_start, parse_cursor
@@ -171,7 +172,7 @@ def scan_elements(
     """
     cursor = parse_cursor(args[2], ctx.short_cursors)
     pattern, count, valued = b"*", 10, True
-    options = iter(args[3:])
+    options = iter(args[3:] if tree is not None or ctx.format < WITH_CORRECTED_REPLIES else ())
     for option in options:
         name = option.upper()
         if (name, args[0].upper()) in ((b"NOVALUES", b"HSCAN"), (b"NOSCORES", b"ZSCAN")):
@@ -242,11 +243,14 @@ def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: i
 
 
 _NUMBER = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?|inf(?:inity)?)", re.IGNORECASE)
+_ZERO_OR_INFINITY = re.compile(rb"[+-]?(?:[0.]+(?:e.*)?|inf.*)", re.IGNORECASE)
+NOT_A_DOUBLE = b"ERR value is not a valid float"
+_MAX_FINITE_DIGITS = 308
 MAX_DIGITS = 4096
 """The length of the longest text that is parsed as a double."""
 
 
-def parse_double(text: bytes, error_text: bytes = b"ERR value is not a valid float") -> float:
+def parse_double(text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
     """Parse a decimal number or an infinity as a double, or raise `CommandError` with `error_text`. Unlike
     C's strtod, this rejects NaN, hexadecimal numbers and leading spaces.
     """
@@ -255,11 +259,24 @@ def parse_double(text: bytes, error_text: bytes = b"ERR value is not a valid flo
     return float(text)
 
 
-def parse_doubles(texts: Sequence[bytes]) -> list[float]:
-    """Do what `parse_double` does for each text, faster if all consist of digits."""
-    digits = b"".join(texts)
-    is_plain = digits.isdigit() and len(digits) <= MAX_DIGITS and all(texts)
-    return list(map(float if is_plain else parse_double, texts))
+def parse_score(ctx: CommandContext, text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
+    """Do what `parse_double` does, but also reject a number that is too large or too small for a double.
+
+    Before format 10 it became an infinity or 0, and a script that ran then may commit now.
+    """
+    score = parse_double(text, error_text)
+    if (score and not isinf(score)) or text == b"0" or _ZERO_OR_INFINITY.fullmatch(text):
+        return score
+    if ctx.format >= WITH_CORRECTED_REPLIES and not ctx.inside_effects:
+        raise CommandError(error_text)
+    return score
+
+
+def parse_scores(ctx: CommandContext, texts: Sequence[bytes]) -> list[float]:
+    """Do what `parse_score` does for each text, faster if all consist of digits."""
+    if b"".join(texts).isdigit() and all(texts) and max(map(len, texts)) <= _MAX_FINITE_DIGITS:
+        return list(map(float, texts))
+    return [parse_score(ctx, text) for text in texts]
 
 
 MAX_INTEGRAL_DOUBLE = 1 << 62

@@ -13,7 +13,7 @@ from comity.store.types.elements import (
     charge_returned_elements,
     check_count,
     member_key,
-    parse_double,
+    parse_score,
     split_numkeys,
 )
 from comity.store.types.lists import NOT_POSITIVE, clamp_index_range, parse_pop_count
@@ -63,7 +63,7 @@ def parse_zadd_options(args: list[bytes]) -> tuple[frozenset[bytes], list[bytes]
 def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZADD: add members to a sorted set, or change their scores."""
     if len(args) == 4 and args[2].upper() not in _OPTIONS:  # Fast path for a single member.
-        score = parse_double(args[2])
+        score = parse_score(ctx, args[2])
         value = ctx.for_update(args[1], SORTED_SET)
         old = put(value, args[3], score)
         if old != score:
@@ -74,7 +74,7 @@ def zadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             restore_zero(value, args[3], old)
         return ONE if old is None else ZERO
     options, pairs = parse_zadd_options(args)
-    scores = [parse_double(text) for text in pairs[::2]]
+    scores = [parse_score(ctx, text) for text in pairs[::2]]
     value = ctx.for_update(args[1], SORTED_SET)
     added = changed = 0
     if not options:
@@ -153,7 +153,7 @@ def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zremrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREMRANGEBYSCORE: remove the members between two scores."""
-    bounds = parse_score_bounds(args[2], args[3])
+    bounds = parse_score_bounds(ctx, args[2], args[3])
     found = sorted_set(ctx, args[1])
     return ZERO if found is None else _remove_range(ctx, args[1], *score_range_to_ranks(found[1], bounds))
 

@@ -12,7 +12,7 @@ from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
 from comity.store.errors import CommandError
-from comity.store.types.elements import HASH_BYTES, check_bytes, parse_double
+from comity.store.types.elements import HASH_BYTES, check_bytes, parse_score
 from comity.store.types.set_algebra import (
     Inputs,
     charge_full_scan,
@@ -135,7 +135,7 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
         place += 1
         if name == b"WEIGHTS" and combine is not _difference and len(options) - place >= len(keys):
             weights = [
-                parse_double(text, b"ERR weight value is not a float")
+                parse_score(ctx, text, b"ERR weight value is not a float")
                 for text in options[place : place + len(keys)]
             ]
             place += len(keys)

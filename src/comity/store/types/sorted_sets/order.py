@@ -8,6 +8,7 @@ from operator import add, itemgetter, neg
 from struct import Struct
 
 from comity.formats.resp import array
+from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError, LimitError
 from comity.store.replies import bulk
@@ -183,10 +184,12 @@ def decode_scored_members(places: list[bytes]) -> list[Scored]:
     return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(places)]
 
 
-def parse_score_bounds(low: bytes, high: bytes) -> tuple[bytes, bytes]:
+def parse_score_bounds(ctx: CommandContext, low: bytes, high: bytes) -> tuple[bytes, bytes]:
     """Parse a score range such as `(1` to `+inf` into the keys [start, stop) of the score-ordered tree."""
-    low_score = parse_double(low.removeprefix(b"("), NOT_A_RANGE)
-    high_score = parse_double(high.removeprefix(b"("), NOT_A_RANGE)
+    first, last = low.removeprefix(b"("), high.removeprefix(b"(")
+    if ctx.format >= WITH_CORRECTED_REPLIES:
+        first, last = first or b"0", last or b"0"
+    low_score, high_score = parse_double(first, NOT_A_RANGE), parse_double(last, NOT_A_RANGE)
     return sortable_score(low_score, low[:1] == b"("), sortable_score(high_score, high[:1] != b"(")
 
 

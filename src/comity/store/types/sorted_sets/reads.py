@@ -78,7 +78,7 @@ def zrevrank(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZCOUNT: count the members between two scores."""
-    bounds = parse_score_bounds(args[2], args[3])
+    bounds = parse_score_bounds(ctx, args[2], args[3])
     found = sorted_set(ctx, args[1])
     start, stop = (0, 0) if found is None else score_range_to_ranks(found[1], bounds)
     return number(stop - start)
@@ -156,7 +156,7 @@ def query_range(
         if reverse:
             first, last = last, first
         if by == _BY_SCORE:
-            bounds = parse_score_bounds(first, last)
+            bounds = parse_score_bounds(ctx, first, last)
         else:
             check_lex_bounds(first, last)
     value = ctx.value(key, SORTED_SET)

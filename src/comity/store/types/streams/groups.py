@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as count_of
+from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import arity_error, integer, syntax_error
 from comity.store.context import CommandContext
@@ -276,7 +277,8 @@ def _deliver_new(
     tree, metadata = value.trees[0], metadata_of(value)
     group = metadata.groups[name]
     news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
-    value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=bool(news))
+    is_active = bool(news) and not (no_ack and ctx.format >= WITH_CORRECTED_REPLIES)
+    value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, is_active)
     if not news:
         return []
     pel, read = PendingEntries(value, group), group.read
@@ -303,7 +305,8 @@ def _deliver_pending(
     pel, tree = PendingEntries(value, metadata.groups[name]), value.trees[0]
     places = pel.ids_of_consumer(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
     for place in places:
-        pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)
+        if place in tree or ctx.format < WITH_CORRECTED_REPLIES:  # A deleted entry is not delivered.
+            pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)
     return array([entry_reply(place, tree.get(place), ctx) for place in places])
 
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.commands.arguments import integer, integer_at_least, syntax_error
 from comity.store.context import CommandContext
@@ -163,6 +163,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         metadata = metadata._replace(groups={**metadata.groups, args[2]: group})
     pel, tree = PendingEntries(value, group), value.trees[0]
     value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=False)
+    forced_count = int(ctx.format >= WITH_CORRECTED_REPLIES)  # Creating the pending entry is a delivery.
     replies: list[bytes] = []
     for place in places:
         held = pel.get(place) if place in pel else None
@@ -171,7 +172,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             continue
         if (held is None and not forces) or (held is not None and _idle_ms(ctx, held[1]) < min_idle_ms):
             continue
-        delivered = times if times >= 0 else (0 if held is None else held[2]) + (not just_id)
+        delivered = times if times >= 0 else (forced_count if held is None else held[2]) + (not just_id)
         pel.deliver(place, consumer, when_ms, delivered)
         replies.append(bulk(format_id(place)) if just_id else entry_reply(place, tree.get(place), ctx))
     if replies:

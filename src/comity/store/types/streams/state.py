@@ -199,7 +199,7 @@ def has_deletions_from(tree: Tree, metadata: StreamMetadata, after: bytes) -> bo
     group's count of entries read is unreliable.
     """
     deleted = metadata.deleted
-    return deleted != ZERO_ID and after <= deleted and len(tree) > 0 and tree.at(0)[0] <= deleted
+    return deleted != ZERO_ID and after <= deleted and len(tree) > 0
 
 
 def entries_up_to(tree: Tree, metadata: StreamMetadata, place: bytes) -> int:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping, simple
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
 from comity.store.context import CommandContext
@@ -40,7 +41,10 @@ def _lag_reply(tree: Tree, metadata: StreamMetadata, group: Group, ctx: CommandC
     read = group.read
     if not metadata.added:
         return number(0)
-    if read == UNKNOWN_READ_COUNT or read > metadata.added or has_deletions_from(tree, metadata, group.last):
+    has_deletions = has_deletions_from(tree, metadata, group.last)
+    if has_deletions and ctx.format < WITH_CORRECTED_REPLIES:
+        has_deletions = tree.at(0)[0] <= metadata.deleted
+    if read == UNKNOWN_READ_COUNT or read > metadata.added or has_deletions:
         read = entries_up_to(tree, metadata, group.last)
     return ctx.null if read == UNKNOWN_READ_COUNT else number(metadata.added - read)
 
