@@ -59,7 +59,7 @@ def test_function_cannot_access_denied_key(cluster: AclCluster) -> None:
     """A user accesses a denied key through a function that another user loaded."""
     code = "#!lua name=l\nredis.register_function('f', function() return redis.call('SET','other',1) end)"
     cluster.run_ok(1, "FUNCTION", "LOAD", "REPLACE", code)
-    assert b"NOPERM" in cluster.ask(2, cluster.login(2), "FCALL", "f", 0)
+    assert b"-ERR ACL failure" in cluster.ask(2, cluster.login(2), "FCALL", "f", 0)
     assert cluster.call(1, ("GET", "other")) == b"$-1\r\n"
 
 
@@ -73,7 +73,7 @@ def test_proxied_command_cannot_access_denied_key() -> None:
         assert cluster.denies("SET", "app:other", 1, node=node)
         connection = cluster.login(node)
         script = "return redis.call('SET','app:other',1)"
-        assert b"NOPERM" in cluster.ask(node, connection, "EVAL", script, 1, "app:mine")
+        assert b"-ERR ACL failure" in cluster.ask(node, connection, "EVAL", script, 1, "app:mine")
         assert (
             cluster.ask(node, connection, "EVAL", "return redis.call('SET',KEYS[1],1)", 1, "app:mine")
             == b"+OK\r\n"

@@ -227,7 +227,8 @@ class AccessControl:
             return None
         name = denied.name if denied.missing != COMMAND else name_of(command, words).encode()
         self._log_denial(connection, rights, denied.missing, "lua", name)
-        return b"-NOPERM ACL failure in script: %b\r\n" % denial_text(rights.name, denied).removeprefix(
+        # The code is not NOPERM, which tells a client that nothing was executed.
+        return b"-ERR ACL failure in script: %b\r\n" % denial_text(rights.name, denied).removeprefix(
             b"NOPERM "
         )
 

@@ -239,7 +239,7 @@ def test_acl_applies_to_the_database_that_a_transaction_or_script_has_selected()
     assert client("ACL SETUSER app on >pw ~* +@all db=0 (~open* +@all db=1)") == OK
     assert client.pipeline("AUTH app pw", "SET k v") == [OK, OK]
     assert transaction(client, "SELECT 1", "SET k v").startswith("EXECABORT")
-    assert "NOPERM" in evaluate(client, "redis.call('SELECT', 1) return redis.call('SET', 'k', 'v')")
+    assert "ERR ACL failure" in evaluate(client, "redis.call('SELECT', 1) return redis.call('SET', 'k', 'v')")
     for command in ("MOVE k 2", "COPY k j DB 2", "SWAPDB 0 2", "SWAPDB 1 1"):
         assert client(command).startswith("NOPERM")
     assert transaction(client, "SELECT 1", "SET open v", "SELECT 0", "GET k") == [OK, OK, OK, b"v"]
