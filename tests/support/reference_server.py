@@ -90,14 +90,14 @@ class ComityMachine:
         return answer.replies
 
 
-def running(server: str) -> Iterator[int]:
+def running(server: str, *options: str) -> Iterator[int]:
     """Start the `server` program, yield its port, and stop it when the generator resumes."""
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         free = int(probe.getsockname()[1])
     with tempfile.TemporaryDirectory() as directory:
         process = subprocess.Popen(
-            [server, "--port", str(free), "--bind", "127.0.0.1", "--save", "", "--dir", directory],
+            [server, "--port", str(free), "--bind", "127.0.0.1", "--save", "", "--dir", directory, *options],
             stdout=subprocess.DEVNULL,
         )
         try:

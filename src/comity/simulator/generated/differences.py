@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from comity.simulator.generated import programs
 from comity.simulator.generated.replies import Reply, parse
-from comity.simulator.generated.steps import Words, without_once
+from comity.simulator.generated.steps import (
+    Disconnect,
+    Pipeline,
+    Script,
+    Step,
+    Transaction,
+    Words,
+    wire,
+    without_once,
+)
 from comity.simulator.generated.values import ALL
+from comity.store.types.elements import format_double
 
 CLOCK_SLACK_S = 1000
 """How far two clocks may be apart. Generated TTLs are further apart than this, or absolute."""
 
+_SPELLED_SCORE = re.compile(rb"-0|-?\d+(\.\d+)?e[+-]\d+|-?(?=[\d.]{17})\d+(\.\d+)?")
+_BUG = re.compile(rb"internal error|nobody expected")
+_INVALID_ARGUMENT = re.compile(rb"ERR (syntax error|value is not a|value is out of|min or max|[Ii]nvalid )")
 _HIDDEN = Reply("?")
 
 
@@ -127,6 +141,13 @@ def _stream_info(words: Words, reply: Reply) -> Reply:
     return reply._replace(items=tuple(items))
 
 
+def _with_plain_scores(reply: Reply) -> Reply:
+    if reply.items:
+        return reply._replace(items=tuple(map(_with_plain_scores, reply.items)))
+    is_score = reply.kind in ("$", ",") and _SPELLED_SCORE.fullmatch(reply.text)
+    return reply._replace(text=format_double(float(reply.text))) if is_score else reply
+
+
 def _only_type(words: Words, reply: Reply) -> object:
     return reply.kind
 
@@ -200,17 +221,43 @@ def first_mismatch(
     return None
 
 
+def is_refused(step: Step) -> bool:
+    """Return True if comity may refuse part of a step with CROSSSLOT, as the manual says under "Databases".
+
+    A request cannot list keys if it uses several databases and has a script, MOVE or COPY ... DB.
+    """
+    match step:
+        case Pipeline(steps):
+            return any(map(is_refused, steps))
+        case Disconnect(inner):
+            return inner is not None and is_refused(inner)
+        case Script() | Transaction():
+            commands = wire(step)
+            scripts = [words for words in commands if words[0].decode() in programs.NAMES]
+            commands += [call for words in scripts for call in programs.calls_of(words)]
+            names = {words[0].upper() for words in commands}
+            moves = b"MOVE" in names or any(words[3:4] == [b"DB"] for words in commands)
+            leaves = moves or (bool(scripts) and not names.isdisjoint({b"SELECT", b"FLUSHALL"}))
+            return leaves and not names.isdisjoint({b"KEYS", b"SCAN", b"DBSIZE", b"RANDOMKEY"})
+        case _:
+            return False
+
+
 def _compare(words: Words, got: Reply, wanted: Reply, queued: Sequence[Words] = ()) -> Mismatch | None:
     name = words[0].upper()
     if got == wanted:
         return None
     if "-" in (got.kind, wanted.kind):
-        return None if _error_code(got) == _error_code(wanted) else Mismatch(words, got, wanted)
+        return None if _errors_agree(got, wanted) else Mismatch(words, got, wanted)
     if name == b"EXEC":
         return _compare_each(words, queued, got, wanted)
     if name.decode("latin-1") in programs.NAMES and got.items[:1] == wanted.items[:1] and got.items:
         return _compare_each(words, programs.calls_of(words), got.items[1], wanted.items[1])
+    if name.startswith((b"Z", b"BZ")):
+        got, wanted = _with_plain_scores(got), _with_plain_scores(wanted)
     allowed = _BY_COMMAND.get(name)
+    if got == wanted:
+        return None
     return None if allowed and allowed.agree(words, got, wanted) else Mismatch(words, got, wanted)
 
 
@@ -221,8 +268,9 @@ def _compare_each(words: Words, inner: Sequence[Words], got: Reply, wanted: Repl
     return next(filter(None, found), None)
 
 
-def _error_code(reply: Reply) -> bytes | None:
-    if reply.kind != "-":
-        return None
-    is_bug = b"internal error" in reply.text or b"nobody expected" in reply.text
-    return reply.text if is_bug else reply.text.partition(b" ")[0]
+def _errors_agree(got: Reply, wanted: Reply) -> bool:
+    if got.kind != wanted.kind or _BUG.search(got.text + wanted.text):
+        return False
+    codes = {reply.text.partition(b" ")[0] for reply in (got, wanted)}
+    is_invalid = any(_INVALID_ARGUMENT.match(reply.text) for reply in (got, wanted))
+    return len(codes) == 1 or (is_invalid and not codes.isdisjoint({b"WRONGTYPE", b"NOGROUP"}))

@@ -38,12 +38,14 @@ _AREA = (
 _NEAREST = "[{ASC|DESC} [COUNT count]|COUNT all ANY]"
 _WITH = "[WITHCOORD] [WITHDIST] [WITHHASH]"
 _SORT = "key [LIMIT offset count] [GET get-pattern [GET get-pattern]] [ASC|DESC] {ALPHA|[BY by-pattern]}"
-_TRIM = "{MAXLEN [=|~] count|MINID [=|~] id} [LIMIT count]"
+_TRIM = "{{MAXLEN} [=] count|{MINID} [=] id|{MAXLEN} ~ {0|all} [LIMIT 0]}"
+"""How much `~` trims is unspecified, unless that is everything or nothing."""
 _REFERENCES = "[KEEPREF|DELREF|ACKED]"
 _RANGES = "start stop [REV]|min max BYSCORE [REV] [LIMIT offset count]"
 
 _REPLACED = {
     "COPY": "source destination [REPLACE]",
+    "SETRANGE": "key count value",
     "SETBIT": "key bit-offset bit",
     "GETBIT": "key bit-offset",
     "BITFIELD": f"key {_BITFIELD}",
@@ -79,8 +81,8 @@ _REPLACED = {
         "{STREAMS} key... group-id..."
     ),
     "XGROUP": (
-        "CREATE key group start-id [MKSTREAM] [ENTRIESREAD count]|CREATE key group 0 MKSTREAM"
-        "|SETID key group start-id [ENTRIESREAD count]|DESTROY key group"
+        "CREATE key group start-id [MKSTREAM] [ENTRIESREAD {0|-1}]|CREATE key group 0 MKSTREAM"
+        "|SETID key group start-id [ENTRIESREAD {0|-1}]|DESTROY key group"
         "|{CREATECONSUMER|DELCONSUMER} key group consumer"
     ),
     "XPENDING": "key group [[IDLE min-idle-time] first-id end-id count [consumer]]",

@@ -165,8 +165,10 @@ class Generator:
 
     def _command(self) -> Command:
         random = self._random
-        name, *arguments = self._fill(*self._choose()).words
-        if self._features.invalid and random.chance(0.03) and name not in _RANDOM_WITHOUT_COUNT:
+        form, kind = self._choose()
+        name, *arguments = self._fill(form, kind).words
+        # Without its count, SPOP would let chance decide what is stored.
+        if self._features.invalid and random.chance(0.03) and name != "SPOP" and kind != "one-member":
             arguments = arguments[:-1] if random.chance(0.5) else [*arguments, "?"]
         return command(name.lower() if random.chance(0.1) else name, *arguments)
 
@@ -261,7 +263,10 @@ class Generator:
         writes = forms.FILLING.get(kind, self._forms[kind])
         body = [self._fill(random.pick(writes), kind, key), *self._commands(2) * random.chance(0.4)]
         reads = _OWN_READS.get(kind) or _READS.get(kind, _READS["string"])
-        before = [command(*reads[0].format(key).split()), *self._commands(2) * random.chance(0.3)]
+        read = command(*reads[0].format(key).split())
+        if read.words[0] in self._features.without:
+            read = command("EXISTS", key)
+        before = [read, *self._commands(2) * random.chance(0.3)]
         watched = (key, *[self._values.key(kind)] * random.chance(0.2))
         return Transaction(self._body(body), watched, tuple(before))
 
@@ -310,9 +315,6 @@ class Generator:
         if self._features.blocking and random.chance(0.5):
             return Disconnect(self._blocking())
         return Disconnect(random.pick(self._nestable)() if random.chance(0.6) else None)
-
-
-_RANDOM_WITHOUT_COUNT = frozenset({"SPOP"})
 
 
 def _sets_ttl(form: Form) -> bool:

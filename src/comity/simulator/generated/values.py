@@ -23,19 +23,10 @@ _INTEGERS = (
     "9223372036854775808", "01", "+1", "-0", " 1", "1_0", "x", "", "3.5",
 )  # fmt: skip
 _FLOATS = (
-    "1e300",
-    "-1e300",
-    "inf",
-    "-inf",
-    "nan",
-    "9007199254740993",
-    "5e-324",
-    "1e400",
-    ".5",
-    "x",
-    "",
-    " 1",
-)
+    "1e300", "-1e300", "inf", "-inf", "nan", "9007199254740993", "5e-324", "1e400", "1e-400",
+    ".5", "x", "", " 1",
+)  # fmt: skip
+_POSITIONS = (0, 0, 1, 2, -1, -1, -2, 5, -5)
 _MEMBERS = ("a", "b", "c", "0", "1", "2", "")
 _DIGESTS = ("e6c632b61e964e1f", "65cd25028f98f158", "0000000000000000")
 _PAYLOADS = tuple(
@@ -47,11 +38,13 @@ _PAYLOADS = tuple(
 # Each line has the names of values, their usual choices, and unusual ones for `Features.invalid`.
 _TABLE: tuple[tuple[str, tuple[object, ...], tuple[object, ...]], ...] = (
     ("value ifeq-value ifne-value", ("a", "", "1", "5", "1.5", "\0\xff\r\n", "abcab"), _INTEGERS + _FLOATS),
-    ("member member1 member2 element field pivot", _MEMBERS, ("\0\xff\r\n",)),
+    ("member member1 member2 element field pivot", _MEMBERS, ("\xff\r\n\0",)),
     ("ifdeq-digest ifdne-digest", _DIGESTS, ("x",)),
     ("increment decrement integer lowerbound upperbound", (1, 1, -3, 7, 200), _INTEGERS),
-    ("start end stop index", (0, 0, 1, 2, -1, -1, -2, 5, -5), _INTEGERS),
-    ("count limit len min-match-len offset entries-added", (1, 1, 2, 3, 9, 0), (-1, "x")),
+    ("start end stop", _POSITIONS, _INTEGERS),
+    ("index", _POSITIONS, (1 << 30, "x")),
+    ("count limit len min-match-len", (1, 1, 2, 3, 9, 0), (-1, "x")),
+    ("offset", (0, 0, 1, 2, 9), ("x",)),
     ("rank", (1, 1, -1, 2, -2, 0), ("x",)),
     ("sample", (ALL, ALL, 0, 1, 2, -3), ("x",)),
     ("all", (ALL,), ()),
@@ -61,7 +54,7 @@ _TABLE: tuple[tuple[str, tuple[object, ...], tuple[object, ...]], ...] = (
     ("encoding", ("i8", "u5", "i64", "u63", "u1"), ("u64", "i0")),
     ("float weight", (0.5, -2, 1, 3, 0), _FLOATS),
     ("score", (0, 1, 1, 2, 3, -1, 1.5, 0.1), _FLOATS),
-    ("min max", ("-inf", "+inf", "-inf", "+inf", 0, 1, "(1", 3, "(3"), ("x", "(", "nan")),
+    ("min max", ("-inf", "+inf", "-inf", "+inf", 0, 1, "(1", 3, "(3"), ("x", "(", "", "1e400", "nan")),
     ("lex", ("-", "+", "-", "+", "[a", "(a", "[c", "(1", "["), ("a", "")),
     ("pattern", ("*", "*", "*0", "*[ab1]", "?", "*[^0]", "*[a-l]?"), ("", "[", "\\", "[z-a]", "**")),
     ("type", ("string", "list", "hash", "set", "zset", "stream"), ()),
@@ -177,7 +170,9 @@ class Values:
                 return features.block_ms
             case "seconds" | "milliseconds":
                 # No two are close, or the clock would decide the options GT and LT.
-                seconds = 10_000 * random.between(10, 100_000) if random.chance(0.9) else random.pick((0, -1))
+                seconds = 10_000 * random.between(10, 100_000)
+                if self._name != "GETEX" and random.chance(0.1):  # Redis and Valkey disagree on its errors.
+                    seconds = random.pick((0, -1))
                 return seconds if name == "seconds" else 1000 * seconds
             case "unix-time-seconds" | "unix-time-milliseconds":
                 seconds = _YEAR_2100_S + random.below(4) if random.chance(0.9) else 1
@@ -202,7 +197,10 @@ class Values:
                 end = "-" if name == "first-id" else "+"
                 return random.pick((end, end, self._computed("id"), f"({self._computed('id')}"))
             case "start-id" | "read-id":
-                return random.pick((0, "$", self._computed("id"), "+" if name == "read-id" else 0))
+                last = "+" if name == "read-id" and "XREAD +" not in features.without else 0
+                return random.pick((0, "$", self._computed("id"), last))
+            case "entries-added":
+                return 1000 + self._last_id
             case "group-id":
                 return random.pick((">", ">", ">", 0, self._computed("id")))
         raise KeyError(f"no values are generated for the argument {name!r} of {self._name}")

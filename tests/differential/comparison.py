@@ -1,0 +1,161 @@
+"""Runs one seed's steps on comity and on Valkey with one client, and shrinks them if the replies differ."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Sequence
+from contextlib import ExitStack, closing
+from typing import NamedTuple
+
+from msgspec.structs import replace
+from tests.differential.servers import NODES, Connection, Server
+
+from comity.replica import SeededRng
+from comity.simulator.generated import programs
+from comity.simulator.generated.differences import Mismatch, first_mismatch, is_refused
+from comity.simulator.generated.forms import DATA_COMMANDS
+from comity.simulator.generated.generator import Features, Generator, final_reads, setup
+from comity.simulator.generated.shrinking import show, smaller
+from comity.simulator.generated.steps import (
+    Disconnect,
+    Once,
+    Pause,
+    Pipeline,
+    SetMaxmemory,
+    Step,
+    Transaction,
+    Words,
+    command,
+    rounds,
+    wire,
+    without_once,
+)
+
+SCALES = (12, 150, 900)
+"""The larger two split a collection into several stored rows."""
+RECLAIM_MS = 10
+"""The time that a server gets to reclaim what has expired."""
+
+
+class Failure(NamedTuple):
+    seed: int
+    steps: list[Step]
+    mismatch: Mismatch
+
+    def __str__(self) -> str:
+        return "\n    ".join([f"seed {self.seed}: {self.mismatch}", *map(show, self.steps)])
+
+
+def missing_from(reference: Server) -> frozenset[str]:
+    """Ask a server which of the commands and options in the command table it lacks."""
+    missing = set()
+    with closing(reference.connect(0)) as connection:
+        for name, entry in DATA_COMMANDS.items():
+            (docs,) = connection.run(wire(command("COMMAND", "DOCS", name)))
+            options = re.findall(r"\b[A-Z][A-Z0-9]+\b", entry.syntax)
+            missing |= {f"{name} {option}" for option in options if f"\n{option}\r".encode() not in docs}
+            if docs == b"*0\r\n":
+                missing.add(name)
+    return frozenset(missing)
+
+
+def count_commands(steps: Sequence[Step]) -> int:
+    """Return the number of commands in the steps. A script counts as its calls."""
+    commands = wire(Pipeline(tuple(steps)))
+    return sum(
+        len(programs.calls_of(words)) if words[0].decode() in programs.NAMES else 1 for words in commands
+    )
+
+
+class Comparison:
+    def __init__(self, tested: Server, reference: Server) -> None:
+        self._tested, self._reference = tested, reference
+        self._missing = missing_from(reference)
+
+    def features(self, seed: int) -> Features:
+        random = SeededRng(seed, "features")
+        features = Features.draw(random, scale=random.pick(SCALES))
+        # Valkey 9.1 finds no last entry for `XREAD +` once the entry with the last ID is gone.
+        without = self._missing | random.pick(({"XREAD +"}, {"XREAD +"}, {"XDEL", "XSETID"}))
+        if features.transactions or features.scripts or features.functions:
+            without |= {
+                "PFCOUNT"
+            }  # Valkey stores the count, which WATCH and read-only scripts see as a write.
+        if features.expiring:
+            without |= {"DBSIZE"}  # It counts expired keys until they are reclaimed.
+        if features.users:
+            # comity does not let a user list or remove keys outside the user's patterns.
+            features = replace(features, listings=False, flushes=False, swaps=False)
+        if features.maxmemory:
+            # The servers count memory differently. They agree that one byte is less than a key that stays.
+            features = replace(features, memory_limits=(1,), flushes=False)
+        return replace(features, without=without)
+
+    def steps(self, seed: int, count: int) -> list[Step]:
+        generator = Generator(SeededRng(seed, "steps"), self.features(seed))
+        steps = (generator.step() for _ in range(count))
+        return [step for step in steps if not is_refused(step)]
+
+    def check(self, seed: int, steps: list[Step], shrink_runs: int) -> Failure | None:
+        """Run the steps. If they fail, spend up to `shrink_runs` more runs on making them fewer."""
+        found = self.run(seed, steps)
+        candidates = smaller(steps)
+        while found and shrink_runs and (candidate := next(candidates, None)) is not None:
+            shrink_runs -= 1
+            again = self.run(seed, candidate)
+            if again and again.words[0] == found.words[0]:
+                steps, found, candidates = candidate, again, smaller(candidate)
+        return found and Failure(seed, steps, found)
+
+    def run(self, seed: int, steps: Sequence[Step]) -> Mismatch | None:
+        """Empty both servers, run the steps, and read all data at every node."""
+        features = self.features(seed)
+        start: list[Step] = [SetMaxmemory(0), command("FLUSHALL")]
+        if features.maxmemory:
+            for number in range(features.databases):
+                start += [command("SELECT", number), command("SET", "ballast", "x")]
+        sessions = [(0, start), *((node, setup(features)) for node in range(NODES)), (seed, steps)]
+        sessions += [(node, [final_reads(features)]) for node in range(NODES)]
+        return next(filter(None, (self._session(*each) for each in sessions)), None)
+
+    def _session(self, node: int, steps: Sequence[Step]) -> Mismatch | None:
+        """Run steps on a new connection. After a disconnect, the client moves to the next node."""
+        client = uuid.uuid4().hex.encode()  # A cluster remembers the requests of earlier runs.
+        with ExitStack() as stack:
+            pair = self._connect(stack, node)
+            for step in steps:
+                for commands in _certain_rounds(step):
+                    if found := _exchange(*pair, commands, client, retries=isinstance(step, Once)):
+                        return found
+                if isinstance(step, Pause):
+                    self._tested.wait(step.milliseconds + RECLAIM_MS)
+                    self._reference.wait(step.milliseconds + RECLAIM_MS)
+                elif isinstance(step, Disconnect):
+                    stack.close()
+                    node += 1
+                    pair = self._connect(stack, node)
+        return None
+
+    def _connect(self, stack: ExitStack, node: int) -> tuple[Connection, Connection]:
+        ours = stack.enter_context(closing(self._tested.connect(node)))
+        return ours, stack.enter_context(closing(self._reference.connect(node)))
+
+
+def _certain_rounds(step: Step) -> list[list[Words]]:
+    """Return a step's rounds. Whether an unanswered command runs is a race, so the client awaits all replies
+    before a disconnect, and leaves a transaction without its EXEC.
+    """
+    if isinstance(step, Disconnect) and isinstance(step.unanswered, Transaction):
+        return [wire(step)[:-1]]
+    return rounds(step)
+
+
+def _exchange(
+    ours: Connection, theirs: Connection, commands: list[Words], client: bytes, retries: bool
+) -> Mismatch | None:
+    """Compare one round. With `retries`, comity gets it twice, and must execute it once."""
+    wanted = theirs.run([without_once(words) for words in commands])
+    sent = [words if without_once(words) is words else [*words[:2], client, *words[3:]] for words in commands]
+    found = (first_mismatch(commands, ours.run(sent), wanted) for _ in range(1 + retries))
+    return next(filter(None, found), None)
