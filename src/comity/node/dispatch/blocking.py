@@ -26,7 +26,7 @@ from heapq import heappop, heappush
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.clients.command_info import ADDS, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.admission import Admission
@@ -175,6 +175,8 @@ class BlockedClients:
             connection, group, info, info.kind, level, [args], now_ns, size, finish=finish
         )
         error = self.admission.rejection(group, info.kind != READ, only_removes(waiter.args))
+        if error is None and info.admission_class == ADDS:
+            error = group.oom_rejection()
         access = self.admission.access
         if (
             connection.needs_acl_check

@@ -225,20 +225,6 @@ class Databases(Commands):
 
         self._catch_up(request, done)
 
-    def catch_up_for_script(self, done: Callable[[bytes | None], None]) -> None:
-        """Catch up with the metadata group, so that a script's FLUSHALL covers every database. Then call
-        `done` with None, or with the error (possibly `HELD`) that prevented it.
-        """
-
-        def on_read(answers: list[bytes]) -> None:
-            if answers[0][:1] == b"-":
-                done(HELD if answers[0] == HELD else answers[0])
-            else:
-                self.refresh_catalogue()
-                done(None)
-
-        self._read_metadata(self.context.now_ns, on_read)
-
     def _catch_up(self, request: ClientRequest, done: Callable[[list[bytes]], None]) -> None:
         """Make a request outstanding, and call `done` after a linearizable read in the metadata group."""
         request.connection.add_outstanding(LOG, NO_GROUP, request.count)

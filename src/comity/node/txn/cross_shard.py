@@ -18,7 +18,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.command_info import ADDS, LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.databases import Databases
@@ -139,6 +139,9 @@ class CrossShardExecutor(Commands):
             if isinstance(keys, bytes):
                 self.clients.answer(connection, keys)
                 return
+            if info.admission_class == ADDS and (error := self.oom_rejection(connection, info, args)):
+                self.clients.answer(connection, error, info, args)
+                return
             if connection.tracking is not None:
                 connection.tracking.script_reads.update(keys_read(args))
             self.begin(
@@ -157,11 +160,21 @@ class CrossShardExecutor(Commands):
         if rejection is not None:
             self.clients.answer(connection, rejection)
 
+    def oom_rejection(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Return the error for a command that may add data, if all its keys are in groups at `maxmemory`. As
+        in Redis, it does not matter whether it would write. Otherwise the commit checks the groups that grow.
+        """
+        keys = self._keys_of_command(connection, info, args)
+        if isinstance(keys, bytes) or len(keys) < 2:  # The target database does not exist yet.
+            return None
+        errors = [self.router.tables[database].route_key(key).oom_rejection() for database, key in keys]
+        return errors[0] if all(errors) else None
+
     def _keys_of_command(
         self, connection: Connection, info: CommandInfo, args: list[bytes]
     ) -> list[DatabaseKey] | bytes:
         """Return the keys to fetch for a single command, or the error reply if it is invalid."""
-        selected = connection.database
+        selected = connection.next_database
         if not (info.may_name_database and names_database(args, selected)):
             return [(selected, key) for key in keys_of(info.command, args)]
         if info.name == "client":
@@ -476,7 +489,7 @@ class CrossShardExecutor(Commands):
         # The watched keys are validated at the commit too, even if no command has read them.
         accesses = [(database, read[0], read, list[list[bytes]]()) for database, read in state.watches]
         accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
-        needs_memory = overlay.needs_memory or not (request.info.runs_script or request.info.name == "exec")
+        needs_memory = overlay.needs_memory or request.info.admission_class == ADDS
         for database, key, read, commands in accesses:
             group = self.router.tables[database].route_key(key)
             groups[group.number] = group

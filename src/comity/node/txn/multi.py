@@ -169,9 +169,7 @@ class MultiExec(Commands):
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         queued, limits = connection.multi_commands, self.context.request_limits
         assert queued is not None
-        if self._adds_data(info, args) and (
-            rejection := self._route(connection.next_database, info, args).oom_rejection()
-        ):
+        if self._adds_data(info, args) and (rejection := self._oom_error(connection, info, args)):
             connection.multi_failed = True
             return rejection
         if self.context.script_rejections and (busy := self._busy_error(connection, info, args)):
@@ -205,6 +203,12 @@ class MultiExec(Commands):
         return info.admission_class == ADDS or (
             info.runs_script and self.scripts.runner.declares_growth(args)
         )
+
+    def _oom_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        group = self._route(connection.next_database, info, args)
+        if group is self.router.multi_group_placeholder:
+            return self.cross_shard.oom_rejection(connection, info, args)
+        return group.oom_rejection()
 
     def _busy_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Return BUSY if a script on this node has kept a data command's group busy past the threshold."""

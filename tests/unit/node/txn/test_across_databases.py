@@ -293,3 +293,16 @@ def test_maxmemory_treats_scripts_as_redis_does_in_a_transaction_and_through_a_p
     assert [reply.split()[0] for reply in full.receive(3)] == [OK, "OOM", "EXECABORT"]
     script = "redis.call('SELECT',1)return(redis.call('ZADD','active',1,redis.call('LPOP','jobs')))"
     assert Client(cluster, 2)(f"EVAL {script} 0") == 1
+
+
+def test_maxmemory_rejects_cross_shard_and_blocking_commands_by_their_flags():
+    cluster = started()
+    client = Client(cluster)
+    for command in ("KEYSPACE CREATE a", "MSET k 1 j 1 a:k 1", "SELECT 1", "SET x 1", "SELECT 0"):
+        assert client(command) == OK
+    limits = "CONFIG SET maxmemory 1 a:maxmemory 1"
+    assert client.pipeline("RPUSH list x y", limits) == [2, OK]
+    for command in ("BLMOVE list other LEFT LEFT 0", "SUNIONSTORE a:none none", "COPY none none DB 1"):
+        assert client(command).startswith("OOM"), command
+        assert client.pipeline("MULTI", command, "EXEC")[-1].startswith("EXECABORT"), command
+    assert client.pipeline("MOVE k 1", "RENAME j a:j", "BLPOP list 0") == [1, OK, [b"list", b"x"]]
