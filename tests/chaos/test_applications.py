@@ -118,6 +118,20 @@ def test_job_queue_runs_each_job_once_when_leader_is_killed(cluster: Cluster, li
 
 
 @pytest.mark.soak
+def test_rq_deletes_100_of_5000_jobs_in_one_pipeline_and_leaves_no_orphan(cluster: Cluster) -> None:
+    rq = pytest.importorskip("rq")
+    client = redis.Redis(port=follower_ports(cluster)[0], socket_timeout=60)
+    queue = rq.Queue(connection=client)
+    jobs = queue.enqueue_many([queue.prepare_data("math.sqrt", [number]) for number in range(5000)])
+    with client.pipeline() as pipeline:
+        for job in jobs[-100:]:
+            job.delete(pipeline=pipeline)
+        pipeline.execute()
+    assert queue.job_ids == [job.id for job in jobs[:-100]]
+    assert client.exists(*[job.key for job in jobs]) == 4900
+
+
+@pytest.mark.soak
 def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_path: Path) -> None:
     if shutil.which("npm") is None:
         pytest.skip("npm is not installed")
