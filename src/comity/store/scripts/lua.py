@@ -175,7 +175,7 @@ class Lua:
         self._end_slice: Callable[[], bytes] = _continue_script
         """Called after each slice of a script. It returns an error reply to abort it, or b""."""
         self._interruption = b""
-        """The error reply with which `_end_slice` aborted the current script, or empty."""
+        """The error reply with which the current script was aborted, or empty."""
         self.program: Program | None = None
         """The script that is running, or that ran last."""
         self.work = 0
@@ -356,7 +356,7 @@ class Lua:
             else:
                 table = self._runtime.table_from
                 ran = self._run(script, place, self.timeout_ms, -1, table(keys), table(arguments))
-            ok, found, work, is_encoded = ran
+            ok, found, work, is_encoded, hit_limit = ran
             self.work = int(work)
             if self._interruption:  # Even if the script has caught the error in a coroutine.
                 self.aborted = True
@@ -369,7 +369,7 @@ class Lua:
             if found == b"not enough memory":
                 found = _OUT_OF_MEMORY[5:-2]
             error = self._error_reply(found, program.name)
-            self.aborted = error.startswith((_OUT_OF_MEMORY, _TOO_LONG))
+            self.aborted = hit_limit or error.startswith((_OUT_OF_MEMORY, _TOO_LONG))
             if error == _OUT_OF_MEMORY:
                 self.exceeded_size_limit = True
                 self._restart()
@@ -460,10 +460,15 @@ class Lua:
                 return _COMMON_REPLIES[reply]
             if len(reply) > self._limits.reply_bytes:
                 self.exceeded_size_limit = True
-                return _REPLY_TOO_LONG % self._limits.reply_bytes, False
+                return self._abort(_REPLY_TOO_LONG % self._limits.reply_bytes)
             return self._convert_reply(reply)
         except Exception:  # noqa: BLE001
-            return b"ERR the command called from the script failed", False
+            return self._abort(b"ERR the command called from the script failed")
+
+    def _abort(self, text: bytes) -> Reply:
+        """Return an error to the script. Redis would not give it, so the script's writes are discarded."""
+        self._interruption = self._interruption or replies.error(text)
+        return text, False
 
     def _convert_reply(self, reply: bytes) -> Any:
         kind = reply[:1]
@@ -484,7 +489,7 @@ class Lua:
             return reply[1:-2], kind == b"+"
         if reply.count(b"\r\n") > self._limits.reply_lines:
             self.exceeded_size_limit = True
-            return b"ERR this reply has too many elements for a script", False
+            return self._abort(b"ERR this reply has too many elements for a script")
         return self._to_lua(self._parse_reply(reply))
 
     def _parse_reply(self, reply: bytes) -> Any:
@@ -535,6 +540,7 @@ class Lua:
         """Encode a script's return value as a RESP reply."""
         self._reply_bytes_left -= ELEMENT_OVERHEAD_BYTES + (len(found) if isinstance(found, bytes) else 0)
         if self._reply_bytes_left < 0:
+            self.aborted = True
             raise ScriptError(b"ERR the script's reply exceeds %d bytes" % MAX_RESULT_BYTES)
         if found.__class__ is int:
             return resp.integer(max(INTEGER_MIN, min(found, INTEGER_MAX)))

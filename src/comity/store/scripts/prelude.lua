@@ -31,6 +31,7 @@ local spent, began, untimed_until = 0, nil, 0
 local TOO_LONG = "ERR the script ran for too long and was aborted: nothing was done"
 local verdict  -- The error with which `over` aborts the script.
 local run
+local hit_limit  -- Whether the script got an error that Redis would not give. If it then fails, it has no effect.
 local function over()
   if getinfo(2, "f").func == run then  -- The script has ended.
     sethook()
@@ -135,7 +136,10 @@ local function checked(text, pattern, plainly)
       slow = steps > 1e8 or optional > 16 or all + balanced > REPEATED
     end
   end
-  if slow then error("pattern is too complex for a string of this length", 3) end
+  if slow then
+    hit_limit = true
+    error("pattern is too complex for a string of this length", 3)
+  end
 end
 local strings = {}
 for name, held in pairs(string) do strings[name] = held end
@@ -159,7 +163,10 @@ for _, name in ipairs({"upper", "lower", "reverse", "sub", "format"}) do
 end
 strings.gfind = strings.gmatch
 strings.rep = function(text, times)
-  if (#text) * times > 1024 * kilobytes then error("resulting string too large", 2) end
+  if (#text) * times > 1024 * kilobytes then
+    hit_limit = true
+    error("resulting string too large", 2)
+  end
   return text == "" and "" or rep(text, times)
 end
 getmetatable("").__index = strings
@@ -369,7 +376,10 @@ local parts
 local function plain(held, depth)
   if type(held) ~= "table" then return held end
   parts = parts + 1
-  if parts > PARTS then error({err = "ERR the answer of the script has more than " .. PARTS .. " parts"}, 0) end
+  if parts > PARTS then
+    hit_limit = true
+    error({err = "ERR the answer of the script has more than " .. PARTS .. " parts"}, 0)
+  end
   if depth > DEPTH then error({err = "ERR reached lua stack limit"}, 0) end
   local copy, special = {}, false
   for _, name in ipairs(SPECIAL) do
@@ -450,14 +460,15 @@ local function parted(count, ...)
 end
 
 -- `place` is the globals of the script's library, if any. `named` counts the keys in `...`; -1 means two tables follow.
--- Returns whether the script succeeded, its result or error, its work, and whether the result is already in RESP.
+-- Returns whether the script succeeded, its result or error, its work, whether the result is already in RESP, and
+-- `hit_limit`.
 function run(script, place, milliseconds, named, ...)
   local keys, arguments = ...
   if named >= 0 then keys, arguments = parted(named, ...) end
   env = place or setmetatable({KEYS = keys, ARGV = arguments}, GLOBALS)
   if not place then setfenv(script, env) end
   defaults()
-  calls, second, work_before_slice, verdict = 0, time(), 0, TOO_LONG
+  calls, second, work_before_slice, verdict, hit_limit = 0, time(), 0, TOO_LONG, false
   large, step = collectgarbage("count") + MORE, STEP
   spent, began, seconds, untimed_until = 0, nil, milliseconds / 1000, monotonic() + UNTIMED_SECONDS
   most = instructions * milliseconds
@@ -486,7 +497,7 @@ function run(script, place, milliseconds, named, ...)
   end
   local work = spent + calls * CALL_WORK
   if began and clock() - began > slice_seconds / 4 then work = work + slice_work end  -- Its steps were slow.
-  return ok, found, work, encoded
+  return ok, found, work, encoded, hit_limit
 end
 
 -- Function libraries. While loading, a library sees a restricted environment and can register functions. Once
