@@ -65,6 +65,11 @@ class CatalogueLease(Commands):
         """Whether no other node can change the catalogue. A node without a metadata group has none."""
         return 0 not in self.router.replicas or len(self.router.default.core.members.everyone()) == 1
 
+    @property
+    def is_settled(self) -> bool:
+        """Whether no other node can still be using older libraries or settings than this node has."""
+        return self.context.now_ns >= self.context.definitions_changed_ns + EXPIRY_WAIT_NS or self._is_alone
+
     def is_valid(self) -> bool:
         """Return whether a command may use the catalogue now, and renew a lease that is half over."""
         now_ns = self.context.now_ns
@@ -73,13 +78,16 @@ class CatalogueLease(Commands):
         if now_ns >= self._requested_ns + LEASE_NS // 2:
             self._requested_ns = now_ns
             self._delay(now_ns, partial(self._read, lambda _: None))  # The caller may be running a script.
-        return now_ns >= self.context.definitions_changed_ns + EXPIRY_WAIT_NS
+        return self.is_settled
 
     def catch_up(self, done: OnCaughtUp) -> None:
         """Call `done` once this node has every change of the catalogue that has been committed so far."""
 
         def on_read(error: bytes | None) -> None:
-            self.after_expiry(self.context.definitions_changed_ns, partial(done, error))
+            if self.is_settled:
+                done(error)
+            else:
+                self.after_expiry(self.context.definitions_changed_ns, partial(on_read, error))
 
         self._read(on_read)
 

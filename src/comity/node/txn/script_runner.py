@@ -333,6 +333,9 @@ class ScriptRunner(Commands):
     def _parse_and_evaluate(
         self, group: GroupHandle, connection: Connection, args: list[bytes], overlay: Overlay
     ) -> bytes:
+        if args[0].upper() in _FUNCTION_COMMANDS and not self.lease.is_settled:
+            overlay.abort_reason = NEEDS_CATALOGUE
+            return NEEDS_CATALOGUE
         try:
             script_call = self.parse_call(args)
         except ScriptError as error:

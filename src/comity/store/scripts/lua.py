@@ -490,7 +490,8 @@ class Lua:
         if reply.count(b"\r\n") > self._limits.reply_lines:
             self.exceeded_size_limit = True
             return self._abort(b"ERR this reply has too many elements for a script")
-        return self._to_lua(self._parse_reply(reply))
+        parsed = self._parse_reply(reply)
+        return self._to_lua(set(parsed) if kind == b"~" else parsed)
 
     def _parse_reply(self, reply: bytes) -> Any:
         """Parse the reply to a command, with a parser of its own.

@@ -59,6 +59,11 @@ def test_seed_gives_the_numbers_of_redis_and_ends_with_its_script(client):
     assert len(following) == 3
 
 
+def test_set_reaches_a_resp3_script_as_a_set(client):
+    assert client("SADD members a") == 1
+    assert evaluate(client, "redis.setresp(3) return redis.call('SMEMBERS', 'members').set.a") == 1
+
+
 def test_function_leaves_no_global_variable(client):
     body = "local old = rawget(_G, 'x') rawset(_G, 'x', 1) return old"
     code = f"#!lua name=l\nredis.register_function('f', function() {body} end)"
