@@ -13,17 +13,16 @@ from typing import Annotated
 
 import msgspec
 
-from comity.formats.versions import WITH_CHARTER_FORMATS, WITH_ENGINES
 from comity.protocols.byzantine import signatures
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.replica import NodeId
 
 Key = Annotated[bytes, msgspec.Meta(min_length=signatures.KEY_BYTES, max_length=signatures.KEY_BYTES)]
 """An Ed25519 public key, or a keyspace ID of the same length."""
-ORIGINAL_FORMAT = WITH_ENGINES
+ORIGINAL_FORMAT = 7
 """The format of a keyspace whose charter names none."""
-MAX_FORMAT = 255
-NamedFormat = Annotated[int, msgspec.Meta(ge=WITH_CHARTER_FORMATS, le=MAX_FORMAT)]
+FIRST_NAMED_FORMAT, MAX_FORMAT = 10, 255
+NamedFormat = Annotated[int, msgspec.Meta(ge=FIRST_NAMED_FORMAT, le=MAX_FORMAT)]
 """A format that a charter or a block names. `ORIGINAL_FORMAT` is never named, because earlier releases cannot
 decode the field, and all replicas must agree on what is malformed.
 """
@@ -122,8 +121,8 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=T
             return "its version number does not follow the previous version"
         if (self.name, self.identity, self.options) != (kept.name, kept.identity, kept.options):
             return "its name, identity or options differ from the previous version"
-        if self.format != ORIGINAL_FORMAT and not WITH_CHARTER_FORMATS <= self.format <= MAX_FORMAT:
-            return f"its format must be {ORIGINAL_FORMAT}, or at least {WITH_CHARTER_FORMATS}"
+        if self.format != ORIGINAL_FORMAT and not FIRST_NAMED_FORMAT <= self.format <= MAX_FORMAT:
+            return f"its format must be {ORIGINAL_FORMAT}, or at least {FIRST_NAMED_FORMAT}"
         if self.format < kept.format:
             return "its format is older than that of the previous version"
         if not 4 <= len(self.replicas) <= MAX_REPLICAS:

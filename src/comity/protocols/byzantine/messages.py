@@ -6,8 +6,13 @@ from typing import Annotated, Any, Final, Literal
 
 import msgspec
 
-from comity.formats.versions import WITH_CHARTER_FORMATS
-from comity.protocols.byzantine.charter import MAX_REPLICAS, ORIGINAL_FORMAT, Charter, NamedFormat
+from comity.protocols.byzantine.charter import (
+    FIRST_NAMED_FORMAT,
+    MAX_REPLICAS,
+    ORIGINAL_FORMAT,
+    Charter,
+    NamedFormat,
+)
 from comity.protocols.byzantine.signatures import digest_of
 from comity.replica import Codec
 
@@ -155,7 +160,7 @@ class DoubleVote(Message, frozen=True, tag=5):
         or an earlier one.
         """
         both = self.first, self.second
-        versions = map(charter.in_format, (ORIGINAL_FORMAT, *range(WITH_CHARTER_FORMATS, charter.format + 1)))
+        versions = map(charter.in_format, (ORIGINAL_FORMAT, *range(FIRST_NAMED_FORMAT, charter.format + 1)))
         return (
             len({(vote.node, vote.height, vote.round, vote.step) for vote in both}) == 1
             and self.first.block != self.second.block

@@ -7,6 +7,7 @@ import pytest
 from msgspec.structs import replace
 from tests.support.byzantine_cluster import OPERATOR, ByzantineCluster
 
+from comity.backup import image
 from comity.formats.versions import SUPPORTED, Formats
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, CharterError, read_charters, write_charters
 from comity.protocols.byzantine.messages import (
@@ -22,7 +23,12 @@ from comity.protocols.byzantine.messages import (
     read_block,
 )
 from comity.protocols.byzantine.signatures import public_key_of, sign
+from comity.replica import Committed, EntryKind
 from comity.simulator.byzantine.charters import signing_key_of
+from comity.store.byzantine_machine import ByzantineStateMachine
+from comity.store.change_feed import UNWATCHED
+from comity.store.engines.memory import MemoryEngine
+from comity.store.limits import StoreLimits
 
 NEWEST = SUPPORTED.newest
 COMPARE_AND_SET = "SET vault:a 2 IFEQ 1"
@@ -134,6 +140,17 @@ def test_honest_replica_votes_only_for_the_format_that_the_operator_signed() -> 
     raise_format(cluster)
     assert core.is_valid_block(encode(new_block(1, [barrier], NEWEST)))
     assert not core.is_valid_block(encode(new_block(1, [barrier], ORIGINAL_FORMAT)))
+
+
+def test_restore_replays_each_block_in_its_own_format() -> None:
+    cluster = ByzantineCluster()
+    restored = ByzantineStateMachine(1, MemoryEngine(), StoreLimits(), image.NO_ORIGIN, UNWATCHED)
+    cluster.order("SET vault:a 1", "SET vault:a 3 IFEQ 1")
+    raise_format(cluster)
+    cluster.order(COMPARE_AND_SET)
+    for certificate, _ in cluster.log(1).core.block_store.decisions:
+        image.apply(restored, Committed(certificate.height, 1, EntryKind.COMMAND, certificate.block))
+    assert restored.read([[b"GET", b"vault:a"]], 2) == [b"$1\r\n2\r\n"]
 
 
 def test_format_cannot_be_lowered() -> None:
