@@ -77,8 +77,8 @@ def test_every_kind_of_write_is_awaited(is_proxied: bool) -> None:
     primary, *backups = replicas(cluster)
     node = outsider(cluster) if is_proxied else primary
     for kind, commands in WRITES.items():
-        if is_proxied and kind in ("script in a transaction", "blocking"):
-            continue  # Only a replica runs these.
+        if is_proxied and kind == "script in a transaction":
+            continue  # Only a replica runs it.
         client = Client(cluster, node)
         assert Client(cluster, node)("RPUSH fast:list 1").startswith(b":")
         cluster.cut = {(primary, backup) for backup in backups}
