@@ -10,8 +10,11 @@ valkey-server is missing or a server stops answering.
 from __future__ import annotations
 
 import argparse
+import math
 import sys
+import time
 from contextlib import nullcontext
+from itertools import takewhile
 
 from tests.differential.comparison import Comparison, count_commands
 from tests.differential.servers import InMemory, comity_processes, valkey, valkey_program
@@ -23,11 +26,15 @@ def main() -> int:
     parser.add_argument("--steps", default=100, type=int, help="the number of steps of each seed")
     parser.add_argument("--shrink", default=200, type=int, help="the most runs spent on shrinking a failure")
     parser.add_argument("--in-memory", action="store_true", help="run the nodes in this process")
+    parser.add_argument("--seconds", default=math.inf, type=float, help="start no seed after this time")
     options = parser.parse_args()
     if (program := valkey_program()) is None:
         print("valkey-server 9 is not installed")
         return 2
-    seeds, failed, agreed = range(*map(int, options.seeds.split(":"))), {}, 0
+    deadline = time.monotonic() + options.seconds
+    seeds = takewhile(lambda _: time.monotonic() < deadline, range(*map(int, options.seeds.split(":"))))
+    failed: dict[str, list[int]] = {}
+    passed = commands = 0
     cluster = nullcontext(InMemory()) if options.in_memory else comity_processes()
     with valkey(program) as reference, cluster as tested:
         comparison = Comparison(tested, reference)
@@ -35,7 +42,8 @@ def main() -> int:
             steps = comparison.steps(seed, options.steps)
             try:
                 if not (found := comparison.run(seed, steps)):
-                    agreed += count_commands(steps)
+                    passed += 1
+                    commands += count_commands(steps)
                     continue
                 alike = failed.setdefault(found.words[0].decode().upper(), [])
                 alike.append(seed)
@@ -44,9 +52,7 @@ def main() -> int:
                 print(f"seed {seed}: a server stopped answering: {error!r}")
                 return 2
             print(shrunk or f"seed {seed}: {found}", flush=True)
-    print(
-        f"{len(seeds) - sum(map(len, failed.values()))} of {len(seeds)} seeds agree, with {agreed:,} commands"
-    )
+    print(f"{passed} seeds agree, with {commands:,} commands")
     if failed:
         print(f"the others, by command: {failed}")
     return int(bool(failed))
