@@ -31,6 +31,7 @@ from comity.simulator.generated.steps import (
     wire,
     without_once,
 )
+from comity.store.limits import StoreLimits
 
 SCALES = (12, 150, 900)
 """The larger two split a collection into several stored rows."""
@@ -154,8 +155,9 @@ def _certain_rounds(step: Step) -> list[list[Words]]:
 def _exchange(
     ours: Connection, theirs: Connection, commands: list[Words], client: bytes, retries: bool
 ) -> Mismatch | None:
-    """Compare one round. With `retries`, comity gets it twice, and must execute it once."""
+    """Compare one round. With `retries`, comity gets it twice, unless the reply is too long to store."""
     wanted = theirs.run([without_once(words) for words in commands])
     sent = [words if without_once(words) is words else [*words[:2], client, *words[3:]] for words in commands]
-    found = (first_mismatch(commands, ours.run(sent), wanted) for _ in range(1 + retries))
+    attempts = 2 if retries and len(wanted[-1]) < StoreLimits().client_answer_bytes else 1
+    found = (first_mismatch(commands, ours.run(sent), wanted) for _ in range(attempts))
     return next(filter(None, found), None)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from comity.simulator.generated import programs
+from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.replies import Reply, parse
 from comity.simulator.generated.steps import (
     Disconnect,
@@ -25,6 +26,8 @@ CLOCK_SLACK_S = 1000
 """How far two clocks may be apart. Generated TTLs are further apart than this, or absolute."""
 
 _SPELLED_SCORE = re.compile(rb"-0|-?\d+(\.\d+)?e[+-]\d+|-?(?=[\d.]{17})\d+(\.\d+)?")
+ERRORS = "(errors)"
+
 _BUG = re.compile(rb"internal error|nobody expected")
 _INVALID_ARGUMENT = re.compile(rb"ERR (syntax error|value is not a|value is out of|min or max|[Ii]nvalid )")
 _HIDDEN = Reply("?")
@@ -43,9 +46,10 @@ class Mismatch(NamedTuple):
 
 
 class Difference(NamedTuple):
-    """An allowed difference between replies that are not errors."""
+    """An allowed difference between two replies."""
 
     commands: str
+    """The names of the commands, or `ERRORS` for two errors of any command."""
     agree: Callable[[Words, Reply, Reply], bool]
     reason: str
 
@@ -74,12 +78,15 @@ def _shape(reply: Reply) -> object:
 def _sampled(words: Words, reply: Reply) -> object:
     if words[2:3] != [ALL.encode()]:
         return _shape(reply)
+    reply = _with_plain_scores(reply) if words[0].upper() == b"ZRANDMEMBER" else reply
     return _sorted(reply, 2 if len(words) > 3 and reply.items and not reply.items[0].items else 1)
 
 
 def _same_scan(words: Words, got: Reply, wanted: Reply) -> bool:
     if len(got.items) != 2 or len(wanted.items) != 2:
         return False
+    if words[0].upper() == b"ZSCAN":
+        got, wanted = _with_plain_scores(got), _with_plain_scores(wanted)
     paired = words[0].upper() in (b"HSCAN", b"ZSCAN") and _options(words).isdisjoint(
         {b"NOVALUES", b"NOSCORES"}
     )
@@ -152,7 +159,28 @@ def _only_type(words: Words, reply: Reply) -> object:
     return reply.kind
 
 
+def _error_code(words: Words, reply: Reply) -> bytes:
+    return reply.text.partition(b" ")[0]
+
+
+def _has_two_faults(words: Words, got: Reply, wanted: Reply) -> bool:
+    texts = got.text, wanted.text
+    is_wrong_key = any(text.startswith((b"WRONGTYPE", b"NOGROUP")) for text in texts)
+    return is_wrong_key and any(map(_INVALID_ARGUMENT.match, texts))
+
+
 ALLOWED = (
+    Difference(
+        ERRORS, _after(_error_code), "The wording after an error's code depends on the server's version."
+    ),
+    Difference(
+        ERRORS, _has_two_faults, "A command with a wrong key and an invalid argument may report either."
+    ),
+    Difference(
+        " ".join(name for name, entry in DATA_COMMANDS.items() if entry.group == "sorted-set"),
+        _after(lambda _, reply: _with_plain_scores(reply)),
+        "Equal scores may be spelled differently, such as 0 and -0. In Redis, that depends on the encoding.",
+    ),
     Difference(
         "KEYS HKEYS HVALS HGETALL SMEMBERS SUNION SINTER SDIFF SPOP",
         _after(_unordered),
@@ -198,14 +226,15 @@ ALLOWED = (
     Difference("HELLO", _after(_only_type), "The reply names the server and the connection."),
 )
 
-_BY_COMMAND = {name.encode(): each for each in ALLOWED for name in each.commands.split()}
+_BY_COMMAND = {
+    name.encode(): [each for each in ALLOWED if name in each.commands.split()]
+    for difference in ALLOWED
+    for name in difference.commands.split()
+}
 
 
 def mismatch(words: Words, got: bytes, wanted: bytes, queued: Sequence[Words] = ()) -> Mismatch | None:
-    """Compare two encoded replies to a command. For EXEC, pass the commands that were `queued`.
-
-    Errors agree if their codes do, because the wording depends on the version of Redis.
-    """
+    """Compare two encoded replies to a command. For EXEC, pass the commands that were `queued`."""
     return None if got == wanted else _compare(without_once(words), parse(got), parse(wanted), queued)
 
 
@@ -247,18 +276,16 @@ def _compare(words: Words, got: Reply, wanted: Reply, queued: Sequence[Words] = 
     name = words[0].upper()
     if got == wanted:
         return None
-    if "-" in (got.kind, wanted.kind):
-        return None if _errors_agree(got, wanted) else Mismatch(words, got, wanted)
-    if name == b"EXEC":
+    if got.kind == wanted.kind == "-" and not _BUG.search(got.text + wanted.text):
+        name = ERRORS.encode()
+    elif "-" in (got.kind, wanted.kind):
+        return Mismatch(words, got, wanted)
+    elif name == b"EXEC":
         return _compare_each(words, queued, got, wanted)
-    if name.decode("latin-1") in programs.NAMES and got.items[:1] == wanted.items[:1] and got.items:
+    elif name.decode("latin-1") in programs.NAMES and got.items and got.items[:1] == wanted.items[:1]:
         return _compare_each(words, programs.calls_of(words), got.items[1], wanted.items[1])
-    if name.startswith((b"Z", b"BZ")):
-        got, wanted = _with_plain_scores(got), _with_plain_scores(wanted)
-    allowed = _BY_COMMAND.get(name)
-    if got == wanted:
-        return None
-    return None if allowed and allowed.agree(words, got, wanted) else Mismatch(words, got, wanted)
+    agree = any(each.agree(words, got, wanted) for each in _BY_COMMAND.get(name, ()))
+    return None if agree else Mismatch(words, got, wanted)
 
 
 def _compare_each(words: Words, inner: Sequence[Words], got: Reply, wanted: Reply) -> Mismatch | None:
@@ -266,11 +293,3 @@ def _compare_each(words: Words, inner: Sequence[Words], got: Reply, wanted: Repl
         return Mismatch(words, got, wanted)
     found = (_compare(*each) for each in zip(inner, got.items, wanted.items, strict=True))
     return next(filter(None, found), None)
-
-
-def _errors_agree(got: Reply, wanted: Reply) -> bool:
-    if got.kind != wanted.kind or _BUG.search(got.text + wanted.text):
-        return False
-    codes = {reply.text.partition(b" ")[0] for reply in (got, wanted)}
-    is_invalid = any(_INVALID_ARGUMENT.match(reply.text) for reply in (got, wanted))
-    return len(codes) == 1 or (is_invalid and not codes.isdisjoint({b"WRONGTYPE", b"NOGROUP"}))

@@ -30,7 +30,7 @@ from comity.simulator.generated.values import SHORT_TTL_MS, Values
 __all__ = ["USERS", "Features", "Generator", "final_reads", "setup"]
 
 USERS = {
-    "reader": "~* +@all -@write",
+    "reader": "~* +@all -@write -function",
     "narrow": "~*0 %R~*1 +@all",
     "limited": "~* +@all -del -rpush -incr -hget -@sortedset",
 }

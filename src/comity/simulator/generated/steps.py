@@ -19,17 +19,13 @@ PASSWORD = "generated"  # noqa: S105
 """The password of every restricted user."""
 
 
-class _Step(msgspec.Struct, frozen=True, tag=True, omit_defaults=True):
-    pass
-
-
-class Command(_Step, frozen=True):
+class Command(msgspec.Struct, frozen=True, omit_defaults=True, tag="Command"):
     """One command."""
 
     words: tuple[str, ...]
 
 
-class Script(_Step, frozen=True):
+class Script(msgspec.Struct, frozen=True, omit_defaults=True, tag="Script"):
     """A script or function that makes `calls` and returns their replies; see `programs`."""
 
     calls: tuple[Command, ...]
@@ -40,7 +36,7 @@ class Script(_Step, frozen=True):
     """Whether it uses `redis.call`, and not `redis.pcall`."""
 
 
-class Transaction(_Step, frozen=True):
+class Transaction(msgspec.Struct, frozen=True, omit_defaults=True, tag="Transaction"):
     """WATCH if there are `watched` keys, the steps `before`, MULTI, the `body`, and EXEC or DISCARD."""
 
     body: tuple[Step, ...]
@@ -49,13 +45,13 @@ class Transaction(_Step, frozen=True):
     discards: bool = False
 
 
-class Pipeline(_Step, frozen=True):
+class Pipeline(msgspec.Struct, frozen=True, omit_defaults=True, tag="Pipeline"):
     """Steps that are sent together, without waiting for a reply."""
 
     steps: tuple[Step, ...]
 
 
-class Once(_Step, frozen=True):
+class Once(msgspec.Struct, frozen=True, omit_defaults=True, tag="Once"):
     """A command, or a transaction's EXEC, inside CLIENT ONCE. A retry is a second, equal step."""
 
     step: Command | Transaction
@@ -63,38 +59,38 @@ class Once(_Step, frozen=True):
     sequence: int
 
 
-class LoadFunctions(_Step, frozen=True):
+class LoadFunctions(msgspec.Struct, frozen=True, omit_defaults=True, tag="LoadFunctions"):
     """FUNCTION LOAD REPLACE of the library, whose functions return `version` with their replies."""
 
     version: int
 
 
-class SwitchProtocol(_Step, frozen=True):
+class SwitchProtocol(msgspec.Struct, frozen=True, omit_defaults=True, tag="SwitchProtocol"):
     """HELLO."""
 
     protocol: int
 
 
-class SwitchUser(_Step, frozen=True):
+class SwitchUser(msgspec.Struct, frozen=True, omit_defaults=True, tag="SwitchUser"):
     """AUTH as `default` or as one of `generator.USERS`."""
 
     user: str
 
 
-class SetMaxmemory(_Step, frozen=True):
+class SetMaxmemory(msgspec.Struct, frozen=True, omit_defaults=True, tag="SetMaxmemory"):
     """CONFIG SET maxmemory. 0 removes the limit."""
 
     limit_bytes: int
 
 
-class Pause(_Step, frozen=True):
+class Pause(msgspec.Struct, frozen=True, omit_defaults=True, tag="Pause"):
     """A step that sets a short TTL. The client waits for its replies, and then until the TTL has ended."""
 
     step: Step
     milliseconds: int
 
 
-class Disconnect(_Step, frozen=True):
+class Disconnect(msgspec.Struct, frozen=True, omit_defaults=True, tag="Disconnect"):
     """The client sends `unanswered`, closes the connection without reading, and opens a new one."""
 
     unanswered: Step | None = None
