@@ -31,7 +31,7 @@ from comity.simulator.generated.steps import (
     wire,
     without_once,
 )
-from comity.store.limits import StoreLimits
+from comity.store.limits import ReplicatedLimits
 
 SCALES = (12, 150, 900)
 """The larger two split a collection into several stored rows."""
@@ -158,6 +158,6 @@ def _exchange(
     """Compare one round. With `retries`, comity gets it twice, unless the reply is too long to store."""
     wanted = theirs.run([without_once(words) for words in commands])
     sent = [words if without_once(words) is words else [*words[:2], client, *words[3:]] for words in commands]
-    attempts = 2 if retries and len(wanted[-1]) < StoreLimits().client_answer_bytes else 1
+    attempts = 2 if retries and len(wanted[-1]) < ReplicatedLimits().client_answer_bytes else 1
     found = (first_mismatch(commands, ours.run(sent), wanted) for _ in range(attempts))
     return next(filter(None, found), None)
