@@ -108,6 +108,8 @@ class Dispatcher:
                 error = self.access.reject(connection, info, args, denied, where)
                 connection.multi_failed = connection.multi_commands is not None
             elif not table.exists and databases.needs_database(connection, info, args):
+                if connection.outstanding:
+                    return None  # The earlier command may be the one that defines the database.
                 error = databases.creation_rejection(connection.database) or HELD
                 if error is not HELD and connection.multi_commands is not None:
                     connection.discard_transaction()
