@@ -93,3 +93,10 @@ def test_isolated_node_shows_its_settings_but_not_its_functions(pair):
     user.cluster.run(50)
     assert user("CONFIG GET maxmemory", within_ms=400) == [b"maxmemory", b"0"]
     assert isinstance(Client(user.cluster, user.node)("FUNCTION LIST", within_ms=20_000), str)
+
+
+def test_lease_works_once_the_metadata_group_holds_no_keys(pair):
+    admin, user = pair
+    assert admin("KEYSPACE ALTER default PARTITION hash SHARDS 2") == OK
+    admin.cluster.run(2000)
+    assert call_after_missed_change(admin, user, load(2), ("FCALL", "f", 3, "a", "b", "c")) == 2

@@ -50,3 +50,13 @@ def test_script_at_maxmemory_runs_whole_or_writes_nothing(client, path, text, ru
     else:
         assert str(reply).startswith(("OOM", "EXECABORT"))
         assert (client("GET k"), client("LLEN queue")) == (None, jobs)
+
+
+def test_script_that_has_written_is_not_stopped_by_a_group_on_another_node():
+    admin = Client(started())
+    assert admin("KEYSPACE CREATE far REPLICAS 1 NODES 3") == OK
+    assert [admin("RPUSH far:queue a b"), admin("CONFIG SET maxmemory 1 far:maxmemory 1")] == [2, OK]
+    admin.cluster.run(300)
+    keys = 2, "far:k", "near"
+    assert call(admin, ("EVAL", SET, *keys)).startswith("OOM")
+    assert call(admin, ("EVAL", "redis.call('LPOP', 'far:queue') " + SET, *keys)) == OK
