@@ -10,6 +10,7 @@ from comity.node.dispatch.databases import Databases
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.node.txn.node_commands import QueuedCommands
+from comity.store.commands.databases import names_database
 
 
 def databases_of(databases: Databases, connection: Connection, commands: QueuedCommands) -> list[int]:
@@ -45,20 +46,27 @@ def groups_of_keyless_commands(
     """Return the groups that each keyless command, such as DBSIZE or FLUSHDB, covers in a transaction that
     uses two-phase commit. The result is keyed by the command's position.
 
-    Return None if such a command is not supported. A read is supported only in a transaction that spans
-    databases, and must cover just one group, because the replies of several groups are not merged.
+    Return None if such a command is not supported. It is supported only in a transaction that may span
+    databases. A read must also cover just one group, because the replies of several groups are not merged.
     """
     keyless = [
         position
         for position, (info, _) in enumerate(commands)
         if info.all_shards and not isinstance(resolved[position], bytes)
     ]
+    if not keyless:
+        return {}
     flushes_several = len(router.tables) > 1 and any(commands[at][0].all_databases for at in keyless)
-    spans_databases = flushes_several or len({*databases, *watch_databases}) > 1
+    may_leave_database = any(
+        info.runs_script or (info.may_name_database and names_database(args, database))
+        for (info, args), database in zip(commands, databases, strict=True)
+    )
+    if not (flushes_several or may_leave_database or len({*databases, *watch_databases}) > 1):
+        return None
     found = {}
     for position in keyless:
         info, args = commands[position]
         groups = found[position] = router.tables[databases[position]].groups_covered(info, args)
-        if not (info.is_flush or (spans_databases and len(groups) == 1)):
+        if len(groups) > 1 and not info.is_flush:
             return None
     return found

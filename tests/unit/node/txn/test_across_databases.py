@@ -272,11 +272,11 @@ def test_leaderless_database_rejects_transfers_transactions_and_swaps():
         ("MULTI;COPY keep k DB 2;FLUSHDB ASYNC;SET new 1", [1, OK, OK], [1, 0, 1]),
         ("MULTI;MOVE keep 2;FLUSHALL;SET keep 2;COPY keep k DB 1", [1, OK, OK, 1], [1, 1, 0]),
         ("MULTI;FLUSHDB;EVAL redis.call('SET','k',1) 0;MOVE k 1", [OK, None, 1], [0, 1, 0]),
-        ("SELECT 2;MSET a 1 b 2 c 3 d 4;MULTI;FLUSHDB;SET a 1", [OK, OK], [2, 0, 1]),
+        ("SELECT 2;MSET a 1 b 2 c 3 d 4;MULTI;MOVE a 1;FLUSHDB;SET a 1", [1, OK, OK], [2, 1, 1]),
         ("WATCH k;SELECT 1;SET k v;MULTI;DBSIZE;FLUSHDB", [1, OK], [2, 0, 0]),
     ],
 )
-def test_flush_works_in_every_cross_shard_transaction(cluster, text, replies, sizes):
+def test_flush_works_however_a_transaction_spans_databases(cluster, text, replies, sizes):
     client = Client(cluster)
     assert client.pipeline("FLUSHALL", "MSET keep 1 other 1") == [OK, OK]
     assert client.pipeline(*text.split(";"), "EXEC")[-1] == replies
