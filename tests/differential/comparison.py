@@ -86,11 +86,13 @@ class Comparison:
         if features.expiring:
             without |= {"DBSIZE"}  # It counts expired keys until they are reclaimed.
         if features.users:
-            # comity does not let a user list or remove keys outside the user's patterns.
-            features = replace(features, listings=False, flushes=False, swaps=False)
+            # comity does not let a user list or remove keys outside the user's patterns, and it checks a
+            # script's permissions before its memory.
+            features = replace(features, listings=False, flushes=False, swaps=False, maxmemory=False)
         if features.maxmemory:
             # The servers count memory differently. They agree that one byte is less than a key that stays.
             features = replace(features, memory_limits=(1,), flushes=False)
+            without |= {"COPY"} if features.databases > 1 else set()  # Onto itself, it has two errors.
         return replace(features, without=without)
 
     def steps(self, seed: int, count: int) -> list[Step]:

@@ -128,6 +128,12 @@ class Command:
             else WITH_COLLECTIONS
         )
 
+    def may_add(self, args: list[bytes]) -> bool:
+        """Return whether a call may add data, so that `maxmemory` rejects it."""
+        if self.name == b"XGROUP" and len(args) > 1:
+            return args[1].upper() in (b"CREATE", b"CREATECONSUMER")
+        return "denyoom" in self.flags
+
     @property
     def title(self) -> str:
         """The name as users type it, such as CLIENT ID."""

@@ -12,5 +12,4 @@ def adds_data(args: list[bytes]) -> bool:
     """
     args = nested_command(args) or args
     commands = decode_exec(args)[1] if args[0] == b"EXEC" else [args]
-    found = (find(each[0]) for each in commands if each)
-    return any(command is not None and "denyoom" in command.flags for command in found)
+    return any(each and (command := find(each[0])) and command.may_add(each) for each in commands)

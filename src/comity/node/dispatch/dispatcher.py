@@ -153,12 +153,11 @@ class Dispatcher:
                 if group.admission_epoch != self.context.admission_epoch:
                     self.admission.refresh_rejections(group)
                 error = group.cached_rejections[info.admission_class]
-                # The cached rejection assumes the worst. A removal, or a CLIENT ONCE that adds nothing, may
-                # pass.
+                # The cached rejection assumes the worst. A removal, or a call that adds nothing, may pass.
                 if error:
                     if only_removes(args):
                         error = group.cached_rejections[REMOVES]
-                    elif info.kind == LOCAL and not adds_data(args):
+                    elif info.admission_class in (LOCAL, ADDS) and not adds_data(args):
                         error = group.cached_rejections[LOG]
                 level = connection.level or group.level
                 # A proxied command is never proxied again. Its sender has to find the right replica.

@@ -15,7 +15,7 @@ from typing import cast
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
-from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
 from comity.node.dispatch.admission import client_once_error, is_client_once
@@ -200,9 +200,7 @@ class MultiExec(Commands):
 
     def _adds_data(self, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether `maxmemory` rejects a queued command before it runs."""
-        return info.admission_class == ADDS or (
-            info.runs_script and self.scripts.runner.declares_growth(args)
-        )
+        return info.command.may_add(args) or (info.runs_script and self.scripts.runner.declares_growth(args))
 
     def _oom_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         group = self._route(connection.next_database, info, args)
@@ -389,7 +387,7 @@ class MultiExec(Commands):
             for (queued, _), command in zip(commands, resolved, strict=True)
         )
         begin = self.read_only.begin if reads else self.coordinator.begin
-        adds = any(queued.admission_class == ADDS for queued, _ in commands)
+        adds = any(queued.command.may_add(args) for queued, args in commands)
         join = partial(_join_without, repeats) if repeats else resp.array
         return self.coordinator.execute(
             connection, info, parts, routed_watches, join, requeue, adds, begin, once

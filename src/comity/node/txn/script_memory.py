@@ -40,7 +40,7 @@ class OomCheck:
 
     def write_rejection(self, command: Command, args: list[bytes]) -> bytes | None:
         """Return the error reply if the script must not execute a write command."""
-        if not self.has_passed and "denyoom" in command.flags:
+        if not self.has_passed and command.may_add(args):
             return self._check(keys_of(command, args))
         self.has_passed |= not self.is_read_only
         return None

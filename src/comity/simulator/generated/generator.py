@@ -32,7 +32,7 @@ __all__ = ["USERS", "Features", "Generator", "final_reads", "setup"]
 USERS = {
     "reader": "~* +@all -@write -function",
     "narrow": "~*0 %R~*1 +@all",
-    "limited": "~* +@all -del -rpush -incr -hget -@sortedset",
+    "limited": "~* +@all -del -rpush -incr -hget -@stream",
 }
 """The restricted users and their ACL rules."""
 

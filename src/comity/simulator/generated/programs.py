@@ -27,6 +27,9 @@ _VARYING = (
 )
 
 _BODY = f"""
+local function printed(n) -- Converting a larger number to an integer can overflow.
+  return type(n) == 'number' and math.abs(n) > 2^53 and string.format('%.17g', n) or n
+end
 local call = ARGV[1] == 'call' and redis.call or redis.pcall
 local replies, at, last, dumped = {{}}, 2, '0', ''
 while at <= #ARGV do
@@ -53,7 +56,10 @@ while at <= #ARGV do
         for _, item in ipairs(page[2]) do table.insert(reply[2], item) end
       end
     end
-    if type(reply) == 'number' and math.abs(reply) > 2^53 then reply = string.format('%.17g', reply) end
+    reply = printed(reply)
+    if name == 'BITFIELD' or name == 'BITFIELD_RO' then
+      for i, item in ipairs(reply) do reply[i] = printed(item) end
+    end
     if name == 'DUMP' and type(reply) == 'string' then dumped = reply end
     if reply and not string.find(' {_VARYING} ', ' ' .. name .. ' ', 1, true) then
       last = tostring(type(reply) ~= 'table' and reply or #(scans and reply[2] or reply))

@@ -140,7 +140,12 @@ def rejection(words: Words, user: bytes, database: int, rules: Rules) -> bytes |
 
 def needs_memory(words: Words) -> bool:
     """Return whether `maxmemory` rejects a command before it starts. The function of FCALL may write."""
-    return has_flag(words, "denyoom") or words[0] == b"FCALL"
+    return _may_add(words) or words[0] == b"FCALL"
+
+
+def _may_add(words: Words) -> bool:
+    command = find(words[0])
+    return command is not None and command.may_add(words)
 
 
 def has_flag(words: Words, flag: str) -> bool:
@@ -399,7 +404,7 @@ class _Execution:
             if has_flag(inner, "noscript"):
                 return ERROR
             if has_flag(inner, "write"):
-                if not may_add and has_flag(inner, "denyoom"):
+                if not may_add and _may_add(inner):
                     return OUT_OF_MEMORY
                 if name.endswith(b"_RO") or declares_no_writes:
                     return ERROR

@@ -9,6 +9,8 @@ import pytest
 from tests.conformance.deployment import NAME, Deployment
 from tests.conformance.scenarios import Scenario, run
 from tests.conformance.tables import WORKS
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
 
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.ops.doctor import cluster as doctor
@@ -146,3 +148,14 @@ def test_a_quorum_keyspace_whose_replicas_each_hold_part_of_the_keys_is_limited_
     fill(db, "", 60)
     db.cluster.run(1000)
     assert 10 <= sum(db(f"EXISTS @{number}") for number in range(60)) <= 24
+
+
+def test_consumer_groups_can_be_removed_but_not_created_at_maxmemory():
+    cluster = settled_cluster(Cluster())
+    cluster.call(1, *[("XGROUP", "CREATE", "x", group, 0, "MKSTREAM") for group in "abc"])
+    cluster.call(1, ("CONFIG", "SET", "maxmemory", 1))
+    cluster.run(100)
+    assert cluster.call(1, ("XGROUP", "CREATE", "x", "d", 0)).startswith(b"-OOM")
+    assert cluster.call(1, ("XGROUP", "DESTROY", "x", "a")) == b":1\r\n"
+    assert cluster.call(1, ("MULTI",), ("XGROUP", "DESTROY", "x", "b"), ("EXEC",)).endswith(b"*1\r\n:1\r\n")
+    assert cluster.call(1, ("EVAL", "return redis.call('XGROUP', 'DESTROY', 'x', 'c')", 0)) == b":1\r\n"
