@@ -45,6 +45,7 @@ class CommandInfo:
         "min_args",
         "name",
         "node_subcommands",
+        "reads_patterns",
         "rejected",
         "runs_script",
         "single_key",
@@ -57,7 +58,11 @@ class CommandInfo:
         """The smallest valid number of arguments. Like `max_args`, it includes the command name."""
         self.max_args = command.arity if command.arity > 0 else 1 << 62
         self.first_key = command.first_key
-        alone = command.last_key == command.first_key and "stores" not in command.flags
+        self.reads_patterns = command.name in (b"SORT", b"SORT_RO")
+        """Whether the command may read the keys that match a pattern among its arguments."""
+        alone = command.last_key == command.first_key and not (
+            "stores" in command.flags or self.reads_patterns
+        )
         self.is_range_command = command.tips == (RANGE_SCAN_TIP,)
         """Whether the command operates on a range of keys."""
         self.single_key = command.first_key > 0 and alone and not self.is_range_command

@@ -118,6 +118,10 @@ class GroupHandle:
         """Return the shard of this keyspace that owns a key."""
         return self
 
+    def groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
+        """Return the shards of this keyspace that can own a key which starts with `prefix`."""
+        return self.groups
+
     def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """Split a key range by owner, and return (shard, start, end) for each part."""
         return ((self, start, end),)

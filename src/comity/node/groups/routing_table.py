@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
 from comity.node.clients.command_info import READ, CommandInfo
@@ -93,7 +94,26 @@ class RoutingTable:
             )
         if route.is_range_command:
             return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
-        return self.common_group([self.route_key(key) for key in keys_of(route.command, args)])
+        groups = [self.route_key(key) for key in keys_of(route.command, args)]
+        if route.reads_patterns and groups[0].has_log:
+            for option, pattern in pairwise(args[2:]):
+                if option.upper() in (b"BY", b"GET") and b"*" in pattern:
+                    groups += self._groups_of_prefix(pattern.partition(b"*")[0])
+        return self.common_group(groups)
+
+    def _groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
+        """Return the groups that can own a key which starts with `prefix`."""
+        name, colon, _ = prefix.partition(b":")
+        if not self.ready or (colon and name in self._uncreated_keyspaces):
+            return (self.unknown_placeholder,)
+        if colon:
+            owners = [self.owners.get(name, self.default_owner)]
+        else:
+            owners = [
+                self.default_owner,
+                *(self.owners[each] for each in self.owners if each.startswith(prefix)),
+            ]
+        return [group for owner in owners for group in owner.groups_of_prefix(prefix)]
 
     def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """Split a key range in the keyspace of `start` by owner, and return (group, start, end) for each

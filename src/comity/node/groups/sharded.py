@@ -31,6 +31,10 @@ class ShardedKeyspace(GroupHandle):
             return self._by_slot[slot_of(key)]
         return self._by_number[self.shards.group_of(key)]
 
+    def groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
+        has_hash_tag = prefix.partition(b"{")[2].find(b"}") > 0
+        return (self.shard_for(prefix),) if self._by_slot and has_hash_tag else self.groups
+
     def split_range(self, start: bytes, end: bytes) -> Sequence[tuple[GroupHandle, bytes, bytes]]:
         """Split a key range by shard. Without range partitioning, the owner of `start` gets the
         whole range.
