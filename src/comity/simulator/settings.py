@@ -164,6 +164,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     steps: tuple[Step, ...]
     is_checked: bool = True
     """If False, the model does not follow the session, which must leave the model's keys alone."""
+    last_reply: str = ""
+    """For such a session, a part of its last reply in the notation of `generated.replies`."""
 
 
 class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -174,6 +176,8 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     setup: tuple[Step, ...] = ()
     """What an operator does before the sessions start."""
     sessions: tuple[Session, ...] = ()
+    pause_ms: int = 1
+    """The longest time between two steps of a session, if no fault strikes."""
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):

@@ -399,14 +399,15 @@ class _Execution:
 
         def call(inner: Words) -> bytes:
             nonlocal may_add
-            if error := rejection(inner, request.user, self._database, rules):
-                return error
-            if has_flag(inner, "noscript"):
+            is_read_only = name.endswith(b"_RO") or declares_no_writes
+            if rejection(inner, request.user, self._database, rules) or has_flag(inner, "noscript"):
+                return ERROR
+            if is_read_only and has_flag(inner, "publishes"):
                 return ERROR
             if has_flag(inner, "write"):
                 if not may_add and _may_add(inner):
                     return OUT_OF_MEMORY
-                if name.endswith(b"_RO") or declares_no_writes:
+                if is_read_only:
                     return ERROR
                 may_add = True  # A script that has begun to write is not stopped halfway.
             return self._execute(inner)

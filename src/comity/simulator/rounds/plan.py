@@ -7,8 +7,10 @@ from msgspec.structs import replace
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
-from comity.simulator.generated.generator import Features, Generator, setup
+from comity.simulator.generated.generator import Features, setup
 from comity.simulator.generated.steps import Step, SwitchProtocol, command
+from comity.simulator.rounds import probes
+from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.thresholds import WORK_BUDGETS, draw_thresholds
 from comity.simulator.settings import Case, Fault, Round, Session, Settings
 
@@ -38,7 +40,10 @@ def generated_case(
     keyspaces, prefixes = _keyspaces(stream, protocol)
     features = replace(Features.draw(stream, prefixes), block_ms=stream.pick((0, 0, 2, 20)), maxmemory=False)
     if prefixes != ("",):
-        features = replace(features, swaps=False)  # Database 0 cannot be swapped while it has keyspaces.
+        # Database 0 cannot be swapped while it has keyspaces. What a script's flush does to them depends on
+        # the group in which the script runs.
+        flushes = features.flushes and not (features.scripts or features.functions)
+        features = replace(features, swaps=False, flushes=flushes)
     if (stream.chance(0.1) or mixed) and mixed is not None:
         settings = replace(settings, earlier=tuple(range(1, NODES + 1)))
         faults = (*faults[:1], *_upgrade(stream, count))
@@ -46,7 +51,8 @@ def generated_case(
         features = replace(features, listings=False)  # Format 10 validates a script's listings.
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
-    rounds = _rounds(stream, features, count, [*keyspaces, *setup(features)])
+    planner = _RoundPlanner(stream, features, protocol, "default" if prefixes == ("",) else "t")
+    rounds = planner.rounds(count, [*keyspaces, *setup(features)])
     return Case(
         seed=seed,
         protocol=protocol,
@@ -107,24 +113,73 @@ def _keyspaces(stream: SeededRng, protocol: str) -> tuple[list[Step], tuple[str,
     return [_alter("default", protocol, *replicas, "SHARDS", 2)] if layout == "shards" else [], ("",)
 
 
-def _rounds(stream: SeededRng, features: Features, count: int, first_setup: list[Step]) -> tuple[Round, ...]:
-    generators = [Generator(stream, features, f"client{number}") for number in range(stream.between(2, 5))]
-    # Only the clients of one node share its batches, and only those of different nodes conflict.
-    nodes = stream.shuffled(list(range(1, NODES + 1)))[: stream.pick((1, 2, NODES, NODES))]
-    limits_memory, is_full = stream.chance(0.2), False
-    rounds = []
-    for number in range(count):
-        steps = [] if number else first_setup
-        if limits_memory and number and stream.chance(0.6 if is_full else 0.3):
-            is_full = not is_full
-            names = ["maxmemory", *["t:maxmemory"] * any("CREATE" in repr(step) for step in first_setup)]
-            steps = [command("CONFIG", "SET", *(word for name in names for word in (name, int(is_full))))]
-        sessions = []
-        for generator in generators:
-            start: list[Step] = [SwitchProtocol(3)] if features.resp3 and stream.chance(0.4) else []
-            if features.databases > 1 and stream.chance(0.4):
-                start.append(command("SELECT", stream.below(features.databases)))
-            work = [generator.step() for _ in range(stream.between(1, 4))]
-            sessions.append(Session(node=stream.pick(nodes), steps=(*start, *work)))
-        rounds.append(Round(at_ms=number * ROUND_MS, setup=tuple(steps), sessions=tuple(sessions)))
-    return tuple(rounds)
+class _RoundPlanner:
+    """Plans the rounds of one seed. Like its features, what happens beside the clients is a random subset."""
+
+    def __init__(self, stream: SeededRng, features: Features, protocol: str, keyspace: str) -> None:
+        """`keyspace` is the one that may be resharded."""
+        self._stream = stream
+        self._features = features
+        self._protocol = protocol
+        self._keyspace = keyspace
+        clients = range(stream.between(2, 5))
+        self._generators = [ConcurrentGenerator(stream, features, f"client{number}") for number in clients]
+        # Only the clients of one node share its batches, and only those of different nodes conflict.
+        self._nodes = stream.shuffled(list(range(1, NODES + 1)))[: stream.pick((1, 2, NODES, NODES))]
+        self._limits_memory = stream.chance(0.2)
+        self._tracks = stream.chance(0.2)
+        self._probes = stream.chance(0.3)
+        self._migrates = stream.chance(0.2)
+        self._kills = (features.scripts or features.functions) and stream.chance(0.15)
+        self._is_full = False
+
+    def rounds(self, count: int, first_setup: list[Step]) -> tuple[Round, ...]:
+        """Return `count` rounds. The last may be that of a probe."""
+        stream = self._stream
+        settings = (
+            (self._kills, "busy-reply-threshold", 2),
+            (stream.chance(0.1), "comity-trace-one-in", 2),
+            (stream.chance(0.1), "notify-keyspace-events", "KEA"),
+        )
+        first_setup += [command("CONFIG", "SET", name, value) for is_on, name, value in settings if is_on]
+        rounds = [self._round(number * ROUND_MS, [] if number else first_setup) for number in range(count)]
+        if count > 1 and stream.chance(0.3):
+            setup = (*rounds[-1].setup, self._set_memory(is_full=False))
+            rounds[-1] = Round(at_ms=rounds[-1].at_ms, setup=setup, sessions=(stream.pick(probes.ALONE),))
+        return tuple(rounds)
+
+    def _set_memory(self, is_full: bool) -> Step:
+        self._is_full = is_full
+        names = {"maxmemory": None, f"{self._keyspace}:maxmemory".removeprefix("default:"): None}
+        return command("CONFIG", "SET", *(word for name in names for word in (name, int(is_full))))
+
+    def _round(self, at_ms: int, setup: list[Step]) -> Round:
+        stream = self._stream
+        if self._limits_memory and at_ms and stream.chance(0.6 if self._is_full else 0.3):
+            setup = [self._set_memory(not self._is_full)]
+        migrates = self._migrates and not self._is_full and stream.chance(0.15)
+        sessions = [self._session(generator, 10 if migrates else 4) for generator in self._generators]
+        if self._probes and not self._is_full:
+            sessions += [replace(stream.pick(probes.BESIDE), node=stream.pick(self._nodes)) for _ in range(2)]
+        if self._kills and stream.chance(0.5):
+            kill = command(
+                "FUNCTION" if self._features.functions and stream.chance(0.5) else "SCRIPT", "KILL"
+            )
+            sessions.append(Session(node=stream.between(1, NODES), steps=(kill,) * 20, is_checked=False))
+        if migrates:
+            protocol = "raft" if self._keyspace == "default" else stream.pick((self._protocol, *PROTOCOLS))
+            change = _alter(self._keyspace, protocol, "SHARDS", stream.between(1, 3))
+            sessions.append(Session(node=1, steps=(change,), is_checked=False))
+        pause_ms = 60 if migrates else stream.pick((0, 1, 1, 4))
+        return Round(at_ms=at_ms, setup=tuple(setup), sessions=tuple(sessions), pause_ms=pause_ms)
+
+    def _session(self, generator: ConcurrentGenerator, most_steps: int) -> Session:
+        stream, features = self._stream, self._features
+        steps: list[Step] = [SwitchProtocol(3)] if features.resp3 and stream.chance(0.4) else []
+        if features.databases > 1 and stream.chance(0.4):
+            steps.append(command("SELECT", stream.below(features.databases)))
+        if self._tracks and stream.chance(0.5):
+            steps.append(command("CLIENT", "TRACKING", "ON", *stream.pick(((), ("NOLOOP",), ("BCAST",)))))
+        for _ in range(stream.between(1, most_steps)):
+            steps += generator.steps()
+        return Session(node=stream.pick(self._nodes), steps=tuple(steps))

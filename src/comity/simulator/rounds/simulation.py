@@ -15,6 +15,7 @@ import msgspec
 from comity.replica import NEVER, SeededRng
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.generated import programs
+from comity.simulator.generated.replies import parse
 from comity.simulator.generated.shrinking import show
 from comity.simulator.generated.steps import Step, command, wire
 from comity.simulator.model import allowed
@@ -29,9 +30,8 @@ from comity.simulator.simulation import MILLISECOND_NS, Result, Simulation
 from comity.store.scripts.lua import sha_of
 
 POLL_NS = 10 * MILLISECOND_NS
-CALM_PAUSE_NS = MILLISECOND_NS
 FAULTY_PAUSE_NS = 40 * MILLISECOND_NS
-"""The longest pauses between a client's steps. With faults, the steps spread over a longer time."""
+"""The longest pause between a client's steps in a round with faults, which strike within this time."""
 FAULTY_REST_NS = 400 * MILLISECOND_NS
 """After faults, the cluster is at rest only if no log has grown for this long."""
 WAKE_UP_NS = 2_500 * MILLISECOND_NS
@@ -113,7 +113,7 @@ class RoundsSimulation(Simulation):
                 number,
                 session,
                 SeededRng(self.case.seed, f"generated client {plan.at_ms} {session.node} {number}"),
-                FAULTY_PAUSE_NS if faults else CALM_PAUSE_NS,
+                FAULTY_PAUSE_NS if faults else plan.pause_ms * MILLISECOND_NS,
             )
             for number, session in enumerate(plan.sessions, 1)
         ]
@@ -128,6 +128,9 @@ class RoundsSimulation(Simulation):
             causes.add(allowed.RESTARTS)
         if self.world.now_ns - start_ns > observer.hosts[0].context.bounds.request_deadline_ns:
             causes.add(allowed.CONTENTION)
+        for client, session in zip(clients, plan.sessions, strict=True):
+            if session.last_reply and causes.isdisjoint({allowed.FAULTS, allowed.KILLS}):
+                _check_probe(session, client.histories[-1].exchanges[-1].reply, frozenset(causes))
         connections = [
             history
             for client, session in zip(clients, plan.sessions, strict=True)
@@ -214,7 +217,8 @@ class RoundsSimulation(Simulation):
         commands = [words for each in plan.sessions for step in each.steps for words in wire(step)]
         holds = {
             allowed.MIGRATION: any(words[0] == b"KEYSPACE" for words in commands),
-            allowed.KILLS: any(words[1:] == [b"KILL"] for words in commands),
+            allowed.KILLS: any(words[1:] == [b"KILL"] for words in commands)
+            or self._observer.hosts[0].context.settings.number("busy-reply-threshold") < 1000,
         }
         return {cause for cause, is_true in holds.items() if is_true}
 
@@ -238,7 +242,7 @@ class RoundsSimulation(Simulation):
         rounds = len(self.histories) + (violation is not None)
         for count, history in enumerate(self.histories, 1):
             try:
-                fault = find_fault(model, history)
+                fault = find_fault(model, history) if history.connections else None
             except Undecided:
                 undecided += 1
                 continue
@@ -256,6 +260,13 @@ class RoundsSimulation(Simulation):
             rounds=rounds,
             undecided_rounds=undecided,
         )
+
+
+def _check_probe(session: Session, reply: bytes | None, causes: frozenset[str]) -> None:
+    shown = str(parse(reply)) if reply else "nothing"
+    if session.last_reply not in shown and not (reply and allowed.is_refusal(reply, causes)):
+        commands = "; ".join(map(show, session.steps))
+        raise ViolationFound("reply", f"{commands} ends with {shown:.300}, and not {session.last_reply}")
 
 
 def _either(first: Callable[[Key], Hashable], second: Callable[[Key], Hashable]) -> Callable[[Key], Hashable]:

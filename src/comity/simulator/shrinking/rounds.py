@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from msgspec.structs import replace
 
 from comity.simulator.generated.shrinking import smaller
-from comity.simulator.settings import Case, Round
+from comity.simulator.settings import Case, Round, Session
 from comity.simulator.simulation import Result
 
 Item = TypeVar("Item")
@@ -48,7 +48,7 @@ def fewer_sessions(case: Case, result: Result) -> Iterator[Case]:
     """Remove sessions. An empty one holds the place of each, so that the others keep their timing."""
     for at, each in enumerate(case.rounds):
         for kept in _fewer([session for session in each.sessions if session.steps]):
-            sessions = (one if one in kept else replace(one, steps=()) for one in each.sessions)
+            sessions = (one if one in kept else Session(node=one.node, steps=()) for one in each.sessions)
             yield _with_round(case, at, sessions=tuple(sessions))
 
 
@@ -56,7 +56,7 @@ def simpler_steps(case: Case, result: Result) -> Iterator[Case]:
     """Remove or simplify the steps of each session."""
     for at, each in enumerate(case.rounds):
         for place, session in enumerate(each.sessions):
-            for steps in smaller(session.steps):
+            for steps in () if session.last_reply else smaller(session.steps):
                 changed = replace(session, steps=tuple(steps))
                 yield _with_round(
                     case, at, sessions=(*each.sessions[:place], changed, *each.sessions[place + 1 :])
