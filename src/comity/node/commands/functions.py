@@ -77,7 +77,7 @@ class FunctionCommands(Commands):
         words = args[2:-1]
         if any(word.upper() != b"REPLACE" for word in words):
             return resp.error(f"ERR Unknown option given: {printable(words[0])}")
-        if rejection := self.router.default.oom_rejection():
+        if rejection := self.router.tables[0].route_key(b"").oom_rejection():
             return rejection
         (library,) = self._compile_all([args[-1]])
         return self._store_libraries(
@@ -161,7 +161,7 @@ class FunctionCommands(Commands):
             return resp.error(
                 "ERR Wrong restore policy given, value should be either FLUSH, APPEND or REPLACE."
             )
-        if rejection := self.router.default.oom_rejection():
+        if rejection := self.router.tables[0].route_key(b"").oom_rejection():
             return rejection
         try:
             libraries = self._compile_all(decode_dump(args[2]))
