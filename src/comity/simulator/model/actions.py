@@ -127,6 +127,7 @@ class _Session:
         self._state = Request(())
         self._queued: list[Words] | None = None
         self._has_failed = False
+        self._watch_was_refused = False
         self._watches: dict[Key, Action] = {}
         self._actions: list[Action] = []
         self._exchange = Exchange([], 0)
@@ -151,7 +152,7 @@ class _Session:
         error = rejection(words, state.user, state.database, rules) or rejection(
             inner, state.user, state.database, rules
         )
-        # A node that lacks a replica of the keyspace learns only at EXEC that it is full.
+        # A database that does not exist yet is not full, so its commands are rejected only at EXEC.
         if not error and rules.is_full and needs_memory(inner) and reply != _QUEUED:
             error = OUT_OF_MEMORY
         is_refused = reply is not None and allowed.is_refusal(reply, causes)
@@ -159,6 +160,7 @@ class _Session:
             if error and not is_refused:
                 self._expect(error)
             self._has_failed = self._queued is not None
+            self._watch_was_refused |= name == b"WATCH" and is_refused
             if name == b"EXEC":
                 self._end_transaction()
         elif self._queued is not None:
@@ -211,7 +213,7 @@ class _Session:
             self._expect(OUT_OF_MEMORY if reply and reply.startswith(b"-OOM") else _ABORTED)
         elif self._has_failed:
             self._expect(_ABORTED)
-        else:
+        elif not (self._watch_was_refused and reply == resp.null_array(self._state.protocol)):
             action = self._add(queued, reply, is_transaction=True, once=b" ".join(words[2:4]))
             action.watches = list(self._watches.values())
             if self._exchange.reply is None or (reply and parse(reply).kind == "*"):
@@ -225,6 +227,7 @@ class _Session:
 
     def _end_transaction(self) -> None:
         self._queued, self._has_failed, self._watches = None, False, {}
+        self._watch_was_refused = False
 
     def _expect(self, wanted: bytes) -> None:
         exchange = self._exchange

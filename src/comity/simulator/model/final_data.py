@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 from comity.simulator.generated.differences import mismatch
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words
@@ -20,26 +22,37 @@ _READS = {
 }
 
 
-def difference(model: Model, data: Data, history: RoundHistory) -> str | None:
-    """Return how the data after a round differs from the model's `data`, or None if it does not.
-
-    Values that are not identical may still differ only in their times, so the replies to reads decide.
+class FinalData:
+    """The data after a round. Values that are not identical to the model's may still differ only in their
+    times, so the replies to reads decide.
     """
-    for key in sorted(data.keys() | history.after.keys()):
-        ours, theirs = history.after.get(key), data.get(key)
-        if key[0] == RECEIPTS or ours == theirs:
-            continue
+
+    def __init__(self, model: Model, history: RoundHistory) -> None:
+        self._model = model
+        self._history = history
+        self._compare = cache(self._difference_at)
+
+    def difference(self, data: Data) -> str | None:
+        """Return how the model's `data` differs, or None if it does not."""
+        after = self._history.after
+        keys = [
+            key
+            for key in data.keys() | after.keys()
+            if key[0] != RECEIPTS and data.get(key) != after.get(key)
+        ]
+        return next(filter(None, (self._compare(key, data.get(key)) for key in sorted(keys))), None)
+
+    def _difference_at(self, key: Key, stored: Stored | None) -> str | None:
         if key[0] == LIBRARIES:
             return f"the library {key[1].decode()} differs at the end"
-        request = Request(_reads(model, key, ours or theirs, history.rules), key[0], is_transaction=True)
-        got = next(model.outcomes(request, history.after, history.rules)).reply
+        model, after, rules = self._model, self._history.after, self._history.rules
+        request = Request(_reads(model, key, after.get(key) or stored, rules), key[0], is_transaction=True)
+        got = next(model.outcomes(request, after, rules)).reply
         found = [
             mismatch([b"EXEC"], got, wanted.reply, request.commands)
-            for wanted in model.outcomes(request, data, history.rules)
+            for wanted in model.outcomes(request, {key: stored} if stored else {}, rules)
         ]
-        if all(found):
-            return f"at the end, in database {key[0]}, {found[0]}"
-    return None
+        return f"at the end, in database {key[0]}, {found[0]}" if all(found) else None
 
 
 def _reads(model: Model, key: Key, stored: Stored | None, rules: Rules) -> list[Words]:

@@ -19,7 +19,7 @@ from comity.simulator.model import allowed
 from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of
 from comity.simulator.model.data import LIBRARIES, Data, Key
 from comity.simulator.model.explanation import describe_round
-from comity.simulator.model.final_data import difference
+from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import NULLS, Model, Outcome
 from comity.store.context import WATCH_BUCKETS
@@ -88,6 +88,7 @@ class _Search:
     def __init__(self, model: Model, history: RoundHistory, actions: list[Action]) -> None:
         self._model = model
         self._history = history
+        self._final_data = FinalData(model, history)
         position = {action: at for at, action in enumerate(actions)}
         self._actions = sorted(actions, key=lambda each: (each.reply is None, each.exchange.replied_ns))
         self._numbers = {action: number for number, action in enumerate(self._actions)}
@@ -139,7 +140,7 @@ class _Search:
             if len(seen) > MAX_STATES:
                 raise Undecided
             if state.done & self._known == self._known:
-                if (found := difference(self._model, state.data, self._history)) is None:
+                if (found := self._final_data.difference(state.data)) is None:
                     return True
                 self._note_obstacle(state, found)
             if state.done != self._all:

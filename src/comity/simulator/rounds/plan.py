@@ -37,7 +37,8 @@ def generated_case(
     stream = SeededRng(seed, "generated workload")
     settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS)
     thresholds = draw_thresholds(SeededRng(seed, "generated thresholds"))
-    keyspaces, prefixes = _keyspaces(stream, protocol)
+    has_proxies = stream.chance(0.35)
+    keyspaces, prefixes = _keyspaces(stream, protocol, has_proxies)
     features = replace(Features.draw(stream, prefixes), block_ms=stream.pick((0, 0, 2, 20)), maxmemory=False)
     if prefixes != ("",):
         # Database 0 cannot be swapped while it has keyspaces. What a script's flush does to them depends on
@@ -51,7 +52,11 @@ def generated_case(
         features = replace(features, listings=False)  # Format 10 validates a script's listings.
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
-    planner = _RoundPlanner(stream, features, protocol, "default" if prefixes == ("",) else "t")
+    # A node without a replica cannot see that a keyspace is full until a command writes to it.
+    limits_memory = stream.chance(0.3) and not has_proxies
+    planner = _RoundPlanner(
+        stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory
+    )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)])
     return Case(
         seed=seed,
@@ -102,9 +107,9 @@ def _alter(name: str, protocol: str, *options: object) -> Step:
     return command("KEYSPACE", "ALTER", name, "REPLICATION", protocol, *options)
 
 
-def _keyspaces(stream: SeededRng, protocol: str) -> tuple[list[Step], tuple[str, ...]]:
+def _keyspaces(stream: SeededRng, protocol: str, has_proxies: bool) -> tuple[list[Step], tuple[str, ...]]:
     """Return the commands that lay out database 0, and the prefixes of keys that suit the layout."""
-    replicas = ("REPLICAS", stream.pick((NODES, NODES, NODES - 1)))
+    replicas = ("REPLICAS", NODES - has_proxies)
     layout = stream.pick(("one group", "one group", "shards", "keyspace", "keyspace"))
     if layout == "keyspace" or protocol != "raft":  # The keyspace `default` always uses Raft.
         shards = ("SHARDS", 2 if layout == "shards" else stream.pick((1, 1, 2)))
@@ -116,7 +121,9 @@ def _keyspaces(stream: SeededRng, protocol: str) -> tuple[list[Step], tuple[str,
 class _RoundPlanner:
     """Plans the rounds of one seed. Like its features, what happens beside the clients is a random subset."""
 
-    def __init__(self, stream: SeededRng, features: Features, protocol: str, keyspace: str) -> None:
+    def __init__(
+        self, stream: SeededRng, features: Features, protocol: str, keyspace: str, limits_memory: bool
+    ) -> None:
         """`keyspace` is the one that may be resharded."""
         self._stream = stream
         self._features = features
@@ -126,7 +133,7 @@ class _RoundPlanner:
         self._generators = [ConcurrentGenerator(stream, features, f"client{number}") for number in clients]
         # Only the clients of one node share its batches, and only those of different nodes conflict.
         self._nodes = stream.shuffled(list(range(1, NODES + 1)))[: stream.pick((1, 2, NODES, NODES))]
-        self._limits_memory = stream.chance(0.2)
+        self._limits_memory = limits_memory
         self._tracks = stream.chance(0.2)
         self._probes = stream.chance(0.3)
         self._migrates = stream.chance(0.2)

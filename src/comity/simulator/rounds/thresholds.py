@@ -61,7 +61,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     # Long scripts
     "short scripts.slice_work": (4000, 30_000, 30_000),
     "short scripts.reply_lines": (12,),
-    "long scripts.slice_work": (4000, 30_000),
+    "long scripts.slice_work": (10_000, 40_000),
     "node.txn.long_scripts.MAX_RUNNING_SCRIPTS": (1,),
     "store.scripts.lua.MAX_VARARGS": (8,),
     "store.scripts.lua.MAX_UNPACKED_BYTES": (16, 40),
