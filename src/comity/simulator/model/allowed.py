@@ -62,4 +62,6 @@ def is_refusal(reply: bytes, causes: frozenset[str]) -> bool:
 
 def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     """Return whether a request may or may not have been executed."""
-    return reply is None or (reply.startswith(b"-INDETERMINATE ") and FAULTS in causes)
+    if reply is None or not reply.startswith(b"-INDETERMINATE "):
+        return reply is None
+    return FAULTS in causes or b"is no longer stored" in reply  # CLIENT ONCE keeps no large replies.

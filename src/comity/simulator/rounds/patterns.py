@@ -11,14 +11,14 @@ from comity.simulator.generated.values import Values
 
 _COMMON = {
     "string": "SET key value; INCR key; GET key; DEL key; EXISTS key; MSET {key value}...",
-    "hash": "HSET key {field value}...; HMSET key field value; HGET key field; HMGET key field...; HGETALL key; "
-    "HINCRBY key field increment; DEL key",
-    "list": "RPUSH key element...; LPUSH key element...; LPOP key; RPOP key; LREM key rank element; LLEN key; "
-    "RPOPLPUSH source destination; LMOVE source destination {RIGHT} {LEFT}",
+    "hash": "HSET key {field value}...; HMSET key field value; HGET key field; HMGET key field...; "
+    "HGETALL key; HINCRBY key field increment; DEL key",
+    "list": "RPUSH key element...; LPUSH key element...; LPOP key; RPOP key; LREM key rank element; "
+    "LLEN key; RPOPLPUSH source destination; LMOVE source destination {RIGHT} {LEFT}",
     "set": "SADD key member...; SREM key member; SCARD key; DEL key",
     "sorted-set": "ZADD key score member; ZCARD key; ZRANGEBYSCORE key count max [LIMIT 0 count]; DEL key",
-    "clock-ids": "XADD key * field value; XADD key {MAXLEN} ~ count * field value; XTRIM key {MAXLEN} ~ count; "
-    "XADD key {MAXLEN} = count * field value; XLEN key",
+    "clock-ids": "XADD key * field value; XADD key {MAXLEN} ~ count * field value; "
+    "XTRIM key {MAXLEN} ~ count; XADD key {MAXLEN} = count * field value; XLEN key",
 }
 """The commands of which job queues and rate limiters build their scripts."""
 _WAITS = {
