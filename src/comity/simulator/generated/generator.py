@@ -38,6 +38,14 @@ USERS = {
 
 _Via = Literal["EVAL", "EVALSHA", "FCALL", "EVAL_RO", "EVALSHA_RO", "FCALL_RO"]
 
+_WELL_FORMED = ("SPOP", "XPENDING", "XGROUP", "XINFO", "OBJECT", "MEMORY")
+"""Commands that always get the right number of arguments. Without its count, SPOP lets chance decide what is
+stored. Redis ignores further arguments of XPENDING, and checks those of a subcommand before it queues it.
+"""
+
+_UNWATCHED = ("XGROUP", "XREADGROUP", "XACK", "XCLAIM", "XAUTOCLAIM", "XSETID")
+"""Commands that change a stream, which WATCH notices in comity and not in Redis."""
+
 _READS = {
     "string": ("GET {}",),
     "hash": ("HGETALL {}", "HPEXPIRETIME {} FIELDS 6 a b c 0 1 2"),
@@ -167,8 +175,12 @@ class Generator:
         random = self._random
         form, kind = self._choose()
         name, *arguments = self._fill(form, kind).words
-        # Without its count, SPOP would let chance decide what is stored.
-        if self._features.invalid and random.chance(0.03) and name != "SPOP" and kind != "one-member":
+        if (
+            self._features.invalid
+            and random.chance(0.03)
+            and name not in _WELL_FORMED
+            and kind != "one-member"
+        ):
             arguments = arguments[:-1] if random.chance(0.5) else [*arguments, "?"]
         return command(name.lower() if random.chance(0.1) else name, *arguments)
 
@@ -266,17 +278,19 @@ class Generator:
         read = command(*reads[0].format(key).split())
         if read.words[0] in self._features.without:
             read = command("EXISTS", key)
-        before = [read, *self._commands(2) * random.chance(0.3)]
+        others = self._commands(2) * random.chance(0.3)
+        before = [read, *(each for each in others if each.words[0].upper() not in _UNWATCHED)]
         watched = (key, *[self._values.key(kind)] * random.chance(0.2))
         return Transaction(self._body(body), watched, tuple(before))
 
     def _once(self) -> Once:
-        """Return a write in CLIENT ONCE, which does not support scripts or several databases."""
+        """Return a command in CLIENT ONCE, which supports no scripts, second database or statistics."""
         random = self._random
         writes: list[Command] = []
         while len(writes) < 3:
             form, kind = self._choose()
-            if form not in forms.ACROSS_DATABASES and form not in forms.FLUSHES + forms.LISTINGS:
+            is_supported = form not in forms.ACROSS_DATABASES + forms.FLUSHES + forms.LISTINGS
+            if is_supported and form.name not in ("OBJECT", "MEMORY"):
                 writes.append(self._fill(form, kind))
         self._sequence += 1
         whole = self._features.transactions and random.chance(0.3)

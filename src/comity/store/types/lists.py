@@ -8,7 +8,7 @@ from operator import eq
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -361,6 +361,10 @@ def _move(ctx: CommandContext, source: bytes, target: bytes, taken_left: bool, p
     if value is None:
         return ctx.null
     ctx.value(target, LIST)  # Raise WRONGTYPE before anything is popped.
+    if source == target and len(value.trees[0]) == 1 and ctx.format >= WITH_CORRECTED_REPLIES:
+        # Popping first would delete the key, and its TTL with it.
+        _push(ctx, source, value.trees[0].span_values()[0], put_left)
+        return bulk(_pop_one(ctx, source, ctx.for_update(source, LIST), taken_left))
     element = _pop_one(ctx, source, value, taken_left)
     _push(ctx, target, element, put_left)
     return bulk(element)

@@ -7,7 +7,7 @@ from functools import reduce
 from itertools import zip_longest
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import WRONG_TYPE, CommandContext
@@ -150,6 +150,10 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
             with_scores = True
         else:
             raise syntax_error()
+    if combine is not _difference and ctx.format >= WITH_CORRECTED_REPLIES:
+        # The order of additions decides the rounding. Redis starts with the smallest input.
+        inputs = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0] or ()))
+        sources, weights = [tree for tree, _ in inputs], [weight for _, weight in inputs]
     found = combine(ctx, sources, weights, aggregate)
     return sorted(found.items(), key=lambda pair: sortable_score(pair[1]) + pair[0]), with_scores
 

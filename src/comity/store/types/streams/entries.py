@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.commands.arguments import (
     INTEGER_MIN,
@@ -303,6 +303,8 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(
                 b"ERR The entries_added specified in XSETID is smaller than the target stream length"
             )
+    if deleted == ZERO_ID and ctx.format >= WITH_CORRECTED_REPLIES:
+        deleted = metadata.deleted
     value = ctx.for_update(args[1], STREAM)
     value.metadata = StreamMetadata(
         last,

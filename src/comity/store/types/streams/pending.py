@@ -146,7 +146,8 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             elif option == b"TIME":
                 when_ms = integer(text)
             elif option == b"RETRYCOUNT":
-                times = integer_at_least(text, b"ERR Invalid RETRYCOUNT option argument for XCLAIM")
+                minimum = -(1 << 63) if ctx.format >= WITH_CORRECTED_REPLIES else 0  # Negative means unset.
+                times = integer_at_least(text, b"ERR Invalid RETRYCOUNT option argument for XCLAIM", minimum)
             else:
                 last = parse_id(text)
     if not 0 <= when_ms <= ctx.now_ms:
