@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Literal
 
 from comity.replica import SeededRng
 from comity.simulator.generated import forms, programs
@@ -23,6 +22,7 @@ from comity.simulator.generated.steps import (
     SwitchProtocol,
     SwitchUser,
     Transaction,
+    Via,
     command,
 )
 from comity.simulator.generated.values import SHORT_TTL_MS, Values
@@ -36,7 +36,10 @@ USERS = {
 }
 """The restricted users and their ACL rules."""
 
-_Via = Literal["EVAL", "EVALSHA", "FCALL", "EVAL_RO", "EVALSHA_RO", "FCALL_RO"]
+_EVAL: list[Via] = ["EVAL", "EVALSHA"]
+_FCALL: list[Via] = ["FCALL", "FCALL"]
+_SCRIPT_COMMANDS: list[Via] = [*_EVAL * 8, "EVAL_RO", "EVALSHA_RO"]
+_FUNCTION_COMMANDS: list[Via] = [*_FCALL * 8, "FCALL_RO", "FCALL_RO"]
 
 _WELL_FORMED = ("SPOP", "XPENDING", "XGROUP", "XINFO", "OBJECT", "MEMORY")
 """Commands that always get the right number of arguments. Without its count, SPOP lets chance decide what is
@@ -228,11 +231,7 @@ class Generator:
             if random.chance(probability):
                 at = random.between(1, len(calls))
                 calls[at:at] = extra
-        ways: list[_Via] = []
-        if features.scripts:
-            ways += ["EVAL", "EVALSHA"] * 8 + ["EVAL_RO", "EVALSHA_RO"]  # type: ignore[list-item]
-        if features.functions:
-            ways += ["FCALL"] * 16 + ["FCALL_RO"] * 2  # type: ignore[list-item]
+        ways = _SCRIPT_COMMANDS * features.scripts + _FUNCTION_COMMANDS * features.functions
         known = {key for kind in features.types for key in features.keys(kind)}
         keys = {word: None for call in calls for word in call.words if word in known}
         declared = tuple(keys) if random.chance(0.7) else ()

@@ -15,6 +15,9 @@ from comity.simulator.generated import programs
 Words = list[bytes]
 """One command as it is sent, name first."""
 
+Via = Literal["EVAL", "EVALSHA", "FCALL", "EVAL_RO", "EVALSHA_RO", "FCALL_RO"]
+"""A command that runs a script or function."""
+
 PASSWORD = "generated"  # noqa: S105
 """The password of every restricted user."""
 
@@ -31,7 +34,7 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True, tag="Script"):
     calls: tuple[Command, ...]
     keys: tuple[str, ...] = ()
     """The keys that it declares."""
-    via: Literal["EVAL", "EVALSHA", "FCALL", "EVAL_RO", "EVALSHA_RO", "FCALL_RO"] = "EVAL"
+    via: Via = "EVAL"
     stops_at_error: bool = False
     """Whether it uses `redis.call`, and not `redis.pcall`."""
 
