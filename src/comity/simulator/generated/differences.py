@@ -251,15 +251,20 @@ def first_mismatch(
 
 
 def is_refused(step: Step) -> bool:
-    """Return True if comity may refuse part of a step with CROSSSLOT, as the manual says under "Databases".
+    """Return True if the manual lets comity refuse part of a step that Redis would run.
 
-    A request cannot list keys if it uses several databases and has a script, MOVE or COPY ... DB.
+    A request cannot list keys if it uses several databases and has a script, MOVE or COPY ... DB. A flush
+    aborts a transaction even if the key that it watches was missing.
     """
     match step:
         case Pipeline(steps):
             return any(map(is_refused, steps))
         case Disconnect(inner):
             return inner is not None and is_refused(inner)
+        case Transaction(watched=[_, *_], before=before) if any(
+            words[0].upper().startswith(b"FLUSH") for words in wire(Pipeline(before))
+        ):
+            return True
         case Script() | Transaction():
             commands = wire(step)
             scripts = [words for words in commands if words[0].decode() in programs.NAMES]

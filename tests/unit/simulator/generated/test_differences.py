@@ -63,10 +63,12 @@ def test_function_of_another_version_is_a_mismatch():
     assert mismatch(words, encoded("*2,:1,*1,+a"), encoded("*2,:2,*1,+a"))
 
 
-def test_only_listing_across_databases_may_be_refused():
+def test_only_documented_cases_may_be_refused():
     listing = command("KEYS", "*")
     assert is_refused(Transaction((listing, command("MOVE", "k", 1))))
     assert not is_refused(Transaction((listing, command("SELECT", 1))))
+    assert is_refused(Transaction((), watched=("k",), before=(command("FLUSHDB"),)))
+    assert not is_refused(Transaction((command("FLUSHDB"),), watched=("k",)))
     assert not is_refused(Script((listing,)))
 
 
