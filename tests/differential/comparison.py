@@ -89,6 +89,7 @@ class Comparison:
             # comity does not let a user list or remove keys outside the user's patterns, and it checks a
             # script's permissions before its memory.
             features = replace(features, listings=False, flushes=False, swaps=False, maxmemory=False)
+            without |= {"PFMERGE"}  # Without a source, Valkey 9.1 does not check the key's permissions.
         if features.maxmemory:
             # The servers count memory differently. They agree that one byte is less than a key that stays.
             features = replace(features, memory_limits=(1,), flushes=False)
