@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import cache
-from itertools import chain
 from operator import itemgetter
 
 from comity.formats.resp import OK
@@ -139,8 +138,10 @@ def _execute_run(
         return commands
     done: list[bytes] = []
     try:
-        # An exception leaves the earlier replies in the list.
-        done += chain.from_iterable(handler(ctx, commands[0][1], commands))
+        for group in handler(ctx, commands[0][1], commands):
+            done += group  # An exception leaves the earlier replies in the list.
+            if ctx.is_budget_spent:  # A replica that reports changes has no runs, and stops here too.
+                break
     except CommandError as error:
         done.append(replies.error(error.text))
     except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all

@@ -1,4 +1,4 @@
-"""A cheap upper bound on what a transaction reads and creates, which spares most transactions a trial run.
+"""Decides before a transaction runs whether it would exceed a hard limit.
 
 A transaction past a hard limit must have no effect, and applied commands cannot be undone. So EXEC first
 tries the commands on an overlay, unless the sizes of their keys show that they stay within the limits.
@@ -8,7 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from comity.store import replies
+from comity.store.commands.ranges import MAX_REPLY_BYTES
 from comity.store.context import CommandContext
+from comity.store.scripts.hard_limits import REPLIES_TOO_LARGE
 from comity.store.types import elements
 from comity.store.values.node import ENTRY_BYTES
 
@@ -31,7 +34,41 @@ MIN_BYTES_PER_VISIT = 8
 """No other command counts more than one visit for this many bytes of its keys."""
 
 
-def may_exceed_limits(ctx: CommandContext, commands: Sequence[list[bytes] | bytes], size: int) -> bool:
+def limit_rejection(ctx: CommandContext, commands: Sequence[list[bytes] | bytes], size: int) -> bytes:
+    """Return the error reply if a transaction whose arguments have `size` bytes would exceed a hard limit.
+
+    A trial that succeeds does not count as work of the log entry. The recorded size of a collection is only
+    an estimate, so one replica may skip a trial that another runs.
+    """
+    work = ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent
+    if ctx.ordered_index is not None and _lists_too_much(ctx, commands):
+        ctx.is_budget_spent = True
+        return replies.error(REPLIES_TOO_LARGE % ctx.limits.answer_bytes)
+    ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent = work
+    if not _may_exceed_limits(ctx, commands, size):
+        return b""
+    rejection: bytes = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index).rejection
+    if not rejection:
+        ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent = work
+    return rejection
+
+
+def _lists_too_much(ctx: CommandContext, commands: Sequence[list[bytes] | bytes]) -> bool:
+    """Return whether the replies to COMITY.RANGE may be too large. An overlay cannot execute that command."""
+    room, added_bytes = ctx.limits.answer_bytes, 0
+    for args in commands:
+        if isinstance(args, bytes) or not args:
+            continue
+        if args[0].upper() != b"COMITY.RANGE":
+            added_bytes += sum(map(len, ctx.keys_in(args, ctx.format)))
+        elif room <= 0:
+            return True
+        else:
+            room -= len(ctx.execute(ctx, args)) + min(added_bytes, MAX_REPLY_BYTES)
+    return False
+
+
+def _may_exceed_limits(ctx: CommandContext, commands: Sequence[list[bytes] | bytes], size: int) -> bool:
     """Return False if a transaction whose arguments have `size` bytes is certainly within the hard limits."""
     room = min(ctx.limits.answer_bytes // 2, MIN_BYTES_PER_VISIT * ctx.limits.visited_per_request)
     # The most that earlier commands can have added to one key.

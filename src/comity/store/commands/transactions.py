@@ -15,7 +15,7 @@ from comity.formats.resp import OK, array, bulk
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
-from comity.store.commands.transaction_bound import may_exceed_limits
+from comity.store.commands.transaction_bound import limit_rejection
 from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.receipts import Receipt, digest_of, scope_of
@@ -61,10 +61,8 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ctx.null_array
     if ctx.format < WITH_WHOLE_REQUESTS:
         return _exec_within_budgets(ctx, commands)
-    if may_exceed_limits(ctx, commands, len(args[2])):
-        rejection: bytes = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index).rejection
-        if rejection:
-            return _ABORTED + rejection[1:]
+    if rejection := limit_rejection(ctx, commands, len(args[2])):
+        return _ABORTED + rejection[1:]
     return array([given if isinstance(given, bytes) else ctx.execute(ctx, given) for given in commands])
 
 

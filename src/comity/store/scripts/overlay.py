@@ -415,7 +415,9 @@ def speculate(
     overlay = Overlay(below) if is_whole else _OverlayWithinBudgets(below)
     overlay.set_protocol(below.protocol)
     overlay.now_ms, overlay.index = now_ms, index
-    if not is_whole:
+    if is_whole:
+        overlay.random_counter = below.random_counter  # A trial must draw what the real run will draw.
+    else:
         if below.format >= WITH_DATABASES:
             overlay.limits = overlay.limits.for_transaction(len(commands))
         overlay.generated_bytes, overlay.scanned_count = below.generated_bytes, below.scanned_count

@@ -8,6 +8,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import FIRST, Formats
+from comity.store.change_feed import ChangeFeed
 from comity.store.commands.transactions import encode_exec
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.types import elements
@@ -183,3 +184,34 @@ def test_transaction_with_a_command_on_too_many_elements_has_no_effect(monkeypat
     replies = run(client, wrapped("transaction", ["INCR counter", "RENAME set moved", "SUNION moved"]))
     assert "elements at once" in replies[-1]
     assert client("EXISTS counter moved") == 0
+
+
+def test_run_of_pops_ends_with_the_budget_whether_or_not_a_replica_reports_changes():
+    plain = Replica(Log(), limits=TIGHT)
+    watched, feed = Replica(plain.log, limits=TIGHT), ChangeFeed()
+    feed.listen(lambda: None, wanted=True)
+    watched.machine.watch(feed)
+    plain.run([b"RPUSH", b"queue", b"x" * 1000])
+    plain.run(*[words("LPOP queue")] * 6)
+    watched.catch_up()
+    assert plain.machine.digest() == watched.machine.digest()
+
+
+def test_entry_ends_at_the_same_command_whether_or_not_a_replica_tries_a_transaction_first():
+    one = Replica(Log(), limits=StoreLimits(replicated=ReplicatedLimits(made_per_entry=600)))
+    other = Replica(one.log, limits=one.limits)
+    one.run([b"RPUSH", b"list", b"x" * 400])
+    other.catch_up()
+    other.machine.context.cell(b"list")[0].rows.content_bytes = 1 << 30  # It is an estimate.
+    assert len(one.run(encode_exec([], [words("LINDEX list 0")]), words("INCR counter"))) == 2
+    assert len(other.catch_up()[0][0].replies) == 2
+
+
+@pytest.mark.parametrize("adds_key", [False, True])
+def test_transaction_with_too_many_key_ranges_has_no_effect(adds_key):
+    replica, write = Replica(Log(), limits=LOW_HARD_LIMITS, ordered=True), [b"SET", b"k" * 1000, b"1"]
+    if not adds_key:
+        replica.run(write)
+    commands = [words("INCR counter"), *[write] * adds_key, *[words("COMITY.RANGE a z")] * 6]
+    assert b"replies of a transaction can have at most" in replica.run(encode_exec([], commands))[0]
+    assert replica.machine.read([words("EXISTS counter")], 2) == [b":0\r\n"]
