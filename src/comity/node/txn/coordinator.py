@@ -23,6 +23,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
 from comity.node.runtime.spans import ActiveSpan
@@ -72,6 +73,19 @@ ABORT_VOTES = frozenset(
     {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
 )
 """The replies with which a participant votes to abort, apart from client errors."""
+
+
+def unsupported_error(router: KeyRouter, group: GroupHandle) -> bytes | None:
+    """Return the error if a group's replication mode keeps it out of cross-shard transactions."""
+    if not group.has_log:
+        error = LEADERLESS_UNSUPPORTED
+    elif group in router.byzantine_replicas.values():
+        error = BYZANTINE_UNSUPPORTED
+    elif group.guarantees.may_lose_writes:
+        error = LOSSY_UNSUPPORTED
+    else:
+        return None
+    return error % (group.keyspace_name.encode(), group.protocol.name.encode())
 
 
 @dataclass(eq=False)
@@ -124,13 +138,8 @@ class TxnCoordinator(Commands):
         for group in groups:
             if (rejection := self.admission.rejection(group, write=True, removes=removes)) is not None:
                 return rejection
-            name = group.keyspace_name.encode(), group.protocol.name.encode()
-            if not group.has_log:
-                return LEADERLESS_UNSUPPORTED % name
-            if group in self.router.byzantine_replicas.values():
-                return BYZANTINE_UNSUPPORTED % name
-            if group.guarantees.may_lose_writes:
-                return LOSSY_UNSUPPORTED % name
+            if (rejection := unsupported_error(self.router, group)) is not None:
+                return rejection
         return None
 
     @property

@@ -32,7 +32,7 @@ from comity.node.txn.databases import groups_of_flush
 from comity.node.txn.long_scripts import LongScript, LongScripts
 from comity.node.txn.model import Txn, TxnParticipant
 from comity.node.txn.read_only import ReadOnlyTxns
-from comity.node.txn.script_databases import NEEDS_CATALOGUE
+from comity.node.txn.script_databases import NEEDS_CATALOGUE, groups_of_listing
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
@@ -280,13 +280,12 @@ class CrossShardExecutor(Commands):
             self._speculate(state)
 
     def _fetch_listings(self, state: CrossShardRequest, fetched: FetchedDatabases) -> None:
-        """Ask for each missing listing in all the groups that its command covers outside a script."""
-        info_of, tables = self.admission.command_index.by_name, self.router.tables
+        """Ask for each missing listing in all the groups that its command covers."""
         parts = [
             (database, listing, group)
             for database, keys in fetched.items()
             for listing, args in keys.missing_listings.items()
-            for group in tables[database].groups_covered(info_of[args[0].upper()], args)
+            for group in groups_of_listing(self.databases, database, args)
         ]
         rejection = self.databases.first_creation_rejection(database for database, _, _ in parts)
         if self._reject(state, rejection or self.coordinator.rejection([group for _, _, group in parts])):

@@ -106,6 +106,21 @@ def test_listing_that_cannot_be_atomic_is_rejected_without_effect():
     client = Client(started())
     assert client("KEYSPACE CREATE carts REPLICATION quorum") == OK
     client.cluster.run(500)
-    assert "nothing was done" in evaluate(client, "redis.call('SET', 'k', 1) redis.pcall('KEYS', '*')")
+    text = "redis.call('SET', 'k', 1) redis.pcall('KEYS', 'carts:*')"
+    assert "nothing was done" in evaluate(client, text)
     assert evaluate(client, "return redis.call('KEYS', 'other:*')") == []
     assert client("EXISTS k") == 0
+
+
+@pytest.mark.parametrize("newest_format", [WITH_DATABASES, 10])
+def test_listing_leaves_out_the_keyspaces_that_a_script_cannot_use(newest_format):
+    client = Client(started(formats=Formats(FIRST, newest_format)))
+    for options in ("carts REPLICATION quorum", "cache REPLICATION primary-backup OPTION mode async", "jobs"):
+        assert client(f"KEYSPACE CREATE {options}") == OK
+    client.cluster.run(1000)
+    assert client.pipeline(*[f"SET {key} 1" for key in ("k", "carts:k", "cache:k", "jobs:k")]) == [OK] * 4
+    text = "return {redis.call('DBSIZE'), unpack(redis.call('KEYS', '*'))}"
+    for key in (b"k", b"jobs:k", b"cache:k"):
+        expected = [b"jobs:k", b"k"] if newest_format == 10 and key != b"cache:k" else [key]
+        count, *keys = evaluate(client, text, key)
+        assert (count, sorted(keys)) == (len(expected), expected)
