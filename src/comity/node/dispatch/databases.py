@@ -259,7 +259,7 @@ class Databases(Commands):
         else:
             empty = StateMachine(0, MemoryEngine()).context
             empty.set_protocol(connection.protocol)
-            empty.now_ms = self.context.wall_ms
+            empty.now_ms, empty.format = self.context.wall_ms, self.context.format
             self.clients.deliver([request], [execute_guarded(empty, args) for args in request.commands])
 
     def _flush_all(self, request: ClientRequest) -> None:
