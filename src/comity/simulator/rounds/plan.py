@@ -52,8 +52,11 @@ def generated_case(
         features = replace(features, listings=False)  # Format 10 validates a script's listings.
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
-    # A node without a replica cannot see that a keyspace is full until a command writes to it.
-    limits_memory = stream.chance(0.3) and not has_proxies
+    # A node without a replica cannot see that a keyspace is full until a command writes to it, and one that
+    # has just restarted may still have the earlier limit.
+    limits_memory = stream.chance(0.3) and not (has_proxies or settings.earlier)
+    if limits_memory:
+        faults = tuple(fault for fault in faults if not fault.kind.startswith(("crash", "restart")))
     planner = _RoundPlanner(
         stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory
     )
