@@ -113,7 +113,12 @@ def actions_of(history: RoundHistory) -> list[Action]:
     words = {word for each in history.connections for exchange in each.exchanges for word in exchange.words}
     databases.update(number for word in words if len(word) == 1 and (number := parse_database(word)))
     keys.update((database, word) for database in databases for word in words if 1 < len(word) < 20)
-    return [action for each in history.connections for action in _Session(history, each, keys).actions()]
+    actions = [action for each in history.connections for action in _Session(history, each, keys).actions()]
+    protocols = {(action.request.once, action.request.protocol) for action in actions if action.request.once}
+    for action in actions:
+        if {(action.request.once, 2), (action.request.once, 3)} <= protocols:
+            action.reply = None  # A retry gets the stored reply, which may be in the other protocol.
+    return actions
 
 
 class _Session:

@@ -178,7 +178,7 @@ class _Execution:
 
     def run(self) -> Outcome:
         request = self._request
-        receipt = (RECEIPTS, request.once)
+        receipt = (RECEIPTS, b"%d %b" % (request.database, request.once))
         if request.once and (stored := self._record(receipt)):
             reply = stored.content
         else:

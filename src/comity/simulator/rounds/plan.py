@@ -139,6 +139,7 @@ class _RoundPlanner:
         self._limits_memory = limits_memory
         self._tracks = stream.chance(0.2)
         self._probes = stream.chance(0.3)
+        self._stampedes = stream.pick((0.0, 0.2, 0.5))
         self._migrates = stream.chance(0.2)
         self._kills = (features.scripts or features.functions) and stream.chance(0.15)
         self._is_full = False
@@ -169,6 +170,10 @@ class _RoundPlanner:
             setup = [self._set_memory(not self._is_full)]
         migrates = self._migrates and not self._is_full and stream.chance(0.15)
         sessions = [self._session(generator, 10 if migrates else 4) for generator in self._generators]
+        if not migrates and stream.chance(self._stampedes):
+            # Instances of one application do the same at the same time.
+            same = replace(sessions[0], steps=sessions[0].steps[:3])
+            sessions = [replace(same, node=stream.pick((same.node, each.node))) for each in sessions]
         if self._probes and not self._is_full:
             sessions += [replace(stream.pick(probes.BESIDE), node=stream.pick(self._nodes)) for _ in range(2)]
         if self._kills and stream.chance(0.5):
