@@ -305,6 +305,12 @@ class Connection(msgspec.Struct, eq=False):
         self.is_plain, self.runs_alone = self.uses_no_features(), False
         return self.is_plain
 
+    def withdraw_outstanding(self) -> None:
+        """Stop counting a command that is about to be dispatched again, and may then have to wait."""
+        self.outstanding -= 1
+        if not self.outstanding:
+            self.mode = IDLE
+
     def add_outstanding(self, mode: int, group_id: int, count: int = 1) -> None:
         """Record that `count` more commands of kind `mode` (`LOG` or `READ`) are outstanding in a replication
         group.

@@ -14,7 +14,7 @@ from functools import partial
 from typing import cast
 
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import IDLE, NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.internal_requests import new_session
 from comity.node.runtime.config import MILLISECOND_NS
@@ -155,12 +155,10 @@ class CatalogueLease(Commands):
                 return
             is_waiting, reply = False, error
             if error is None or not is_required:
-                connection.outstanding -= 1
+                connection.withdraw_outstanding()
                 if (reply := run()) is None:
                     if not (connection.outstanding or connection.deferred):
                         self.clients.requeue_commands(connection, [])  # It is answered, and may continue.
-                    elif not connection.outstanding:
-                        connection.mode = IDLE
                     return
                 connection.outstanding += 1
             if reply is HELD and connection.reply_filter is None:

@@ -274,7 +274,7 @@ class Databases(Commands):
                 names = group.keyspace_name.encode(), group.protocol.name.encode()
                 self.clients.deliver([request], [FLUSHALL_UNSUPPORTED % names])
                 return
-        request.connection.outstanding -= 1  # Submitting counts the command as outstanding again.
+        request.connection.withdraw_outstanding()  # Submitting counts the command as outstanding again.
         request.info = self.admission.command_index.by_name[b"FLUSHALL"]
         self.scatter_gather.submit(request)
 
