@@ -157,8 +157,10 @@ class _Session:
         error = rejection(words, state.user, state.database, rules) or rejection(
             inner, state.user, state.database, rules
         )
-        # A database that does not exist yet is not full, so its commands are rejected only at EXEC.
-        if not error and rules.is_full and needs_memory(inner) and reply != _QUEUED:
+        # A database that does not exist yet is not full, so the node learns of the limit only when it writes.
+        has_written_nothing = reply == _QUEUED or (b"DB" in inner and not (reply or b"").startswith(b":1"))
+        is_oom = (reply or b"").startswith(b"-OOM")
+        if not error and rules.is_full and needs_memory(inner) and (is_oom or not has_written_nothing):
             error = OUT_OF_MEMORY
         is_refused = reply is not None and allowed.is_refusal(reply, causes)
         if error or is_refused:
@@ -214,11 +216,12 @@ class _Session:
             self._end_transaction()
 
     def _execute_transaction(self, queued: list[Words], words: Words, reply: bytes | None) -> None:
-        if self._history.rules.is_full and any(map(needs_memory, queued)):
+        is_null = reply == resp.null_array(self._state.protocol)
+        if self._history.rules.is_full and any(map(needs_memory, queued)) and not is_null:
             self._expect(OUT_OF_MEMORY if reply and reply.startswith(b"-OOM") else _ABORTED)
         elif self._has_failed:
             self._expect(_ABORTED)
-        elif not (self._watch_was_refused and reply == resp.null_array(self._state.protocol)):
+        elif not (self._watch_was_refused and is_null):
             action = self._add(queued, reply, is_transaction=True, once=b" ".join(words[2:4]))
             action.watches = list(self._watches.values())
             if self._exchange.reply is None or (reply and parse(reply).kind == "*"):

@@ -1,4 +1,15 @@
-"""The errors with which a cluster may refuse a request that one Redis server executes, and their causes."""
+"""What a cluster may do that one Redis server does not, and the causes that allow it.
+
+`generated.differences` says how two replies may differ. This module has the errors that mean "not executed"
+or "unknown". The manual's other differences are in the steps of the model that they concern:
+
+- Across shards, MGET, EXISTS, TOUCH, DEL, UNLINK, flushes and listings are not atomic, and a pipeline's plain
+  commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
+- EXEC may fail without a change if a watched key migrates, is swapped or flushed, or shares its bucket with a
+  deleted key. See `search`.
+- Flushes spare named keyspaces, and a transaction's listing may leave them out. See `server`.
+- Each database has its own `maxmemory`, so one that does not exist yet is not full. See `actions`.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +19,8 @@ FAULTS = "faults"
 """Nodes, links or disks fail."""
 MIGRATION = "migration"
 """Keys move to another group."""
+SWAPS = "swaps"
+"""A client sends SWAPDB."""
 SHARDS = "shards"
 """A database has several groups."""
 DATABASES = "databases"
@@ -18,6 +31,8 @@ KILLS = "kills"
 """An operator kills long scripts, or has lowered `busy-reply-threshold`."""
 RESTARTS = "restarts"
 """A node has restarted or missed messages at some time, and may lack a script."""
+UPGRADE = "upgrade"
+"""The cluster has started in the previous format, in which some commands behave as they used to."""
 CONTENTION = "contention"
 """The round has lasted longer than the request deadline."""
 
@@ -64,4 +79,6 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     """Return whether a request may or may not have been executed."""
     if reply is None or not reply.startswith(b"-INDETERMINATE "):
         return reply is None
+    if b"executed on some keys" in reply and not causes.isdisjoint({MIGRATION, SWAPS}):
+        return True
     return FAULTS in causes or b"is no longer stored" in reply  # CLIENT ONCE keeps no large replies.

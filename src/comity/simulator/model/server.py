@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from comity.formats import resp
 from comity.security.rights import Permissions
+from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words
 from comity.simulator.model import allowed
@@ -205,6 +206,8 @@ class _Execution:
             store.assume_empty_engine()
             store.execute = execute_nested
             store.now_ms, store.index = self._rules.earliest_ms, _WRITTEN
+            if allowed.UPGRADE in self._rules.causes and self._choose():
+                store.format = PREVIOUS_FORMATS.newest
             self._stores[database] = store
         return self._stores[database]
 

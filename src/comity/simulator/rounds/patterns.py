@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.replica import SeededRng
-from comity.simulator.generated import forms
+from comity.simulator.generated import forms, programs
 from comity.simulator.generated.features import Features
 from comity.simulator.generated.generator import Generator
 from comity.simulator.generated.steps import Command, Once, Pipeline, Script, Step, Transaction, command
@@ -44,6 +44,7 @@ class ConcurrentGenerator:
             (features.scripts and self._common, self._common_scripts),
             (features.scripts and features.transactions, self._watched_script),
             (features.scripts and features.listings, self._listing_script),
+            (features.scripts and self._common, self._long_script),
             (features.transactions, self._snapshot),
             (features.transactions and self._common, self._transaction_in_pipeline),
             (features.blocking and self._waits, lambda: self._command(self._waits)),
@@ -78,6 +79,14 @@ class ConcurrentGenerator:
 
     def _common_scripts(self) -> Step:
         return Pipeline(tuple(self._script(self._commands(6)) for _ in range(self._random.between(1, 5))))
+
+    def _long_script(self) -> Step:
+        """Return a script that writes before and after a stretch in which other clients can act."""
+        if self._random.chance(0.7):
+            return self._generator.step()  # Long scripts are costly.
+        return self._script(
+            (*self._commands(2), command(programs.IDLE, 120, self._key()), *self._commands(2))
+        )
 
     def _watched_script(self) -> Step:
         key = self._key()

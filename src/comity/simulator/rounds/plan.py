@@ -180,7 +180,7 @@ class _RoundPlanner:
             kill = command(
                 "FUNCTION" if self._features.functions and stream.chance(0.5) else "SCRIPT", "KILL"
             )
-            sessions.append(Session(node=stream.between(1, NODES), steps=(kill,) * 20, is_checked=False))
+            sessions.append(Session(node=stream.between(1, NODES), steps=(kill,) * 40, is_checked=False))
         if migrates:
             protocol = "raft" if self._keyspace == "default" else stream.pick((self._protocol, *PROTOCOLS))
             change = _alter(self._keyspace, protocol, "SHARDS", stream.between(1, 3))

@@ -216,6 +216,8 @@ class RoundsSimulation(Simulation):
     def _causes_in(self, plan: Round) -> set[str]:
         commands = [words for each in plan.sessions for step in each.steps for words in wire(step)]
         holds = {
+            allowed.UPGRADE: bool(self.case.settings.earlier),
+            allowed.SWAPS: any(words[0] == b"SWAPDB" for words in commands),
             allowed.MIGRATION: any(words[0] == b"KEYSPACE" for words in commands),
             allowed.KILLS: any(words[1:] == [b"KILL"] for words in commands)
             or self._observer.hosts[0].context.settings.number("busy-reply-threshold") < 1000,

@@ -156,3 +156,10 @@ def test_appending_keeps_leaves_full() -> None:
         tree.insert(len(tree), b"%d" % number)
     nodes = [node for node in rows.dirty.values() if node is not None and node.counts is None]
     assert len(nodes) <= 1000 // 3 + 2
+
+
+def test_leaf_read_from_disk_has_the_size_that_it_had_in_memory() -> None:
+    engine = MemoryEngine()
+    rows, leaf = Rows(engine, b"", 1 << 20), Node([b"a", b"b"], [b"1", b"22"], None, 0)
+    engine.write(list(engine_writes(rows.family, {1 << ROW_BITS | 1: leaf}, [])), ())
+    assert rows.load(1 << ROW_BITS | 1).size == leaf.size

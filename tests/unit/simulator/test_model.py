@@ -1,0 +1,88 @@
+"""The search accepts the histories that one server can produce, and rejects the others."""
+
+from __future__ import annotations
+
+import pytest
+
+from comity.formats import resp
+from comity.simulator.model import allowed, search
+from comity.simulator.model.data import Stored
+from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
+from comity.simulator.model.search import Undecided, find_fault
+from comity.simulator.model.server import Model, Rules
+
+OK, QUEUED, NULL = resp.OK, b"+QUEUED\r\n", b"$-1\r\n"
+UNKNOWN, REFUSED = b"-INDETERMINATE no answer\r\n", b"-CLUSTERDOWN no quorum\r\n"
+ONE, TWO = resp.integer(1), resp.integer(2)
+
+Sent = tuple[str, bytes | None, int, int]
+"""A command, its reply, and the times of both."""
+
+
+def fits(clients: list[list[Sent]], after: dict[str, str], *causes: str) -> bool:
+    connections = [
+        ConnectionHistory(
+            number,
+            1,
+            [Exchange(text.encode().split(), start, reply, end) for text, reply, start, end in sent],
+        )
+        for number, sent in enumerate(clients)
+    ]
+    data = {(0, key.encode()): Stored(value.encode()) for key, value in after.items()}
+    rules = Rules(1000, 1100, {}, False, frozenset(), {}, frozenset(causes))
+    history = RoundHistory(
+        0, connections, {}, data, rules, lambda key: key if allowed.SHARDS in causes else 0
+    )
+    return find_fault(Model(), history) is None
+
+
+def test_concurrent_writes_fit_in_either_order_but_consecutive_ones_in_one() -> None:
+    assert fits([[("INCR a", TWO, 0, 5)], [("INCR a", ONE, 4, 9)]], {"a": "2"})
+    assert not fits([[("INCR a", TWO, 0, 3)], [("INCR a", ONE, 4, 9)]], {"a": "2"})
+
+
+def test_final_data_must_follow_from_the_order() -> None:
+    clients = [[("SET a 1", OK, 0, 5)], [("SET a 2", OK, 1, 9)]]
+    assert [fits(clients, {"a": value}) for value in "123"] == [True, True, False]
+
+
+def test_refused_command_needs_a_cause_and_has_no_effect() -> None:
+    clients = [[("SET a 1", REFUSED, 0, 5)]]
+    assert fits(clients, {}, allowed.FAULTS)
+    assert not fits(clients, {"a": "1"}, allowed.FAULTS)
+    assert not fits(clients, {})
+
+
+def test_transaction_with_unknown_outcome_happens_later_or_never_but_whole() -> None:
+    queued = [("MULTI", OK, 0, 1), ("SET a 1", QUEUED, 0, 1), ("SET b 1", QUEUED, 0, 1)]
+    clients = [[*queued, ("EXEC", UNKNOWN, 0, 2), ("GET a", NULL, 3, 4)]]
+    endings = ({}, {"a": "1", "b": "1"}, {"a": "1"})
+    assert [fits(clients, after, allowed.FAULTS) for after in endings] == [True, True, False]
+
+
+@pytest.mark.parametrize("key", ["a", "b"])
+def test_exec_fails_exactly_if_the_watched_key_was_written(key: str) -> None:
+    def ends_with(reply: bytes) -> bool:
+        watcher = [("WATCH a", OK, 0, 1), ("MULTI", OK, 4, 5), ("PING", QUEUED, 4, 5), ("EXEC", reply, 4, 6)]
+        return fits([watcher, [(f"SET {key} 1", OK, 2, 3)]], {key: "1"})
+
+    assert (ends_with(b"*-1\r\n"), ends_with(b"*1\r\n+PONG\r\n")) == (key == "a", key == "b")
+
+
+def test_mget_sees_half_of_a_write_only_across_shards() -> None:
+    clients = [[("MSET a 1 b 1", OK, 0, 9)], [("MGET a b", resp.array([NULL, resp.bulk(b"1")]), 1, 8)]]
+    assert fits(clients, {"a": "1", "b": "1"}, allowed.SHARDS)
+    assert not fits(clients, {"a": "1", "b": "1"})
+
+
+def test_key_may_expire_within_the_round_but_does_not_return() -> None:
+    start = [("SET a 1 PX 20", OK, 0, 1), ("GET a", NULL, 2, 3)]
+    assert fits([start], {})
+    assert not fits([[*start, ("GET a", resp.bulk(b"1"), 4, 5)]], {})
+    assert not fits([[("SET a 1 PX 200", OK, 0, 1), start[1]]], {})
+
+
+def test_search_that_reaches_its_limit_gives_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "MAX_STATES", 3)
+    with pytest.raises(Undecided):
+        fits([[(f"SET a {number}", OK, 0, 9)] for number in range(4)], {"a": "0"})
