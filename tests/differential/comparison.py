@@ -83,13 +83,16 @@ class Comparison:
             without |= {
                 "PFCOUNT"
             }  # Valkey stores the count, which WATCH and read-only scripts see as a write.
+        if features.large and features.scale > SCALES[0]:
+            without |= {"LCS"}  # comity has a lower limit on the product of the two lengths.
         if features.expiring:
             without |= {"DBSIZE"}  # It counts expired keys until they are reclaimed.
         if features.users:
             # comity does not let a user list or remove keys outside the user's patterns, and it checks a
             # script's permissions before its memory.
             features = replace(features, listings=False, flushes=False, swaps=False, maxmemory=False)
-            without |= {"PFMERGE"}  # Without a source, Valkey 9.1 does not check the key's permissions.
+            # Without further arguments, Valkey 9.1 runs these for a user who may not write the key.
+            without |= {"PFMERGE", "HGETEX"}
         if features.maxmemory:
             # The servers count memory differently. They agree that one byte is less than a key that stays.
             features = replace(features, memory_limits=(1,), flushes=False)
