@@ -96,6 +96,7 @@ docs-generate: setup
 	$(BIN)/python tools/docs/cli_reference.py
 	$(BIN)/python tools/docs/dashboard_pictures.py
 	$(BIN)/python tools/docs/monitoring.py
+	$(BIN)/python tools/docs/guarantees.py
 	$(BIN)/python tools/docs/replication_modes.py
 	$(BIN)/python tools/docs/byzantine_table.py
 	$(BIN)/python -m tools.docs.course_picture

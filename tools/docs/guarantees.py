@@ -1,0 +1,79 @@
+"""Generate the tables of docs/concepts/guarantees.md that list what the generated workload allows.
+
+python tools/docs/guarantees.py            # write the page
+python tools/docs/guarantees.py --check    # exit with 1 if it is out of date
+"""
+
+from __future__ import annotations
+
+import re
+import sys
+from collections.abc import Iterable
+from pathlib import Path
+
+from comity.simulator.generated import differences
+from comity.simulator.generated.forms import DATA_COMMANDS
+from comity.simulator.model import allowed
+
+PAGE = Path(__file__).resolve().parents[2] / "docs" / "concepts" / "guarantees.md"
+
+CAUSES = {
+    allowed.FAULTS: "a node, link or disk fails",
+    allowed.MIGRATION: "keys migrate",
+    allowed.SHARDS: "a database has several shards or keyspaces",
+    allowed.DATABASES: "several databases are in use",
+    allowed.PROXIES: "the node has no replica",
+    allowed.KILLS: "a script runs long or is killed",
+    allowed.RESTARTS: "the node has restarted or missed messages",
+    allowed.CONTENTION: "conflicts outlast the request deadline",
+}
+
+
+def code(texts: Iterable[str]) -> str:
+    """Return the texts as a list of code spans."""
+    return ", ".join(f"`{text.strip()}`" for text in texts)
+
+
+def command_names(commands: str) -> str:
+    """Return the first cell of a difference's row."""
+    if commands == differences.ERRORS:
+        return "All"
+    if set(commands.split()) == {name for name, each in DATA_COMMANDS.items() if each.group == "sorted-set"}:
+        return "Sorted set commands"
+    return code(commands.split())
+
+
+def difference_rows() -> list[str]:
+    """Return a row for each way in which a reply may differ."""
+    return [f"| {command_names(each.commands)} | {each.reason} |" for each in differences.ALLOWED]
+
+
+def refusal_rows() -> list[str]:
+    """Return the errors that Redis would not give, with a row for each set of causes."""
+    texts: dict[str, list[str]] = {}
+    for refusal in allowed.REFUSALS:
+        condition = ", or ".join(CAUSES[cause] for cause in refusal.causes) or "always"
+        texts.setdefault(condition.capitalize(), []).append(refusal.text.decode())
+    return [f"| {condition} | {code(each)} |" for condition, each in texts.items()]
+
+
+def with_rows(page: str, header: str, rows: list[str]) -> str:
+    """Return the page with new rows in the table that has this header."""
+    before, after = page.split(f"{header}\n|---|---|\n")
+    return "\n".join([f"{before}{header}", "|---|---|", *rows, re.sub(r"\A(\|.*\n)*", "", after)])
+
+
+def main() -> int:
+    """Write the page, or check it."""
+    old = PAGE.read_text()
+    new = with_rows(old, "| Commands | Difference |", difference_rows())
+    new = with_rows(new, "| Possible when | The error contains |", refusal_rows())
+    if "--check" not in sys.argv:
+        PAGE.write_text(new)
+        return 0
+    print("up to date" if new == old else f"{PAGE} is out of date; run python tools/docs/guarantees.py")
+    return int(new != old)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
