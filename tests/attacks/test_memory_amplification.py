@@ -70,7 +70,7 @@ def test_transaction_and_script_creating_1500_mb_are_rejected_whole(nodes: Nodes
     )
     for reply in [connection.reply() for _ in range(103)][-2:]:
         assert "a transaction or script can create at most" in str(reply)
-    assert connection.call("DBSIZE") == 1
+    assert nodes.leader().call("DBSIZE") == 1
     connection.close()
 
 

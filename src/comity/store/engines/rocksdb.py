@@ -214,15 +214,16 @@ class RocksEngine:
         packed: list[bytes] = []
         written, flush_at_once, only_clears = 0, False, bool(clear) and not puts
         remaining = iter(puts)
-        piece: Puts = ()
+        piece: list[tuple[bytes, bytes | None]] = []
         while clear or (piece := list(islice(remaining, SLICE_PUTS))):
-            size = _append_write_batches(batches, clear, piece)
+            size = _size_of(piece)
             written += size
             flush_at_once = flush_at_once or size >= FLUSH_AT_ONCE_SLICE_BYTES or written >= self._flush_bytes
             if flush_at_once:
                 packed.clear()
             else:
                 packed.append(_pack((clear, piece)))
+            _move_to_write_batches(batches, clear, piece, size)
             clear = ()
             time.sleep(SLICE_PAUSE_SECONDS)
         if self._written_bytes and self._written_bytes + written > self._flush_bytes:
@@ -289,7 +290,8 @@ class RocksEngine:
         self._read_only = False
         for data in self._unsynced_writes:
             batches: list[WriteBatch] = []
-            _append_write_batches(batches, *_unpack(data))
+            clear, puts = _unpack(data)
+            _move_to_write_batches(batches, clear, puts, _size_of(puts))
             for batch in batches:
                 self._write(batch)
 
@@ -408,14 +410,23 @@ class RocksEngine:
             database.close()
 
 
-def _append_write_batches(batches: list[WriteBatch], clear: Ranges, puts: Puts) -> int:
-    """Append write batches for one slice, splitting it if it is large, and return its size in bytes."""
-    size = sum(map(len, filter(None, chain.from_iterable(puts))))
+def _size_of(puts: Puts) -> int:
+    return sum(map(len, filter(None, chain.from_iterable(puts))))
+
+
+def _move_to_write_batches(
+    batches: list[WriteBatch], clear: Ranges, puts: list[tuple[bytes, bytes | None]], size: int
+) -> None:
+    """Append write batches for one slice of `size` bytes, splitting it if it is large. Empty `puts` on the
+    way, so that large values are not all in memory twice.
+    """
     if size > SLICE_BYTES and len(puts) > 1:
-        middle = len(puts) // 2
-        _append_write_batches(batches, clear, puts[:middle])
-        _append_write_batches(batches, (), puts[middle:])
-        return size
+        first = puts[: len(puts) // 2]
+        del puts[: len(first)]
+        first_size = _size_of(first)
+        _move_to_write_batches(batches, clear, first, first_size)
+        _move_to_write_batches(batches, (), puts, size - first_size)
+        return
     batch = WriteBatch(raw_mode=True)
     for start, end in clear:
         batch.delete_range(start, end)
@@ -425,7 +436,7 @@ def _append_write_batches(batches: list[WriteBatch], clear: Ranges, puts: Puts) 
         else:
             batch.put(key, value)
     batches.append(batch)
-    return size
+    puts.clear()
 
 
 def _check_free_space(path: str, size: int) -> None:
