@@ -79,6 +79,5 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     """Return whether a request may or may not have been executed."""
     if reply is None or not reply.startswith(b"-INDETERMINATE "):
         return reply is None
-    if b"executed on some keys" in reply and not causes.isdisjoint({MIGRATION, SWAPS}):
-        return True
-    return FAULTS in causes or b"is no longer stored" in reply  # CLIENT ONCE keeps no large replies.
+    is_too_large_for_once = b"is no longer stored" in reply
+    return is_too_large_for_once or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})

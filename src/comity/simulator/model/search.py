@@ -119,7 +119,7 @@ class _Search:
                         self._rules_out[number] |= bit if conflicts and action.reply is None else 0
                     elif not is_parallel or other.exchange.replied_ns <= action.exchange.sent_ns:
                         self._earlier[number] |= bit
-                elif other.reply is not None and other.exchange.replied_ns < action.exchange.sent_ns:
+                elif other.reply is not None and other.exchange.replied_ns <= action.exchange.sent_ns:
                     self._earlier[number] |= bit
         self._runs: list[list[_Run]] = [[] for _ in actions]
         self.obstacle = ""
