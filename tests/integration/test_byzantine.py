@@ -47,8 +47,6 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             cluster.members,
             "--out",
             cluster.directory,
-            "--format",
-            7,
         )
         for node in cluster.nodes:
             node.command += ["--charters", str(cluster.directory)]

@@ -59,9 +59,10 @@ def create(
     format_: Annotated[
         int,
         typer.Option(
-            "--format", help=f"The keyspace's format. Use {ORIGINAL_FORMAT} until an upgrade is finalized."
+            "--format",
+            help=f"The keyspace's format. Use {SUPPORTED.newest} unless an upgrade is not yet finalized.",
         ),
-    ] = SUPPORTED.newest,
+    ] = ORIGINAL_FORMAT,
 ) -> None:
     """Create and sign the charter of a new Byzantine keyspace, and generate any missing keys.
 
@@ -78,6 +79,11 @@ def create(
         "Copy it to every node, with only that node's node-N.key (comity serve --charters DIRECTORY).\n"
         "Copy it to each client, with its client-NAME.key. Keep operator.key off all nodes and clients."
     )
+    if format_ < SUPPORTED.newest:
+        typer.echo(
+            f"It has format {format_}, which earlier releases can read. For the newest commands and fixes, "
+            f"once the keyspace runs and any upgrade is finalized: comity charter upgrade {path}"
+        )
 
 
 @app.command()

@@ -190,12 +190,16 @@ def _create_charter(directory: Path, name: str, numbers: list[int], host: str, b
     """Create the charter (signed membership) of a Byzantine keyspace. All signing keys share one directory,
     so this is only for experiments.
     """
+    from comity.formats.versions import SUPPORTED
     from comity.ops.charter import create_charter
+    from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 
+    # An earlier release may have written the data, and must still be able to read it.
+    format_ = ORIGINAL_FORMAT if _has_cluster(directory.parent) else SUPPORTED.newest
     ports = {node: base_port + node - 1 for node in numbers}
     members = ",".join(f"{node}={host}:{port + 100}/{host}:{port}" for node, port in ports.items())
     try:
-        path = create_charter(directory, name, members)
+        path = create_charter(directory, name, members, format_=format_)
         print_status(f"signed {path}; clients sign with {directory / 'client-app.key'}")
     except (ValueError, OSError) as error:
         print_status(f"--byzantine, with --nodes {len(numbers)}: {error}")
@@ -269,6 +273,11 @@ def _validate_settings(
     return settings
 
 
+def _has_cluster(data: Path) -> bool:
+    """Return whether a node has run in this directory."""
+    return any((data / f"node-{node}" / "identity.json").exists() for node in node_directories(data))
+
+
 def _nodes_to_start(data: Path, engine: str, wanted: int | None) -> list[int]:
     """Return the configured IDs of the nodes to start.
 
@@ -276,8 +285,7 @@ def _nodes_to_start(data: Path, engine: str, wanted: int | None) -> list[int]:
     starts. A node that was removed from the cluster is stopped later, once the membership is known.
     """
     found = node_directories(data)
-    begun = any((data / f"node-{node}" / "identity.json").exists() for node in found)
-    if engine == "memory" or not begun:
+    if engine == "memory" or not _has_cluster(data):
         return list(range(1, (wanted or 3) + 1))
     if wanted is not None and wanted != len(found):
         print_status(

@@ -54,10 +54,12 @@ def create_charter(
     clients: Iterable[str] = ("app",),
     open_: bool = False,
     options: ByzantineOptions | None = None,
-    format_: int = SUPPORTED.newest,
+    format_: int = ORIGINAL_FORMAT,
 ) -> Path:
     """Write the first signed version of a charter, generate any missing keys, and return the charter's path.
     With `open_`, the replicas accept unsigned writes.
+
+    The default format is the one that every release can read, because the cluster may yet be rolled back.
     """
     check_name(name)
     if reason := SUPPORTED.unsupported_reason(format_, "the charter"):

@@ -5,7 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
+from typer.testing import CliRunner
 
+from comity.cli import up
+from comity.cli.charter import app
 from comity.formats.versions import SUPPORTED
 from comity.ops import charter as operations
 from comity.ops.charter import ReplicaStatus, create_charter, upgrade_charter
@@ -16,9 +19,24 @@ MEMBERS = ",".join(f"{node}=host{node}:1/host{node}:2" for node in range(1, 5))
 NEW, OLD = ReplicaStatus(1, 0, {}, newest_format=SUPPORTED.newest), ReplicaStatus(1, 0, {})
 
 
-def test_new_charter_has_the_newest_format(tmp_path: Path) -> None:
-    (first,) = upgrade_charter(create_charter(tmp_path, "vault", MEMBERS))
-    assert first.format == SUPPORTED.newest
+@pytest.mark.parametrize("options", [[], ["--format", str(SUPPORTED.newest)]])
+def test_new_charter_names_a_format_only_on_request(tmp_path: Path, options: list[str]) -> None:
+    result = CliRunner().invoke(
+        app, ["create", "vault", "--members", MEMBERS, "--out", str(tmp_path), *options]
+    )
+    assert result.exit_code == 0
+    assert ("comity charter upgrade" in result.output) == (not options)
+    assert (b'"format"' in (tmp_path / "vault.charter").read_bytes()) == bool(options)
+
+
+@pytest.mark.parametrize("has_data", [False, True])
+def test_up_uses_the_newest_format_only_in_a_new_cluster(tmp_path: Path, has_data: bool) -> None:
+    if has_data:
+        (tmp_path / "node-1").mkdir()
+        (tmp_path / "node-1" / "identity.json").touch()
+    up._create_charter(tmp_path / "charters", "vault", [1, 2, 3, 4], "127.0.0.1", 7000)
+    (first,) = read_charter_file(tmp_path / "charters" / "vault.charter")
+    assert first.format == (ORIGINAL_FORMAT if has_data else SUPPORTED.newest)
 
 
 @pytest.mark.parametrize("format_", [0, 8, SUPPORTED.newest + 1])
