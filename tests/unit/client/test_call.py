@@ -11,8 +11,8 @@ from comity.client.request_ids import RequestIds
 from comity.client.topology import ClusterTopology
 from comity.node.auth.acl import LEASE_EXPIRED
 from comity.node.clients.wording import reworded
-from comity.node.groups.router import LOADING_ERROR
 from comity.node.runtime import errors
+from comity.node.runtime.errors import LOADING_ERROR
 from comity.node.txn.coordinator import CONTENTION_ERROR
 from comity.node.txn.script_committer import SCRIPT_CONTENTION_ERROR
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
+from comity.node.clients.connection import NO_GROUP
 from comity.node.runtime.messages import CopiesReport, Holding
 
 
@@ -28,8 +29,17 @@ class GroupCount:
     """The number of replicas that are known to have the writes without any report."""
     can_report: bool = True
     """Whether the replicas can tell if they have the writes."""
+    origins: set[int] = field(default_factory=set)
+    """The group IDs under which the connection has recorded the writes, which may have migrated since."""
+    may_be_lost: bool = False
+    """Whether a write may have been lost before it could migrate to this group."""
     reports: dict[int, CopiesReport] = field(default_factory=dict)
     """The latest report of each replica."""
+
+    @property
+    def is_precaution(self) -> bool:
+        """Whether the group counts only because it has taken keys that the connection may have written."""
+        return self.origins == {NO_GROUP}
 
     def holders(self, replicas: Collection[int]) -> set[int]:
         """Return those of `replicas` that have all the writes on disk."""
@@ -55,5 +65,7 @@ class GroupCount:
 
     def is_lost(self, replicas: Sequence[int]) -> bool:
         """Return whether a failover has discarded a write, or none of `replicas` can rule that out."""
+        if self.may_be_lost:
+            return True
         holdings = [self.reports[node].holding for node in replicas if node in self.reports]
         return Holding.LOST in holdings or 0 < len(replicas) == holdings.count(Holding.FORGOTTEN)

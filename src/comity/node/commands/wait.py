@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.formats.versions import WITH_REPLICA_COUNTS
-from comity.keyspaces.catalogue import DEFAULT
+from comity.keyspaces.catalogue import DEFAULT, GroupSpec
 from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection, Written
@@ -24,6 +24,7 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.copies import ANY_TERM, report_copies
+from comity.node.groups.lineage import FIRST_TERM
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
@@ -159,24 +160,35 @@ class WaitCommands(Commands):
             group = self.router.serving_handle(number)
             if number in owners or group is not self.router.unknown_placeholder:
                 self._add(counts, group, term, index, connection.session_tokens.get(number, b""))
+                counts[number].origins.add(number)
             if number in owners:
                 continue
-            # A migration has copied the writes to other groups, unless the keyspace was dropped.
+            # A migration has copied the writes to later groups, unless the keyspace was dropped.
+            may_be_lost = self.router.lineage.may_be_lost(keyspace, number, term)
             for spec in catalogue.groups_of(keyspace):
-                heir = self.router.serving_handle(spec.number)
-                for token in spec.floor:
-                    self._add(counts, heir, ANY_TERM, int.from_bytes(token[:8], "big"), token)
-                if not spec.floor:
-                    self._add(counts, heir, ANY_TERM, 0, b"")
+                if spec.number > number and spec.number in owners:
+                    count = self._add_copied_keys(counts, spec)
+                    count.origins.add(number)
+                    count.may_be_lost |= may_be_lost
         if not counts:
             self._add(counts, self.router.default, ANY_TERM, self.router.default.machine.applied, b"")
         for count in counts.values():
             group = self.router.serving_handle(count.number)
             is_majority = 2 * count.min_copies > group.guarantees.replication_factor
-            if not (count.can_report or is_majority or count.min_copies >= wanted_copies):
+            is_final = is_majority or count.is_precaution or count.may_be_lost
+            if not (count.can_report or is_final or count.min_copies >= wanted_copies):
                 names = group.keyspace_name.encode(), group.protocol.name.encode()
                 raise CommandError(CANNOT_COUNT % (*names, count.min_copies))
         return counts
+
+    def _add_copied_keys(self, counts: dict[int, GroupCount], spec: GroupSpec) -> GroupCount:
+        """Add the keys that a migration has copied to a group, and return the group's count."""
+        group = self.router.serving_handle(spec.number)
+        # After an asynchronous failover, other entries may have the indexes of the copies.
+        term = FIRST_TERM if group.has_log and group.guarantees.may_lose_writes and spec.floor else ANY_TERM
+        for token in spec.floor or (b"",):
+            self._add(counts, group, term, int.from_bytes(token[:8], "big"), token)
+        return counts[group.number]
 
     def _add(
         self, counts: dict[int, GroupCount], group: GroupHandle, term: int, index: int, token: bytes
@@ -288,7 +300,7 @@ class WaitCommands(Commands):
         replicas, reporters = self._live_replicas(count), self._reporters(count)
         if count.is_lost(reporters):
             return True
-        if wait.blocks and count.is_asynchronous and replicas == reporters:
+        if wait.blocks and count.is_asynchronous and replicas == reporters and not count.is_precaution:
             return False
         holders = count.holders(replicas)
         if not wait.blocks:
@@ -300,7 +312,12 @@ class WaitCommands(Commands):
     def _conclude(self, wait: Wait) -> bytes:
         """Return the reply, and let the connection forget the writes that need no further check."""
         connection, copies = wait.connection, min(map(self._copies, wait.counts.values()))
-        lost = {number for number, count in wait.counts.items() if count.is_lost(self._reporters(count))}
+        lost: set[int] = set()
+        for count in wait.counts.values():
+            # A precaution must not lower the count of later writes, so it is reported like a lost write.
+            is_short = count.is_precaution and self._copies(count) < wait.wanted_copies
+            if is_short or count.is_lost(self._reporters(count)):
+                lost |= count.origins
         newest: dict[int, int] = {}
         for number, count in wait.counts.items():
             if count.positions and count.holders(self._live_replicas(count)):

@@ -34,13 +34,14 @@ from comity.node.control.static_keyspaces import StaticKeyspaces
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
+from comity.node.groups.lineage import mark_possible_writers
 from comity.node.groups.peers import Peers
-from comity.node.groups.router import LOADING_ERROR, KeyOwners
+from comity.node.groups.router import KeyOwners
 from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS, HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import NOT_A_MEMBER
+from comity.node.runtime.errors import LOADING_ERROR, NOT_A_MEMBER
 from comity.node.runtime.timers import TimerId
 from comity.node.storage.health import DiskHealth
 from comity.placement import UNLABELLED, Shards
@@ -328,7 +329,10 @@ class CatalogueReconciler:
         for group in leaving:
             if group.name not in keyspaces:
                 self.metadata.unsettled_groups.pop(group.name, None)
+            self.router.lineage.on_group_removed(group, self.router.serving_handle(group.number), before)
             self.factory.drop(group.number)
+        if changed:
+            mark_possible_writers(before, catalogue, self.factory.clients.connections.values())
         self.memory_limits.on_catalogue_changed(catalogue)
         self.factory.clients.parked.retry_all()
         self.peers.deliver_early_messages(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)

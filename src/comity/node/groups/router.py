@@ -16,10 +16,12 @@ from comity.node.groups.base import (
     RemoteGroup,
     UnavailableGroup,
 )
+from comity.node.groups.lineage import Lineage
 from comity.node.groups.local import ByzantineReplicaBase, LogReplicaBase, Replica
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.groups.routing_table import Placeholders, RoutingTable, RoutingTables
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import LOADING_ERROR
 
 PLACEHOLDER_NUMBERS = (0xFFFF_FFFE, 0xFFFF_FFFD, 0xFFFF_FFFC)
 """Group numbers that no real group can have."""
@@ -27,7 +29,6 @@ CROSSSLOT_ERROR = (
     "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use "
     "one keyspace and a hash tag, as in o:{7}a and o:{7}b"
 )
-LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
 
 
 class KeyOwners(NamedTuple):
@@ -76,6 +77,7 @@ class KeyRouter:
         """
         self.migration_sources: Collection[int] = ()
         """The groups that may still store keys that a migration has given to other groups."""
+        self.lineage = Lineage()
         self.swap_epochs: Mapping[int, int] = {}
         """For each database, a number that increases whenever a SWAPDB of it begins or ends."""
         self.ready = False

@@ -174,6 +174,73 @@ def test_writes_are_followed_to_the_group_that_they_migrated_to(name: str, chang
     assert client("WAIT 2 0") == b":1\r\n"
 
 
+def fail_over(cluster: Cluster) -> None:
+    """Replace the primary of `fast`, which loses the writes that its backups lack."""
+    primary, backup, _ = replicas(cluster)
+    separate(cluster, primary, tuple(cluster.hosts))
+    cluster.run(4000)
+    for _ in range(10):  # Other entries take the place of the lost ones.
+        assert Client(cluster, backup)("INCR fast:n", run_ms=2).startswith(b":")
+    cluster.cut.clear()
+    cluster.run(3000)
+
+
+@pytest.mark.parametrize("change", ["SHARDS 2", "REPLICATION raft"])
+@pytest.mark.parametrize("is_lost", [False, True])
+def test_migration_does_not_hide_a_lost_write(change: str, is_lost: bool) -> None:
+    cluster = cluster_with(ASYNC, 5)
+    primary, *backups = replicas(cluster)
+    client, admin = Client(cluster, primary), Client(cluster, backups[0])
+    if is_lost:
+        separate(cluster, primary, tuple(backups))
+    assert client("SET fast:k 1") == b"+OK\r\n"
+    if is_lost:
+        fail_over(cluster)
+    assert admin(f"KEYSPACE ALTER fast {change}", run_ms=4000) == b"+OK\r\n"
+    assert client("EXISTS fast:k") == b":%d\r\n" % (not is_lost)
+    for _ in range(2):
+        assert client("WAIT 2 0") == (b":0\r\n" if is_lost else b":2\r\n")
+    assert client("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
+
+
+class LossyCluster(Cluster):
+    """A cluster whose groups from the ID `silent_from` on cannot replicate the value `precious`."""
+
+    silent_from = 1 << 32
+
+    def turned(self, node: int, turn: Turn) -> None:
+        for _, envelopes in turn.frames:
+            envelopes[:] = [
+                (number, kind, body)
+                for number, kind, body in envelopes
+                if number < self.silent_from or kind != messages.KIND_CORE or b"precious" not in bytes(body)
+            ]
+
+
+def test_copy_that_an_asynchronous_group_has_lost_is_not_confirmed() -> None:
+    cluster = LossyCluster(5)
+    cluster_with("raft", cluster=settled_cluster(cluster))
+    client = Client(cluster, 1)
+    assert client("SET fast:k precious") == b"+OK\r\n"
+    cluster.silent_from = cluster.hosts[1].router.by_name[b"fast"].number + 1
+    assert Client(cluster, 2)(f"KEYSPACE ALTER fast REPLICATION {ASYNC}", run_ms=4000) == b"+OK\r\n"
+    fail_over(cluster)
+    assert client("EXISTS fast:k", "WAIT 2 0") == b":0\r\n:0\r\n"
+    assert client("SET fast:k 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
+
+
+@pytest.mark.parametrize("mode", ["raft", ASYNC])
+def test_keys_that_a_new_keyspace_has_taken_are_counted_there(mode: str) -> None:
+    cluster = settled_cluster(Cluster(3))
+    client = Client(cluster, 1)
+    assert client("SET fast:k 1") == b"+OK\r\n"
+    assert client("KEYSPACE CREATE empty REPLICAS 1", "WAIT 2 0", run_ms=1500) == b"+OK\r\n:2\r\n"
+    assert client(f"KEYSPACE CREATE fast REPLICAS 2 REPLICATION {mode}", run_ms=1500) == b"+OK\r\n"
+    assert client("WAIT 1 0", "WAIT 2 0") == b":1\r\n:1\r\n"
+    assert client("WAIT 2 0") == b":0\r\n"
+    assert client("SET other 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
+
+
 def test_asynchronous_wait_ends_like_any_blocking_command() -> None:
     cluster = cluster_with(ASYNC)
     node = replicas(cluster)[0]

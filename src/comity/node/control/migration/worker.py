@@ -500,7 +500,7 @@ class MigrationWorker:
             elif unexpected := [reply for reply in failed if not reply.startswith(transient)]:
                 self.error = reworded(unexpected[0])[1:].strip().decode("utf-8", "replace")
         group.advance_session(connection)
-        if token := connection.session_tokens.get(group.number):
+        if sent.keys and (token := connection.session_tokens.get(group.number)):
             before = self.read_tokens.get(group.number, b"")
             self.read_tokens[group.number] = group.join_tokens(before, token)
         if sent.on_done is not None:
