@@ -38,6 +38,7 @@ _LENGTH = re.compile(rb"\$(0|[1-9][0-9]{0,18})\r.", re.DOTALL).match
 _MIN_COUNT = -(2**63)
 _MIN_ARGUMENT_BYTES = len(b"$0\r\n\r\n")
 # Type markers that hiredis reads as strings or arrays at a line start, but that are invalid in a request.
+_COMMAND_NAME = re.compile(rb"\*\d+\r\n\$\d+\r\n(\w{1,32})\r\n").match
 _INVALID_TYPE_MARKER = re.compile(rb"\n[+=(>~|%]").search
 _INVALID_AGGREGATE_HEADER = re.compile(rb"\n[>~|%]\d\d").search
 _PLUS, _EQUALS, _PARENTHESIS, _GREATER, _TILDE, _BAR, _PERCENT = b"+=(>~|%"
@@ -205,6 +206,8 @@ class RequestParser:
             return None
         rest = bytes(memoryview(self._buffer)[self._position :])
         skipped = self._begin_skipping(self._missing_arguments, error)
+        if start := _COMMAND_NAME(self._buffer):
+            skipped.name = bytes(start[1])
         self._buffer = bytearray(_SKIPPING)
         self.feed(rest)
         return skipped

@@ -16,11 +16,13 @@ _MAX_HEADER_BYTES = len(b"$\r\n") + 19
 
 
 class SkippedRequest(list[bytes]):
-    """The stand-in for a discarded request. Its name is that of no command, and `error` is its reply."""
+    """The stand-in for a discarded request. Its only word names no command, and `error` is its reply."""
 
-    def __init__(self, error: bytes) -> None:
+    def __init__(self, error: bytes, name: bytes = b"") -> None:
         super().__init__([b""])
         self.error = error
+        self.name = name
+        """The name of the discarded command, if it is known."""
 
 
 class RequestSkipper:

@@ -116,6 +116,13 @@ class CommandInfo:
         """
         return self.command.timeout_at != 0 or option_value(args, b"BLOCK") is not None
 
+    def accesses_data(self, args: list[bytes]) -> bool:
+        """Return whether a command reads or changes keys, or publishes a message."""
+        if self.kind != LOCAL or not self.command.flags.isdisjoint(("write", "publishes")):
+            return True
+        is_once = self.name == "client" and len(args) > 4 and args[1].upper() == b"ONCE"
+        return self.name == "comity.at" or (is_once and args[4].upper() != b"EXEC")
+
     def is_node_subcommand(self, args: list[bytes]) -> bool:
         """Return whether the arguments name one of `node_subcommands`."""
         return len(args) > 1 and args[1].upper() in self.node_subcommands

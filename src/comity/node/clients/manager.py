@@ -9,6 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 
+from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
@@ -32,7 +33,7 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
+from comity.node.runtime.errors import HELD, INDETERMINATE, LOADING_REPLIES, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.metrics import Histogram
 from comity.node.runtime.turn import Turn
 
@@ -163,13 +164,28 @@ class ClientManager:
 
         Redis never fails these commands in that way, so clients may carry on as if they had succeeded.
         """
-        name = args[0].upper()
+        name = (args.name if isinstance(args, SkippedRequest) else args[0]).upper()
         if connection.multi_commands is not None:
             return  # EXEC aborts.
         if name == b"WATCH":
             connection.begin_watch(args[1:])
         elif name == b"SELECT" or [name, *map(bytes.upper, args[1:2])] == [b"CLIENT", b"TRACKING"]:
             self.close(connection)
+
+    def _skip_queued_commands(self, connection: Connection, error: bytes) -> None:
+        """After LOADING, reject the queued commands that read or change data too, even if their groups are
+        ready. redis-py takes that error for a lost connection, and sends its whole pipeline again.
+
+        The commands that set the connection's state still run, so a transaction among them aborts.
+        """
+        connection.covered_reads = 0
+        for _ in range(len(connection.queue)):
+            args = connection.queue.popleft()
+            info = self.command_index.find(args[0])
+            if info is not None and info.accesses_data(args):
+                is_uncertain = connection.may_have_executed(args)
+                args = SkippedRequest(INDETERMINATE if is_uncertain else error, args[0])
+            connection.queue.append(args)
 
     def _refuse(self, connection: Connection, args: list[bytes], error: bytes) -> None:
         self.on_refused(connection, args)
@@ -246,6 +262,8 @@ class ClientManager:
             connection.suppressed_replies -= 1
             return
         if reply[:1] == b"-":
+            if reply in LOADING_REPLIES and connection.number > 0 and not isinstance(args, SkippedRequest):
+                self._skip_queued_commands(connection, reply)
             if connection.may_have_executed(args):
                 reply = INDETERMINATE
             name = rejected.name if rejected else connection.last_command
@@ -340,6 +358,8 @@ class ClientManager:
                 own_replies = finished
             connection = request.connection
             connection.outstanding -= request.count
+            if failed and connection.number > 0 and own_replies and own_replies[-1] in LOADING_REPLIES:
+                self._skip_queued_commands(connection, own_replies[-1])
             if failed and connection.maybe_executed:
                 own_replies = _doubting_rejections(request, own_replies)
             if connection.reply_filter is not None:

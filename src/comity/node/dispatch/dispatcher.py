@@ -198,8 +198,6 @@ class Dispatcher:
             self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
             if error is MOVED:
                 self._reject_queued_as_moved(connection)
-            elif error.startswith(b"-LOADING") and connection.number > 0:
-                self._reject_queued_data_commands(connection, error)
         return None
 
     def can_pipeline(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bool:
@@ -224,14 +222,6 @@ class Dispatcher:
         connection.queue.clear()
         for _ in range(rest):
             self.clients.answer(connection, MOVED)
-
-    def _reject_queued_data_commands(self, connection: Connection, error: bytes) -> None:
-        """After LOADING, reject the data commands that follow too, even if their groups are ready. redis-py
-        takes that error for a lost connection, and sends its whole pipeline again.
-        """
-        queue = connection.queue
-        while queue and (info := self.command_index.find(queue[0][0])) is not None and info.kind != LOCAL:
-            self.clients.answer(connection, error, info, queue.popleft())
 
     def _dequeue_alone(
         self, connection: Connection, executor: Executor, info: CommandInfo

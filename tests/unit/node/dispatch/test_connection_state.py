@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import encode
 
 from comity.node.commands import authentication
 
@@ -125,6 +126,18 @@ def test_exec_after_a_failed_watch_does_not_commit(users, database, keys):
     heal(cluster)
     assert client.pipeline("MULTI", "SET k lost", "EXEC")[-1].startswith("EXECABORT")
     assert client.pipeline("MULTI", "GET k", "EXEC")[-1] == [None]
+
+
+def test_exec_after_a_watch_that_was_skipped_for_lack_of_memory_does_not_commit(monkeypatch):
+    client = Client(started(1))
+    host, watch = client.cluster.hosts[1], encode(("watch", "k", bytes(200_000)))
+    monkeypatch.setattr(host.clients, "exceeds_input_limit", lambda _: True)
+    for chunk in (watch[:100_000], watch[100_000:]):
+        host.client_input.on_data(client.connection, chunk)
+        client.cluster.turn(1)
+    assert client.receive()[0].startswith("TRYAGAIN")
+    assert client.pipeline("MULTI", "SET k lost", "EXEC")[-1].startswith("EXECABORT")
+    assert client("GET k") is None
 
 
 @pytest.mark.parametrize(("remedy", "reply"), [("WATCH k", [OK]), ("UNWATCH", [OK]), ("WATCH other", None)])

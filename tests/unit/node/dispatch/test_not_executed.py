@@ -97,7 +97,21 @@ def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(comman
     assert 0 < client("DBSIZE") < 20
 
 
-def test_starting_node_executes_no_write_behind_one_that_got_loading():
+@pytest.mark.parametrize(
+    "first", ["INCR a:count", "EVAL return(1) 1 a:count", "BLPOP a:list 1", "WATCH a:count"]
+)
+@pytest.mark.parametrize(
+    "rest",
+    [
+        ["INCR count"],
+        ["PING", "INCR count"],
+        ["MULTI", "INCR count", "EXEC"],
+        ["SELECT 0", "EVAL return(redis.call('INCR',KEYS[1])) 1 count"],
+        ["CLIENT ONCE me 1 INCR count"],
+        ["COMITY.AT linearizable INCR count"],
+    ],
+)
+def test_starting_node_executes_no_write_behind_one_that_got_loading(first, rest):
     cluster = started()
     cluster.kill(3)
     cluster.elect()
@@ -105,9 +119,10 @@ def test_starting_node_executes_no_write_behind_one_that_got_loading():
     cluster.start(3)
     cluster.run(10)
     client = Client(cluster, 3)
-    client.send("INCR a:count", "INCR count", "PING")
+    client.send(first, *rest, "PING")
     cluster.cut = set()
-    first, second, third = client.receive(3)
-    assert first.startswith("LOADING")
-    assert (second, third) == (first, b"PONG")
+    error, *others, last = client.receive(len(rest) + 2)
+    assert error.startswith("LOADING")
+    assert error in others
+    assert last == b"PONG"
     assert Client(cluster)("GET count") is None
