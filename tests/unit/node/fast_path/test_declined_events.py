@@ -9,6 +9,7 @@ from tests.support.interleaved_cluster import Interleaved
 from tests.support.memory_cluster import encode
 
 from comity.node.fast_path.leader import Leader
+from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, KIND_REPORT
 from comity.protocols.raft.messages import CODEC, Append, AppendReply, Heartbeat, ReadIndex, ReadIndexReply
 from comity.replica import Committed
@@ -321,3 +322,111 @@ def test_step_that_causes_other_work_ends_with_a_turn(unchanged, monkeypatch, pa
     replace(monkeypatch, host, path, value)
     host.fast_path.replicas[0].send_replies()
     assert not host.context.on_fast_path
+
+
+def offer(cluster, host, text, before_sending=lambda: None):
+    """Pass a command to a node's fast path as the server does, and return the I/O of the step."""
+    host.set_time(cluster.now_ns, cluster.wall_ms, True)
+    host.client_input.on_chunks({cluster.clients[host]: encode(text.split())})
+    before_sending()
+    host.fast_path.after_client_input()
+    return cluster.outputs[host.config.node].take()
+
+
+def on_fast_path(cluster, role):
+    """Return the leader or the follower, ready to send its client's next command in a step."""
+    host = getattr(cluster, role)
+    for _ in range(2):  # The first read renews the ACL lease, which takes a turn.
+        cluster.ask(host, "GET k")
+        cluster.settle(1)
+    cluster.received(host.config.node, cluster.clients[host])
+    message = ReadIndex(cluster.term, 1) if role == "leader" else Heartbeat(cluster.term, 0, 0)
+    assert cluster.accepts(host, [core(message)])
+    cluster.outputs[host.config.node].take()
+    return host
+
+
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_command_is_sent_in_a_step(cluster, role):
+    host = on_fast_path(cluster, role)
+    assert offer(cluster, host, "INCR k").frames
+    assert host.context.on_fast_path
+
+
+@pytest.mark.parametrize("command", ["INCR k", "GET k"])
+def test_deposed_leader_takes_no_step_for_a_command(cluster, command):
+    host = on_fast_path(cluster, "leader")
+    host.fast_path.on_frame(cluster.follower.config.node, [core(Heartbeat(cluster.term + 1, 0, 0))])
+    host.turn()
+    last = host.default.core.log.last
+    output = offer(cluster, host, command)
+    assert (output.wal_write, output.replies, host.default.core.log.last) == (None, [], last)
+    assert {peer for peer, _ in output.frames} <= {cluster.follower.config.node}
+
+
+@pytest.mark.parametrize(
+    ("path", "value", "is_entering"),
+    [
+        ("default.committed_entries", [Committed(99, 1, COMMAND, b"")], False),
+        ("default.reads.awaiting_apply", [(99, 0, [])], False),
+        ("jobs.needs_tick", True, False),
+        ("clients.plain_replies", [(99, b"+OK\r\n")], False),
+        ("context.background_due", True, False),
+        ("context.dirty_groups", {0: None, 1: None}, False),
+        ("context.timers.cached_deadline_ns", 0, False),
+        ("scripts.committer.dirty_groups", True, True),
+    ],
+)
+def test_command_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, path, value, is_entering):
+    host = on_fast_path(cluster, "follower")
+    host.context.on_fast_path = not is_entering
+    monkeypatch.setattr(type(host.scripts), "has_pending_work", False)
+    output = offer(cluster, host, "INCR k", partial(replace, monkeypatch, host, path, value))
+    assert not (output.frames or host.context.on_fast_path)
+    assert 0 in host.context.dirty_groups
+
+
+@pytest.mark.parametrize(
+    ("path", "value"),
+    [("context.frames", {3: []}), ("context.background_due", True), ("clients.has_work", True)],
+)
+def test_input_that_causes_work_outside_the_groups_ends_with_a_turn(unchanged, monkeypatch, path, value):
+    host = unchanged.follower
+    assert unchanged.accepts(host, [core(Heartbeat(unchanged.term, 0, 0))])
+    replace(monkeypatch, host, path, value)
+    host.fast_path.after_client_input()
+    assert not host.context.on_fast_path
+
+
+@pytest.mark.parametrize("is_abandoned", [False, True])
+def test_entry_that_a_read_index_commits_is_applied_before_any_read(cluster, is_abandoned):
+    host, cluster.writes_at_once = on_fast_path(cluster, "follower"), True
+    raft = host.default.core
+    cluster.ask(cluster.leader, "INCR k")
+    assert cluster.accepts(host, list(cluster.pending.pop((host.config.node, cluster.leader.config.node))))
+    assert offer(cluster, host, "GET k").frames
+    if is_abandoned:
+        host.default.reads.retry_round(cluster.now_ns + ROUND_TIMEOUT_NS)
+    reply = ReadIndexReply(cluster.term, raft.read_index.batch_id, raft.log.commit + 1, False)
+    assert not cluster.accepts(host, [core(reply)])
+    assert not cluster.outputs[host.config.node].take().replies
+    replies = [data for _, data in host.turn().replies]
+    assert host.default.machine.applied == reply.index
+    assert replies == ([] if is_abandoned else [b"$1\r\n3\r\n"])
+
+
+@pytest.mark.parametrize(
+    ("path", "value"),
+    [
+        ("default.core.read_index.waiting_reads", [99]),
+        ("default.committed_entries", [Committed(99, 1, COMMAND, b"")]),
+    ],
+)
+def test_read_index_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, path, value):
+    host = on_fast_path(cluster, "follower")
+    assert offer(cluster, host, "GET k").frames
+    raft = host.default.core
+    replace(monkeypatch, host, path, value)
+    reply = ReadIndexReply(cluster.term, raft.read_index.batch_id, raft.log.commit, False)
+    assert not cluster.accepts(host, [core(reply)])
+    assert not cluster.outputs[host.config.node].take().replies
