@@ -80,11 +80,8 @@ class Comparison:
         # Valkey 9.1 finds no last entry for `XREAD +` once the entry with the last ID is gone.
         without = self._missing | random.pick(({"XREAD +"}, {"XREAD +"}, {"XDEL", "XSETID"}))
         if features.transactions or features.scripts or features.functions:
-            without |= {
-                "PFCOUNT"
-            }  # Valkey stores the count, which WATCH and read-only scripts see as a write.
-        if features.large and features.scale > SCALES[0]:
-            without |= {"LCS"}  # comity has a lower limit on the product of the two lengths.
+            # Valkey stores the count, which WATCH and read-only scripts see as a write.
+            without |= {"PFCOUNT"}
         if features.expiring:
             without |= {"DBSIZE"}  # It counts expired keys until they are reclaimed.
         if features.users:

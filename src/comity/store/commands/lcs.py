@@ -12,30 +12,42 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.replies import bulk
 from comity.store.values.value import Value
 
-MAX_BYTE_PAIRS = 4 << 20
-"""The limit on the product of the two lengths, since every pair of bytes is compared."""
+MAX_BYTE_PAIRS = 128 << 20
+"""The limit on the product of the two lengths, as in Redis with its default settings."""
+MAX_BYTES = 1 << 20
+"""The limit on the sum of the two lengths, unless their product is within `OLD_MAX_BYTE_PAIRS`."""
+OLD_MAX_BYTE_PAIRS = 4 << 20
+"""The limit on the product before format 10."""
 
-PAIRS_PER_VISIT = 8
-"""Comparing this many byte pairs counts as scanning one key, towards a log entry's work limit."""
+PAIRS_PER_VISIT, OLD_PAIRS_PER_VISIT = 1024, 8
+"""Comparing this many byte pairs counts as scanning one key, from format 10 on and before it."""
 
 Match = tuple[int, int, int]
 """(last index in the first string, last index in the second, length)."""
 
 
-def _lcs_length_table(left: bytes, right: bytes) -> list[list[int]]:
-    """Return the table of LCS lengths for every pair of prefixes."""
-    rows = [[0] * (len(right) + 1)]
+def _length_table(left: bytes, right: bytes) -> list[bytes]:
+    """Return the table of LCS lengths, with a row for each prefix of `left`. A row's bit is 0 at each byte of
+    `right` that makes the LCS longer (Crochemore et al., "A fast and practical bit-vector algorithm for the
+    longest common subsequence problem", 2001).
+    """
+    backwards, size = right[::-1], (len(right) + 7) // 8
+    places = {
+        byte: int(backwards.translate(b"0" * byte + b"1" + b"0" * (255 - byte)), 2)
+        for byte in {*left} & {*right}
+    }
+    row = ones = (1 << len(right)) - 1
+    rows = [row.to_bytes(size, "little")]
     for byte in left:
-        above, row, last = rows[-1], [0], 0
-        for place, other in enumerate(right):
-            last = above[place] + 1 if byte == other else max(above[place + 1], last)
-            row.append(last)
-        rows.append(row)
+        matched = row & places.get(byte, 0)
+        row = ((row + matched) | (row - matched)) & ones
+        rows.append(row.to_bytes(size, "little"))
     return rows
 
 
-def _matching_runs(left: bytes, right: bytes, rows: list[list[int]]) -> list[Match]:
-    """Backtrack through the table and return the matching runs, last first."""
+def _matching_runs(left: bytes, right: bytes) -> list[Match]:
+    """Backtrack through the table of lengths and return the matching runs, last first."""
+    rows = _length_table(left, right)
     at, other = len(left), len(right)
     found: list[Match] = []
     size = 0
@@ -47,11 +59,20 @@ def _matching_runs(left: bytes, right: bytes, rows: list[list[int]]) -> list[Mat
         if size:
             found.append((at + size - 1, other + size - 1, size))
             size = 0
-        if rows[at - 1][other] > rows[at][other - 1]:
-            at -= 1
-        else:
+        if rows[at][(other - 1) >> 3] >> ((other - 1) & 7) & 1:
             other -= 1
+        else:
+            at -= 1
     return [*found, (at + size - 1, other + size - 1, size)] if size else found
+
+
+def _charge(ctx: CommandContext, left: bytes, right: bytes) -> None:
+    """Count the work of comparing two strings, or raise `LimitError` if they are too long."""
+    pairs, size = (len(left) + 1) * (len(right) + 1), len(left) + len(right)
+    is_old = ctx.format < WITH_CORRECTED_REPLIES
+    if pairs > (OLD_MAX_BYTE_PAIRS if is_old or size > MAX_BYTES else MAX_BYTE_PAIRS):
+        raise LimitError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
+    ctx.charge_visits(pairs // OLD_PAIRS_PER_VISIT if is_old else pairs // PAIRS_PER_VISIT + size)
 
 
 def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -78,14 +99,11 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     left, right = (ctx.get(key) or b"" for key in args[1:3])
     if wants_length and wants_places:
         raise CommandError(b"ERR If you want both the length and indexes, please just use IDX.")
-    pairs = (len(left) + 1) * (len(right) + 1)
-    if pairs > MAX_BYTE_PAIRS:
-        raise LimitError(b"ERR Insufficient memory, transient memory for LCS exceeds proto-max-bulk-len")
-    ctx.charge_visits(pairs // PAIRS_PER_VISIT)
-    rows = _lcs_length_table(left, right)
+    _charge(ctx, left, right)
+    matches = _matching_runs(left, right)
+    length = sum([size for _, _, size in matches])
     if wants_length:
-        return number(rows[-1][-1])
-    matches = _matching_runs(left, right, rows)
+        return number(length)
     if not wants_places:
         return bulk(b"".join(left[end - size + 1 : end + 1] for end, _, size in reversed(matches)))
     shown = []
@@ -93,7 +111,7 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
         if size >= min_length:
             places = [array([number(last - size + 1), number(last)]) for last in (end, other)]
             shown.append(array([*places, number(size)] if with_length else places))
-    fields = [(bulk(b"matches"), array(shown)), (bulk(b"len"), number(rows[-1][-1]))]
+    fields = [(bulk(b"matches"), array(shown)), (bulk(b"len"), number(length))]
     return mapping(fields, ctx.protocol)
 
 
