@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.commands.arguments import integer, syntax_error
 from comity.store.context import TOO_LONG, CommandContext
@@ -60,12 +60,16 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ctx.null
     # Encoding a collection takes much longer for each byte than encoding a string.
     limit = _max_dump_bytes(ctx) if cell[0].__class__ is bytes else MAX_DUMP_BYTES
-    if len(cell[0]) > limit:
+    # The cached size of a collection depends on when this replica loaded it, so the payload's is counted.
+    counts_payload = cell[0].__class__ is Value and ctx.format >= WITH_WHOLE_REQUESTS
+    if (cell[0].recompute_sizes() if counts_payload else len(cell[0])) > limit:
         raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
-    ctx.charge_visits(len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
+    ctx.charge_visits(0 if counts_payload else len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
     is_stream = cell[0].__class__ is Value and cell[0].kind is STREAM
     flavor = FLAVOR if ctx.format >= WITH_DATABASES else None
     data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms, flavor)
+    if counts_payload:
+        ctx.add_finished_work(0, len(data) // CHECKSUM_BYTES_PER_VISIT)
     if len(data) > limit:
         raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
     if data[0] == FLAVOR.field_ttl_type:
