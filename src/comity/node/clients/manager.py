@@ -548,8 +548,11 @@ class ClientManager:
         connection.covered_reads, connection.is_plain = 0, False
         whole, connection.original_command = connection.original_command, None
         if not (connection.closed or connection.closing):
-            at = connection.requeued_count
-            for command in commands if whole is None else [whole]:
+            at, commands = connection.requeued_count, commands if whole is None else [whole]
+            if not (connection.is_uncounted or connection.is_subrequest):
+                self.stats.add_calls(commands, -1)
+                self.monitor.on_requeued(commands)
+            for command in commands:
                 connection.queue.insert(at, command)
                 at += 1
             if first:

@@ -215,3 +215,25 @@ def test_transaction_with_too_many_key_ranges_has_no_effect(adds_key):
     commands = [words("INCR counter"), *[write] * adds_key, *[words("COMITY.RANGE a z")] * 6]
     assert b"replies of a transaction can have at most" in replica.run(encode_exec([], commands))[0]
     assert replica.machine.read([words("EXISTS counter")], 2) == [b":0\r\n"]
+
+
+def test_dump_counts_the_same_work_on_a_replica_that_has_restarted():
+    one = Replica(Log())
+    one.run(words("RPUSH list a"), [b"RPUSH", b"list", b"x" * 1000])
+    restarted = Replica(one.log)
+    restarted.catch_up()
+    restarted.flush()
+    restarted.sync()
+    restarted.crash()
+    one.run(words("DUMP list"))
+    restarted.catch_up()
+    assert one.machine.visited_bytes == restarted.machine.visited_bytes
+
+
+def test_command_that_is_carried_over_is_monitored_and_counted_once():
+    cluster = started(TIGHT)
+    client, monitor = Client(cluster, 2), Client(cluster, 2)
+    assert monitor("MONITOR") == b"OK"
+    client.pipeline(*[text for n in range(5) for text in (f"SETRANGE new{n} 999 x", "INCR counter")])
+    assert len(monitor.receive(11, within_ms=100)) == 10
+    assert b"cmdstat_incr:calls=5," in client("INFO commandstats")
