@@ -22,11 +22,8 @@ external backend (`engine`), which `KEYSPACE EXPLAIN` states.
 """
 
 NOTES = """\
-- A node sends keyspace notifications only for the shards that it holds. If some node does not hold a shard, \
-that is reported in the same way.
-- A command that reads keys of one shard to write another, such as `RENAME`, `LMOVE` or a script, is \
-replicated as its result. Its notifications are `restore`, `set` or `del`, instead of the command's own.
-- Where a node cannot observe changes to a key, `CLIENT TRACKING` invalidates the key as soon as it is read.
+- Keyspace notifications have [limitations](../developing/pubsub.md#limitations). If some node does not hold \
+a shard, that is reported in the same way.
 - The `volatile-*` eviction policies are supported in the same modes as `noeviction`. See \
 [how the limit applies](../developing/caching.md).
 

@@ -81,14 +81,9 @@ _DIFFERENCES = """\
 
 ### Multi-key commands
 
-The keys of one command can be in different keyspaces or shards. Keys of one keyspace that have the same hash
-tag, such as `{7}:a` and `{7}:b`, are in the same shard when the keyspace is partitioned by hash.
-
-- `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK` run separately on each shard, so they are not atomic across
-  shards. `-INDETERMINATE` means that the command was executed on some of the keys.
-- Commands that must be atomic (`MSET`, `RENAME`, `MULTI`, scripts) run as a slower
-  [cross-shard transaction](../concepts/transactions.md).
-- The commands of a pipeline go to all shards in parallel. Commands on the same key keep their order.
+The keys of one command can be in different keyspaces or shards. `MGET`, `EXISTS`, `TOUCH`, `DEL` and `UNLINK`
+run separately on each shard, and other commands as a [cross-shard transaction](../concepts/transactions.md).
+The commands of a pipeline go to all shards in parallel. Commands on the same key keep their order.
 
 ### Listing keys
 
@@ -98,7 +93,8 @@ tag, such as `{7}:a` and `{7}:b`, are in the same shard when the keyspace is par
   numbers. During a rolling upgrade from format 8 or earlier, they have 64 bits until it is finalized.
 - `SCAN 0` without `COUNT` examines 128 keys, so it returns a small database in one call. `HSCAN`, `SSCAN` and
   `ZSCAN` return a collection of up to 512 elements and 80 kB in one call, whatever the `COUNT`.
-- `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot.
+- `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot. Inside `MULTI`, they
+  cover only `default`, which must then have one shard.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
   the same pattern for every `SCAN` of an iteration.
 - `SCAN` can miss keys while their keyspace changes its replication mode. `DBSIZE` can count keys twice just
@@ -112,22 +108,16 @@ tag, such as `{7}:a` and `{7}:b`, are in the same shard when the keyspace is par
 - `KEYSPACE INFO name` reports in `keys` how many keys the node stores. In leaderless keyspaces the count is
   an estimate above 2,000 keys, and `keys_exact` is then false.
 
-### Expiration and deletion
+### Expiration
 
-- `DBSIZE` counts expired keys until they are reclaimed. No other command sees them. Setting an expiration
-  time in the past deletes the key immediately.
 - In `paxos`, `quorum` and `gossip` keyspaces, expired keys and hash fields are reclaimed in the background,
   starting two seconds after they expire by the clocks of a majority of the replicas. `gossip` waits until
   every replica is reachable, and `quorum` keeps a tombstone for `tombstone_grace_ns`. Reclaiming needs
   cluster format version 8 and pauses during a migration.
-- `FLUSHDB` spares named keyspaces, and so does `FLUSHALL` unless `flushall-keyspaces` is `yes`.
 
 ### Other differences
 
-- Values, keys, patterns and replies have [size limits](limits.md).
-- In a transaction, commands without keys apply to `default`, which must then have only one shard.
-- `WATCH` on a missing key can abort a transaction that Redis would execute. This happens if, before `EXEC`,
-  a client flushes the keyspace or deletes another key in the same one of 1,024 hash buckets.
+- [Guarantees](../concepts/guarantees.md#exceptions) lists those of `WATCH`, `DBSIZE` and the flushes.
 - `INCRBYFLOAT` uses 80-bit extended precision on every platform, as Redis does on x86-64.
 """
 
