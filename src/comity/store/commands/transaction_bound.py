@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.store import replies
+from comity.store.batches import INTERNAL_COMMAND_PREFIX
 from comity.store.commands.ranges import MAX_REPLY_BYTES
 from comity.store.context import CommandContext
 from comity.store.scripts.hard_limits import REPLIES_TOO_LARGE
@@ -34,12 +35,13 @@ MIN_BYTES_PER_VISIT = 8
 """No other command counts more than one visit for this many bytes of its keys."""
 
 
-def limit_rejection(ctx: CommandContext, commands: Sequence[list[bytes] | bytes], size: int) -> bytes:
+def limit_rejection(ctx: CommandContext, queued: Sequence[list[bytes] | bytes], size: int) -> bytes:
     """Return the error reply if a transaction whose arguments have `size` bytes would exceed a hard limit.
 
     A trial that succeeds does not count as work of the log entry. The recorded size of a collection is only
     an estimate, so one replica may skip a trial that another runs.
     """
+    commands = [args for args in queued if args and not isinstance(args, bytes)]
     work = ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent
     if ctx.ordered_index is not None and _lists_too_much(ctx, commands):
         ctx.is_budget_spent = True
@@ -47,18 +49,18 @@ def limit_rejection(ctx: CommandContext, commands: Sequence[list[bytes] | bytes]
     ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent = work
     if not _may_exceed_limits(ctx, commands, size):
         return b""
+    # An overlay shares the client sessions, which internal commands change. The real run may forbid those.
+    commands = [args for args in commands if not args[0].upper().startswith(INTERNAL_COMMAND_PREFIX)]
     rejection: bytes = ctx.speculate(ctx, commands, ctx.now_ms, ctx.index).rejection
     if not rejection:
         ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent = work
     return rejection
 
 
-def _lists_too_much(ctx: CommandContext, commands: Sequence[list[bytes] | bytes]) -> bool:
+def _lists_too_much(ctx: CommandContext, commands: list[list[bytes]]) -> bool:
     """Return whether the replies to COMITY.RANGE may be too large. An overlay cannot execute that command."""
     room, added_bytes = ctx.limits.answer_bytes, 0
     for args in commands:
-        if isinstance(args, bytes) or not args:
-            continue
         if args[0].upper() != b"COMITY.RANGE":
             added_bytes += sum(map(len, ctx.keys_in(args, ctx.format)))
         elif room <= 0:
@@ -68,14 +70,12 @@ def _lists_too_much(ctx: CommandContext, commands: Sequence[list[bytes] | bytes]
     return False
 
 
-def _may_exceed_limits(ctx: CommandContext, commands: Sequence[list[bytes] | bytes], size: int) -> bool:
+def _may_exceed_limits(ctx: CommandContext, commands: list[list[bytes]], size: int) -> bool:
     """Return False if a transaction whose arguments have `size` bytes is certainly within the hard limits."""
     room = min(ctx.limits.answer_bytes // 2, MIN_BYTES_PER_VISIT * ctx.limits.visited_per_request)
     # The most that earlier commands can have added to one key.
     added_bytes, added_count = size, sum(map(len, commands))
     for args in commands:
-        if isinstance(args, bytes) or not args:
-            continue
         name = args[0].upper()
         if name in _COST_OF_ARGUMENTS or (name == b"SET" and len(args) == 3):
             continue

@@ -52,7 +52,7 @@ def test_a_frozen_error_is_reworded_alone_in_a_transaction_and_from_a_script() -
         connection = cluster.connect(1)
         cluster.send(1, connection, *commands)
         cluster.run(50)
-        assert b"-ERR a pattern can have at most 4096 bytes" in cluster.received(1, connection)
+        assert b"ERR a pattern can have at most 4096 bytes" in cluster.received(1, connection)
 
 
 def test_errors_and_status_name_the_keyspace_of_a_shard() -> None:

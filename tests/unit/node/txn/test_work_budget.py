@@ -8,8 +8,11 @@ from tests.support.memory_cluster import Cluster
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import FIRST, Formats
+from comity.store.batches import decode_batch
+from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.change_feed import ChangeFeed
 from comity.store.commands.transactions import encode_exec
+from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.types import elements
 
@@ -237,3 +240,11 @@ def test_command_that_is_carried_over_is_monitored_and_counted_once():
     client.pipeline(*[text for n in range(5) for text in (f"SETRANGE new{n} 999 x", "INCR counter")])
     assert len(monitor.receive(11, within_ms=100)) == 10
     assert b"cmdstat_incr:calls=5," in client("INFO commandstats")
+
+
+def test_trial_of_a_transaction_does_not_run_internal_commands():
+    machine = ByzantineStateMachine(7, MemoryEngine(), StoreLimits(), (1, 1), ChangeFeed())
+    command = encode_exec([], [words("COMITY.KEEP victim 2 reply"), words("SETBIT bits 1 1"), []])
+    (answer,) = machine.apply_block(1, 1, 1000, [decode_batch(Log().batch([command]))], 10)
+    assert answer.replies[0].startswith(b"*3\r\n-ERR unknown command")
+    assert machine.stats()["clients"] == 0
