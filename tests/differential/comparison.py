@@ -90,6 +90,8 @@ class Comparison:
             features = replace(features, listings=False, flushes=False, swaps=False, maxmemory=False)
             # Without further arguments, Valkey 9.1 runs these for a user who may not write the key.
             without |= {"PFMERGE", "HGETEX"}
+            # comity denies these patterns when it queues the command, and Valkey when it runs it.
+            without |= {"SORT GET", "SORT BY", "SORT_RO GET", "SORT_RO BY"}
         if features.maxmemory:
             # The servers count memory differently. They agree that one byte is less than a key that stays.
             features = replace(features, memory_limits=(1,), flushes=False)
