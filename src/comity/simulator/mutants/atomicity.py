@@ -10,6 +10,7 @@ import hiredis
 
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.dispatch import catalogue_lease
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.base import GroupHandle
@@ -105,5 +106,6 @@ MUTANTS = (
         "A node runs a function without knowing that its copy of the library is current",
         "FCALL runs the library of the last FUNCTION LOAD that has replied",
         (CatalogueLease, "is_valid", always(True)),
+        (catalogue_lease, "EXPIRY_WAIT_NS", 0),
     ),
 )

@@ -58,7 +58,7 @@ class Observer:
                 return f"node {host.context.node} cannot write to its disk"
             if host.long_scripts.running or host.context.script_rejections:
                 return f"node {host.context.node} runs a script or holds writes"
-            if any(proxy.requests for proxy in host.router.proxies.values()):
+            if not all(proxy.idle for proxy in host.router.proxies.values()):
                 return f"node {host.context.node} waits for another node's reply"
         applied = []
         for number, found in self._replicas():

@@ -172,7 +172,8 @@ class _RoundPlanner:
         sessions = [self._session(generator, 10 if migrates else 4) for generator in self._generators]
         if not migrates and stream.chance(self._stampedes):
             # Instances of one application do the same at the same time.
-            same = replace(sessions[0], steps=sessions[0].steps[:3])
+            watching = [step for each in sessions for step in each.steps if getattr(step, "watched", ())]
+            same = replace(sessions[0], steps=(*watching[:3], *sessions[0].steps)[:3])
             sessions = [replace(same, node=stream.pick((same.node, each.node))) for each in sessions]
         if self._probes and not self._is_full:
             sessions += [replace(stream.pick(probes.BESIDE), node=stream.pick(self._nodes)) for _ in range(2)]
