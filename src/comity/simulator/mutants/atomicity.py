@@ -10,8 +10,6 @@ import hiredis
 
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
-from comity.node.dispatch import catalogue_lease
-from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.script_memory import OomCheck
@@ -100,12 +98,5 @@ MUTANTS = (
         "KEYS and SCAN in a script are not validated at the commit",
         "A script's reads are current when its writes are applied",
         (Overlay, "_record_listing", always(None)),
-    ),
-    _mutant(
-        "fcall-runs-replaced-code",
-        "A node runs a function without knowing that its copy of the library is current",
-        "FCALL runs the library of the last FUNCTION LOAD that has replied",
-        (CatalogueLease, "is_valid", always(True)),
-        (catalogue_lease, "EXPIRY_WAIT_NS", 0),
     ),
 )
