@@ -145,7 +145,14 @@ def _stream_info(words: Words, reply: Reply) -> Reply:
             items[at] = item._replace(items=tuple(_hide(each, len(each.items) - 2) for each in item.items))
         else:
             items[at] = _stream_info(words, item)
-    return reply._replace(items=tuple(items))
+    return _with_sorted_map(words, reply._replace(items=tuple(items)))
+
+
+def _with_sorted_map(words: Words, reply: Reply) -> Reply:
+    if reply.kind != "%":
+        return reply
+    pairs = sorted(zip(reply.items[::2], reply.items[1::2], strict=True))
+    return reply._replace(items=tuple(item for pair in pairs for item in pair))
 
 
 def _with_plain_scores(reply: Reply) -> Reply:
@@ -211,6 +218,7 @@ ALLOWED = (
         lambda words, got, wanted: b"*" in words and got.kind == wanted.kind,
         "The clock chooses the ID for `*`.",
     ),
+    Difference("LCS XINFO", _after(_with_sorted_map), "The order of a RESP3 map is unspecified."),
     Difference("XPENDING", _after(_without_idle_times), "The clock decides how long an entry has been idle."),
     Difference("XREADGROUP", _after(_without_claim_times), "The same holds for the idle times of CLAIM."),
     Difference(

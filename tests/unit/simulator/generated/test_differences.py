@@ -38,6 +38,8 @@ def encoded(text: str) -> bytes:
         ("XINFO GROUPS k", "*1,*2,+lag,:1", "*1,*2,+lag,:4", False),
         ("ZSCORE k a", "$3,0.1", "$19,0.10000000000000001", True),
         ("ZSCORE k a", "$3,0.1", "$19,0.10000000000000002", False),
+        ("LCS a b IDX", "%2,+a,:1,+b,:2", "%2,+b,:2,+a,:1", True),
+        ("LCS a b IDX", "*4,+a,:1,+b,:2", "*4,+b,:2,+a,:1", False),
         ("GET k", "$-1", "*-1", False),
         ("GET k", "-ERR one wording", "-ERR another", True),
         ("GET k", "-ERR too much work", "-WRONGTYPE", False),
