@@ -354,8 +354,10 @@ def test_command_is_sent_in_a_step(cluster, role):
 
 
 @pytest.mark.parametrize("command", ["INCR k", "GET k"])
-def test_deposed_leader_takes_no_step_for_a_command(cluster, command):
+def test_deposed_leader_takes_no_step_for_a_command(cluster, monkeypatch, command):
     host = on_fast_path(cluster, "leader")
+    monkeypatch.setattr(Leader, "has_other_work", lambda _: False)
+    monkeypatch.setattr(Leader, "send_pending", lambda _: pytest.fail("the replica is no longer the leader"))
     host.fast_path.on_frame(cluster.follower.config.node, [core(Heartbeat(cluster.term + 1, 0, 0))])
     host.turn()
     last = host.default.core.log.last
@@ -382,7 +384,7 @@ def test_command_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, pat
     host.context.on_fast_path = not is_entering
     monkeypatch.setattr(type(host.scripts), "has_pending_work", False)
     output = offer(cluster, host, "INCR k", partial(replace, monkeypatch, host, path, value))
-    assert not (output.frames or host.context.on_fast_path)
+    assert (output.frames, host.context.on_fast_path) == ([], False)
     assert 0 in host.context.dirty_groups
 
 
