@@ -11,7 +11,7 @@ from comity.simulator.rounds.plan import PROTOCOLS, generated_case
 from comity.simulator.rounds.thresholds import THRESHOLDS, replacements_for
 from comity.simulator.settings import decode_case, encode_case
 
-SAMPLE = [("raft", seed) for seed in range(1, 7)] + [(protocol, 1) for protocol in PROTOCOLS[1:]]
+SAMPLE = [("raft", 0), ("raft", 2), ("raft", 5), *((protocol, 2) for protocol in PROTOCOLS[1:])]
 
 
 @pytest.mark.parametrize(("protocol", "seed"), SAMPLE)

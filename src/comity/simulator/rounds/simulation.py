@@ -174,7 +174,7 @@ class RoundsSimulation(Simulation):
         """Return the command for which a client's node keeps it waiting without a timeout, if it does."""
         host = self.cluster.processes[client.node].host
         waiter = host.blocked_clients.waiters.get(client.connection) if host else None
-        if waiter is None or waiter.deadline_ns < NEVER:
+        if waiter is None or waiter.deadline_ns < NEVER or not waiter.found_nothing:
             return None
         return Request([waiter.args], waiter.request.connection.database)
 
