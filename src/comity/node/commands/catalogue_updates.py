@@ -15,7 +15,7 @@ from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest,
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
-from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.dispatch.catalogue_lease import PATIENCE_NS, CatalogueLease
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import FORMAT_TOO_OLD
@@ -59,6 +59,8 @@ class CatalogueUpdates:
             return FORMAT_TOO_OLD
         if begun is None and holds(self.control.catalogue):
             return answer
+        # After a long wait for the lease, the change still needs time to take effect.
+        waited_ns = min(self.lease.waited_ns, PATIENCE_NS)
 
         def begin(done: Callable[[bytes], None]) -> None:
             """Check the external backend, if there is one, and then propose the edit."""
@@ -70,7 +72,7 @@ class CatalogueUpdates:
                     done(reply)
 
             def change(_: object = None) -> None:
-                self.control.change(edit, what, holds, on_result, begun, refused)
+                self.control.change(edit, what, holds, on_result, begun, refused, waited_ns)
 
             def failed(error: Exception) -> None:
                 done(resp.error(f"ERR cannot use the external backend at {url}: nothing was done: {error}"))

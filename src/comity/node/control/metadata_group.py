@@ -144,11 +144,13 @@ class MetadataGroup:
         done: Callable[[bytes], None],
         has_started: Callable[[Catalogue], bool] | None = None,
         failure_reason: Callable[[Catalogue], str] = lambda _: "",
+        waited_ns: int = 0,
     ) -> None:
         """Apply `edit` to the catalogue, retrying on conflicts.
 
         `done` receives the reply once the change has taken effect, failed or timed out. `description` names
-        the change in the timeout error. The other arguments are described in `PendingChange`.
+        the change in the timeout error, and `waited_ns` is the part of the deadline that has passed already.
+        The other arguments are described in `PendingChange`.
         """
         if len(self.pending_changes) >= MAX_PENDING_CHANGES:
             done(
@@ -159,7 +161,7 @@ class MetadataGroup:
             )
             return
         now_ns = self.context.now_ns
-        deadline_ns = now_ns + self.context.bounds.request_deadline_ns
+        deadline_ns = now_ns - waited_ns + self.context.bounds.request_deadline_ns
         change = PendingChange(
             edit,
             description,

@@ -56,6 +56,8 @@ class CatalogueLease(Commands):
     """The callbacks that wait for a time, with that time."""
     _resumed: Connection | None = None
     """The connection whose node command has finished waiting and is about to run."""
+    waited_ns: int = 0
+    """How long the node command that is running has waited for the lease. It counts toward its deadline."""
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.CATALOGUE_LEASE, self._on_timer)
@@ -181,11 +183,12 @@ class CatalogueLease(Commands):
         resumed, self._resumed = self._resumed, None
         if connection is resumed or self.is_valid():
             return handler(connection, args)
-        info = self.admission.command_index.by_name[args[0].upper()]
+        info, began_ns = self.admission.command_index.by_name[args[0].upper()], self.context.now_ns
 
         def run() -> bytes | None:
-            self._resumed = connection
-            return self.run_local(connection, info, args)
+            self._resumed, self.waited_ns = connection, self.context.now_ns - began_ns
+            reply, self.waited_ns = self.run_local(connection, info, args), 0
+            return reply
 
         self.defer(connection, info, args, run, is_required)
         return None

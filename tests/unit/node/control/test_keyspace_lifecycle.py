@@ -10,6 +10,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.node import NodeLimits
+from comity.node.dispatch.catalogue_lease import PATIENCE_NS
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
 from comity.replica import Record
@@ -94,7 +95,8 @@ def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> 
     connection = cluster.connect(leader)
     cluster.send(leader, connection, ("KEYSPACE", "CREATE", "k"))
     cluster.run(cluster.bounds.request_deadline_ns // 1_000_000 + 100)
-    assert cluster.received(leader, connection).startswith(b"-")
+    assert cluster.received(leader, connection).startswith(b"-INDETERMINATE")
+    cluster.run(PATIENCE_NS // 1_000_000)  # The write was proposed only after the wait for the lease.
     host = cluster.hosts[leader]
     assert host.default.oldest_ns() > cluster.now_ns
     assert not host.default.writes.inflight_batches
