@@ -5,7 +5,15 @@ from __future__ import annotations
 import pytest
 
 from comity.simulator.generate import run_case
-from comity.simulator.generated.steps import Command, LoadFunctions, Pipeline, Step, command
+from comity.simulator.generated.steps import (
+    Command,
+    LoadFunctions,
+    Pipeline,
+    Script,
+    Step,
+    Transaction,
+    command,
+)
 from comity.simulator.settings import Case, Round, Session, Settings
 
 SHARDED = "KEYSPACE ALTER default SHARDS 3"
@@ -50,3 +58,8 @@ def test_proxied_fetch_survives_the_end_of_a_turns_read_budget() -> None:
 def test_flushall_waits_for_a_swap() -> None:
     flushes = (Pipeline(commands("FLUSHALL;" * 20)),)
     check("", commands("SWAPDB 0 1; SWAPDB 0 1"), flushes, flushes)
+
+
+def test_watch_sees_a_key_that_a_cross_shard_script_creates_and_deletes() -> None:
+    script = Script(commands("SADD t:e a; DEL t:e"), ("t:e", "other"))
+    check(KEYSPACE, (Transaction(commands("PING"), ("t:e",), (script,)),))

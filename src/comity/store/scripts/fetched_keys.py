@@ -211,7 +211,8 @@ class OutcomeRecorder:
             if cell is None:
                 commands = []
             elif cell[0] is None or 0 < cell[2] <= overlay.now_ms:
-                commands = copy_commands(key, None)
+                # A key that was created and deleted again has changed for those who watch it.
+                commands = [*([] if read[1] else [[b"SET", key, b""]]), *copy_commands(key, None)]
             elif key in senders and senders[key].is_tracking(cell[0]):
                 commands = senders[key].commands(key, cell[0], cell[2])
             else:
