@@ -95,7 +95,18 @@ def test_mixed_run_upgrades_and_finalizes_every_node(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
     code, out = run(
-        capsys, "--mixed", "--seeds", "2", "--nodes", "3", "--seconds", "3", "--jobs", "1", "--json"
+        capsys,
+        "--mixed",
+        "--no-generated",
+        "--seeds",
+        "2",
+        "--nodes",
+        "3",
+        "--seconds",
+        "3",
+        "--jobs",
+        "1",
+        "--json",
     )
     faults = json.loads(out)["faults"]
     assert code == exit_codes.HELD

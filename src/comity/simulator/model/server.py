@@ -287,9 +287,13 @@ class _Execution:
         store = self._store(self._database)
         for word in words[1:]:
             self._load((self._database, word))
-        existing = [word for word in words[1:] if store.cell(word)]
+        existing = {word: cell for word in words[1:] if (cell := store.cell(word))}
         store.set_protocol(self._protocol)
+        latest_ms = self._rules.latest_ms
+        if name.startswith(b"X") and not any(0 < cell[2] <= latest_ms for cell in existing.values()):
+            store.now_ms = latest_ms  # No entry may seem to have been delivered in the future.
         reply = execute(store, words)
+        store.now_ms = self._rules.earliest_ms
         for word in words[1:]:
             cell = store.cell(word)
             if cell[1] == _WRITTEN if cell else word in existing:
