@@ -22,7 +22,6 @@ CAUSES = {
     allowed.MIGRATION: "keys migrate",
     allowed.SHARDS: "a database has several shards or keyspaces",
     allowed.DATABASES: "several databases are in use",
-    allowed.PROXIES: "the node has no replica",
     allowed.KILLS: "a script runs long or is killed",
     allowed.RESTARTS: "the node has restarted or missed messages",
     allowed.CONTENTION: "conflicts outlast the request deadline",

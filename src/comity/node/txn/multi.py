@@ -23,7 +23,7 @@ from comity.node.dispatch.databases import CATALOGUE_ERRORS, Databases
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import keys_read
-from comity.node.groups.base import GroupHandle
+from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import FORMAT_TOO_OLD, HELD, MOVED, OVERLOADED, TRANSIENT_PREFIXES
 from comity.node.txn.coordinator import TxnCoordinator
@@ -286,7 +286,12 @@ class MultiExec(Commands):
         ):
             return resp.null_array(connection.protocol)
         group = self._owning_group(placed, watches)
-        if (once or group is self.router.multi_group_placeholder) and self.coordinator.is_enabled:
+        has_scripts = any(queued.runs_script for queued, _ in commands)
+        # Scripts run on this node, which must fetch their keys if it has no replica.
+        is_elsewhere = group is self.router.multi_group_placeholder or (
+            has_scripts and isinstance(group, RemoteGroup)
+        )
+        if (once or is_elsewhere) and self.coordinator.is_enabled:
             return self._execute_cross_shard(
                 connection, info, commands, databases, watches, requeue, b"\0".join(once)
             )
@@ -310,7 +315,7 @@ class MultiExec(Commands):
         if resolved is None:
             return self._too_large_error()
         versions = [(key, version, bucket) for (_, key), (version, bucket) in watches.items()]
-        if any(info.runs_script for info, _ in commands):
+        if has_scripts:
             if not isinstance(group, LocalReplica):
                 return SCRIPTS_NEED_REPLICA
             self.scripts.submit_transaction(connection, group, info, resolved, versions, requeue)

@@ -25,8 +25,6 @@ SHARDS = "shards"
 """A database has several groups."""
 DATABASES = "databases"
 """The clients use several databases."""
-PROXIES = "proxies"
-"""A node lacks a replica of a group."""
 KILLS = "kills"
 """An operator kills long scripts, or has lowered `busy-reply-threshold`."""
 RESTARTS = "restarts"
@@ -64,7 +62,6 @@ REFUSALS = (
     Refusal(b"CROSSSLOT Keys in request", (SHARDS,)),
     Refusal(b"cannot be in a transaction with CLIENT ONCE", (SHARDS,)),
     Refusal(b"CLIENT ONCE cannot store a reply that can differ", ()),
-    Refusal(b"must run on a replica", (PROXIES,)),
 )
 
 

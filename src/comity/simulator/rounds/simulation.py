@@ -209,7 +209,6 @@ class RoundsSimulation(Simulation):
         holds = {
             allowed.SHARDS: any(len(table.groups()) > 1 for table in tables),
             allowed.DATABASES: len(routers[0].tables) > 1,
-            allowed.PROXIES: any(router.proxies for router in routers),
         }
         return {cause for cause, is_true in holds.items() if is_true}
 

@@ -168,3 +168,17 @@ def test_proxied_pipeline_shares_log_entries_and_keeps_scripts_read_only():
     cluster.run(50)
     assert cluster.received(node, client).startswith(integers(range(1, 101)) + b"-ERR Write commands")
     assert machine.applied == before + 2
+
+
+def test_transaction_with_a_script_runs_on_a_node_without_a_replica():
+    cluster = settled_cluster(Cluster(3))
+    assert (
+        cluster.call(1, ("KEYSPACE", "CREATE", "q", "REPLICAS", 1, "NODES", 3), within_ms=5000) == b"+OK\r\n"
+    )
+    cluster.run(1000)
+    client, increment = cluster.connect(1), (*INCREMENT[:3], "q:n")
+    transaction = ("MULTI",), ("INCR", "q:n"), increment, ("EXEC",)
+    cluster.send(1, client, *transaction, ("WATCH", "q:n"), increment, *transaction, ("GET", "q:n"))
+    cluster.run(500)
+    replies = cluster.received(1, client).replace(b"+QUEUED\r\n", b"").replace(b"+OK\r\n", b"")
+    assert replies == b"*2\r\n" + integers([1, 2, 3]) + b"*-1\r\n$1\r\n3\r\n"
