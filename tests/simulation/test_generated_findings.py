@@ -14,6 +14,7 @@ from comity.simulator.generated.steps import (
     Transaction,
     command,
 )
+from comity.simulator.rounds.plan import generated_case
 from comity.simulator.settings import Case, Round, Session, Settings
 
 SHARDED = "KEYSPACE ALTER default SHARDS 3"
@@ -63,3 +64,7 @@ def test_flushall_waits_for_a_swap() -> None:
 def test_watch_sees_a_key_that_a_cross_shard_script_creates_and_deletes() -> None:
     script = Script(commands("SADD t:e a; DEL t:e"), ("t:e", "other"))
     check(KEYSPACE, (Transaction(commands("PING"), ("t:e",), (script,)),))
+
+
+def test_retries_behind_a_lock_do_not_keep_out_its_decision() -> None:
+    assert run_case(generated_case(341)).violation is None

@@ -90,7 +90,7 @@ def _environment(stream: SeededRng, duration_ms: int) -> tuple[Settings, tuple[F
         listeners=False,
         fast_path=fast_path,
         options={"eager_commit": False} if fast_path and stream.chance(0.7) else {},
-        bounds={"request_deadline_ns": stream.pick((1_400_000_000, 2_500_000_000))},
+        bounds={"request_deadline_ns": stream.pick((500_000_000, 2_500_000_000))},
     )
     chosen = suitable[: stream.between(0, MAX_FAULTS * duration_ms // 8000)]
     return settings, tuple(replace(each, duration_ms=min(each.duration_ms, MAX_FAULT_MS)) for each in chosen)

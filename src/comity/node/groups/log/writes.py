@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from functools import partial
 from itertools import chain
 from operator import attrgetter
@@ -23,6 +24,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan, parse_traceparent
+from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.replica.logged.core import LARGE_ENTRY_BYTES
 from comity.store.batches import FROZEN, batch_has_origin, encode_batch, encode_proposal
@@ -58,23 +60,23 @@ class BatchBuilder(msgspec.Struct, eq=False):
     requests: list[ClientRequest] = []
     size: int = 0
 
-    def remove_late(self, limit_ns: int) -> list[ClientRequest]:
-        """Remove and return the client requests that arrived at or before `limit_ns`."""
-        late: list[ClientRequest] = []
+    def remove(self, is_removed: Callable[[ClientRequest], bool]) -> list[ClientRequest]:
+        """Remove and return the client requests for which `is_removed` is true."""
+        removed: list[ClientRequest] = []
         runs: list[ClientRequest] = []
         commands: list[list[bytes]] = []
         position = 0
         for run in self.requests:
-            if run.arrived_ns <= limit_ns:
-                late.append(run)
+            if is_removed(run):
+                removed.append(run)
             else:
                 runs.append(run)
                 commands.extend(self.commands[position : position + run.count])
             position += run.count
-        if late:
+        if removed:
             self.size = self.size * len(commands) // len(self.commands)
             self.requests, self.commands = runs, commands
-        return late
+        return removed
 
 
 class InflightBatch(msgspec.Struct, eq=False):
@@ -252,6 +254,8 @@ class WritePipeline:
         if self.linger.until_ns != NEVER:
             self.linger.tick(now_ns, self.waiting_commands)
         if self.waiting_commands or self.closed_batches:
+            if self.replica.has_locks:
+                self._hold_back_locked()
             self._close_batches(leader)
         if self.inflight_batches and context.timeout_extension.ns:
             self._renew_extension()
@@ -262,6 +266,22 @@ class WritePipeline:
             context.groups_at_barrier[self.replica.key] = None
         elif self.forwarded or self.has_unsent_batches or self.expiry_due():
             self._propose(now_ns)
+
+    def _hold_back_locked(self) -> None:
+        """Requeue the transactions, scripts and blocking commands whose keys are locked on this replica, as
+        the dispatcher does for other commands. The log would reject them together with this node's other
+        batches, so their retries could keep out the decision that releases the locks.
+        """
+
+        def is_locked(run: ClientRequest) -> bool:
+            args = run.commands[0]
+            runs_alone = run.count == 1 and (run.finish is not None or args[0] == b"EXEC")
+            return runs_alone and self.replica.is_blocked(args)
+
+        if locked := self._remove_waiting(is_locked):
+            self.context.lock_contended = True
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)
+            self.clients.requeue(locked)
 
     def _renew_extension(self) -> None:
         """Keep the timeouts extended while a large batch is in flight, which its deadline bounds."""
@@ -347,6 +367,7 @@ class WritePipeline:
             or count != len(commands)
             or builder.size > COUNTED_BATCH_BYTES
             or commands[0][0] == DECIDE
+            or self.replica.machine.context.txns.votes
             or (self.linger.until_ns != NEVER and self.held)
             or (context.tracer.open_spans and any(map(_trace_of, builder.requests)))
         ):
@@ -700,16 +721,20 @@ class WritePipeline:
 
         A command that may be in a log is reported as indeterminate. Any other is rejected.
         """
+
+        def is_late(run: ClientRequest) -> bool:
+            return run.arrived_ns <= limit
+
         abandoned = []
         reduced = False
         for pending in self.inflight_batches.values():
             builder = pending.builder
             if pending.maybe_logged or pending.sent:
-                late = [run for run in builder.requests if run.arrived_ns <= limit and not run.done]
+                late = [run for run in builder.requests if is_late(run) and not run.done]
                 self.clients.deliver_error(late, INDETERMINATE)
             else:
                 # A command that is reported as rejected must not be executed with the rest of its batch.
-                late = builder.remove_late(limit)
+                late = builder.remove(is_late)
                 self.clients.deliver_error(late, NO_QUORUM)
                 reduced |= bool(late)
             if all(run.done for run in builder.requests):
@@ -720,7 +745,7 @@ class WritePipeline:
                 self.context.tracer.end(pending.trace, "timed out")
         if abandoned or reduced:
             self._relink_batches()
-        self._expire_waiting(limit)
+        self.clients.deliver_error(self._remove_waiting(is_late), NO_QUORUM)
 
     def _relink_batches(self) -> None:
         """Re-encode the batches in flight, so that none names an abandoned batch as its predecessor."""
@@ -731,12 +756,13 @@ class WritePipeline:
             pending.sent = False
             after = pending.sequence
 
-    def _expire_waiting(self, limit: int) -> None:
-        for builder in (*self.closed_batches, *self.builders.values()):
-            late = builder.remove_late(limit)
-            self.waiting_commands -= sum(run.count for run in late)
-            self.clients.deliver_error(late, NO_QUORUM)
-        self.closed_batches = deque(builder for builder in self.closed_batches if builder.commands)
+    def _remove_waiting(self, is_removed: Callable[[ClientRequest], bool]) -> list[ClientRequest]:
+        """Remove and return the requests without a sequence number for which `is_removed` is true."""
+        builders = (*self.closed_batches, *self.builders.values())
+        removed = [run for builder in builders for run in builder.remove(is_removed)]
+        self.waiting_commands -= sum([run.count for run in removed])
+        self.closed_batches = deque([builder for builder in self.closed_batches if builder.commands])
+        return removed
 
     def check(self) -> None:
         """Check the invariants of the batch queues."""
