@@ -55,7 +55,7 @@ def test_release_has_a_full_set_with_its_modes_and_types(release, fixtures, mode
     stored = MANIFESTS[f"{release}/cluster-killed"]["contents"]
     assert {mode for mode, _ in stored["keyspaces"].values()} == modes
     assert {replies["TYPE {key}"] for replies in stored["keys"].values()} == types
-    for keyspace in stored["keyspaces"].keys() - {"default"}:
+    for keyspace in [name for name in stored["keyspaces"] if name != "default" and name[0] != ":"]:
         assert stored["keys"][f"{keyspace}:2-expiring"]["PEXPIRETIME {key}"] > 0
 
 

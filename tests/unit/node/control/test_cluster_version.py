@@ -61,7 +61,7 @@ def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> No
         restart(cluster, node, formats)
         assert formats_on_disk(cluster) == {(BEFORE.newest, BEFORE.newest)}
     assert all(host.health()[0] for host in cluster.hosts.values())
-    assert finalize(cluster, 3) == finalize(cluster, 3) == b":9\r\n"
+    assert finalize(cluster, 3) == finalize(cluster, 3) == b":%d\r\n" % SUPPORTED.newest
     cluster.run(100)
     assert cluster.call(1, ("SET", "new", "2")) == b"+OK\r\n"
     assert formats_on_disk(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
@@ -80,7 +80,7 @@ def test_finalize_fails_while_a_member_is_old_or_unreachable() -> None:
     cluster.elect()
     for node in (1, 2):
         restart(cluster, node, SUPPORTED)
-    assert b"node 3 reads formats 1 to 8; upgrade it" in finalize(cluster, 1)
+    assert b"node 3 reads formats 1 to %d; upgrade it" % BEFORE.newest in finalize(cluster, 1)
     restart(cluster, 3, SUPPORTED)
     cluster.kill(3)
     cluster.elect()

@@ -88,7 +88,7 @@ def test_node_without_a_replica_answers_a_proxy_request_with_moved() -> None:
     host = cluster.hosts[node]
     relay = messages.encode(Relay(1, 7, 2, "", b"", [[b"SET", b"k:a", b"1"], [b"GET", b"k:a"]]))
     host.peer_input.on_frame(remote.replica_nodes[0], [(remote.number, KIND_RELAY, relay)] * 2)
-    assert proxy_replies(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"")]
+    assert proxy_replies(host.turn()) == [Relayed(1, 7, [MOVED, MOVED], b"", {})]
 
 
 def test_proxied_write_updates_the_session_token() -> None:
