@@ -211,6 +211,8 @@ class Connection(msgspec.Struct, eq=False):
     """
     maybe_executed: list[list[bytes]] = []
     """The requeued commands that an earlier attempt may have executed, at least in part."""
+    partial_flush: tuple[list[bytes], frozenset[int]] | None = None
+    """The last flush that was requeued, and the numbers of the groups that it had already emptied."""
     requeued_count: int = 0
     """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
     serial_reads: bool = False

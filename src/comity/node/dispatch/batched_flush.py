@@ -7,11 +7,12 @@ itself. The flush is not atomic: a key that is written while it runs may remain.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.connection import ClientRequest
+from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.scatter_gather import ScatterGather, parse_scan_page
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.requests import error_of
@@ -28,24 +29,18 @@ class BatchedFlush:
         self.router = scatter_gather.router
         self.clients = scatter_gather.clients
         self.request = request
-        self._groups = list(self._covered_groups())
-        """The groups that the command covered when it started."""
-        self._remaining = deque(self._groups)
+        self._emptied: list[GroupHandle] = []
+        self._remaining = deque(remaining_groups(self.router, request))
         """The groups that are not emptied yet. The first is the current one."""
         self._has_deleted = False
         """Whether some keys may already be gone, so that a later error cannot claim that nothing was done."""
 
-    def _covered_groups(self) -> Sequence[GroupHandle]:
-        request = self.request
-        table = self.router.tables[request.connection.database]
-        return table.groups_covered(request.info, request.commands[0])
-
     def flush_next_group(self) -> None:
-        """Start to empty the next group. If none is left, answer the client, or start again if the set of
-        groups has changed.
+        """Start to empty the next group. If none is left, answer the client, or continue with the groups
+        that have appeared meanwhile.
         """
         if not self._remaining:
-            if self._groups == list(self._covered_groups()):
+            if set(remaining_groups(self.router, self.request)) <= set(self._emptied):
                 self.clients.deliver([self.request], [resp.OK])
             else:
                 self._restart()
@@ -55,8 +50,8 @@ class BatchedFlush:
             self._scan(b"0")
 
     def _restart(self) -> None:
-        """Repeat the whole command, because keys have migrated to other groups."""
-        self.clients.requeue_maybe_executed(self.request, self.request.commands)
+        """Dispatch the command again, because a group's keys are locked or have migrated."""
+        retry_flush(self.clients, self.router, self.request, self._emptied)
 
     def _scan(self, cursor: bytes) -> None:
         self._send([[b"SCAN", cursor, b"COUNT", b"%d" % BATCH_KEYS]], self._on_page, pinned=True)
@@ -78,7 +73,7 @@ class BatchedFlush:
     def _continue_at(self, cursor: bytes) -> None:
         """Scan on from `cursor`, or go to the next group if the cursor is 0."""
         if cursor == b"0":
-            self._remaining.popleft()
+            self._emptied.append(self._remaining.popleft())
             self.flush_next_group()
         else:
             self._scan(cursor)

@@ -321,10 +321,10 @@ class Dispatcher:
             inner = self.command_index.find(args[4])
             assert inner is not None
             if inner.all_shards and connection.proxied_group != NO_GROUP:
-                return self.router.owner_by_schedule_key(connection.proxied_group)
+                return self._pinned_group(connection)
             return table.route_command(inner, args[4:])
         if info.all_shards and connection.proxied_group != NO_GROUP:
-            return self.router.owner_by_schedule_key(connection.proxied_group)
+            return self._pinned_group(connection)
         group = table.route_command(info, args)
         several = group is self.router.multi_group_placeholder
         # A leaderless shard replicates each key separately, so it also needs multi-key commands split.
@@ -339,6 +339,12 @@ class Dispatcher:
         ):
             return self.router.multi_group_placeholder
         return self.executors.scatter_gather if several and is_splittable(info) else group
+
+    def _pinned_group(self, connection: Connection) -> GroupHandle:
+        """Return the group for which a keyless command was meant, unless it has left the database."""
+        group = self.router.owner_by_schedule_key(connection.proxied_group)
+        is_swapped = self.router.database_of(group.number) != connection.database
+        return self.router.unknown_placeholder if is_swapped else group
 
     def _syntax_error(self, connection: Connection, info: CommandInfo | None, args: list[bytes]) -> bytes:
         """Return the error for an unknown, malformed or oversized command, and fail an open transaction."""

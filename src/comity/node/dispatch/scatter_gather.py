@@ -26,6 +26,7 @@ from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import LEVELS, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
+from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupGuarantees, GroupHandle
@@ -142,6 +143,9 @@ class ScatterGather(GroupHandle):
             parts = self._split_by_range(request)
         else:
             parts = self._split_by_key(request) if info.first_key else self._split_by_shard(request)
+        if not parts and info.is_flush:  # Its earlier attempts have left nothing to do.
+            self.clients.answer(connection, resp.OK)
+            return
         refusals = [self._part_rejection(connection, part.group, info) for part in parts]
         if HELD in refusals:
             self.clients.parked.requeue_and_park(connection, args)
@@ -269,9 +273,7 @@ class ScatterGather(GroupHandle):
             with suppress(CommandError):  # Each group reports an invalid cursor.
                 cursor = parse_cursor(args[1], self.context.format >= WITH_DATABASES)
                 args = [args[0], position_argument(cursor.position), *args[2:]]
-        for group in self.router.tables[request.connection.database].groups_covered(
-            request.info, request.commands[0]
-        ):
+        for group in remaining_groups(self.router, request):
             part = self.sub_request(request, group, [args], [])
             part.connection.database = self.router.database_of(group.number)
             part.connection.proxied_group = group.key  # This part must not be rerouted to another group.
@@ -386,20 +388,20 @@ class ScatterGather(GroupHandle):
             self._finish_pipeline(fan_out)
             return
         replies = [reply for part in fan_out.parts for reply in part.replies]
+        writes = request.info.kind != READ
         if not request.info.first_key:
             queried = [part.group for part in fan_out.parts]
-            if MOVED in replies or queried != list(
-                self.router.tables[request.connection.database].groups_covered(
-                    request.info, request.commands[0]
-                )
+            if set(replies) == {MOVED} or (
+                not writes and (MOVED in replies or queried != remaining_groups(self.router, request))
             ):
-                # The set of groups changed meanwhile. It is safe to repeat the whole command.
-                if request.info.kind == READ or set(replies) == {MOVED}:
-                    self.clients.requeue_commands(request.connection, request.commands, hold=True)
-                else:
-                    self.clients.requeue_maybe_executed(request, request.commands)
+                self.clients.requeue_commands(request.connection, request.commands, hold=True)
                 return
-        error = error_of(replies, writes=request.info.kind != READ)
+            if set(replies) == {MOVED, resp.OK}:
+                emptied = [part.group for part in fan_out.parts if part.replies == [resp.OK]]
+                retry_flush(self.clients, self.router, request, emptied)
+                return
+            replies = [reply for reply in replies if reply != MOVED]
+        error = error_of(replies, writes)
         self.clients.deliver([request], [error or fan_out.merge(fan_out, self.router)])
 
 

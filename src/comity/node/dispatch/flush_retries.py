@@ -1,0 +1,47 @@
+"""Retries of a FLUSHDB or FLUSHALL that has emptied only some of its groups.
+
+A group rejects its part while a transaction locks one of its keys, or while its keys migrate. The retry skips
+the groups that are done, because emptying one again would delete what clients have written since. A migration
+always moves keys to new groups, so none of the old keys can arrive in a group that is skipped.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from comity.node.clients.connection import ClientRequest
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.errors import INDETERMINATE
+
+
+def remaining_groups(router: KeyRouter, request: ClientRequest) -> list[GroupHandle]:
+    """Return the groups that a keyless command covers, without those that its earlier attempts emptied."""
+    table, emptied = router.tables[request.connection.database], _emptied_before(request)
+    covered = table.groups_covered(request.info, request.commands[0])
+    return [group for group in covered if group.number not in emptied]
+
+
+def retry_flush(
+    clients: ClientManager, router: KeyRouter, request: ClientRequest, emptied: Iterable[GroupHandle]
+) -> None:
+    """Requeue a flush that may have taken effect in part. `emptied` are the groups that this attempt did."""
+    connection, numbers = request.connection, _emptied_before(request).union(each.number for each in emptied)
+    if not request.info.all_databases and any(
+        router.database_of(number) != connection.database for number in numbers if _serves(router, number)
+    ):
+        # After a SWAPDB, the retry would delete the keys of the other database too.
+        clients.deliver_error([request], INDETERMINATE)
+        return
+    connection.partial_flush = request.commands[0], numbers
+    clients.requeue_maybe_executed(request, request.commands)
+
+
+def _serves(router: KeyRouter, number: int) -> bool:
+    return router.serving_handle(number) is not router.unknown_placeholder
+
+
+def _emptied_before(request: ClientRequest) -> frozenset[int]:
+    earlier = request.connection.partial_flush
+    return earlier[1] if earlier is not None and earlier[0] is request.commands[0] else frozenset()
