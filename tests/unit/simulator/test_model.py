@@ -86,3 +86,9 @@ def test_search_that_reaches_its_limit_gives_no_verdict(monkeypatch: pytest.Monk
     monkeypatch.setattr(search, "MAX_STATES", 3)
     with pytest.raises(Undecided):
         fits([[(f"SET a {number}", OK, 0, 9)] for number in range(4)], {"a": "0"})
+
+
+def test_unexecuted_requests_do_not_exhaust_the_search(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "MAX_STATES", 20)
+    lost: list[list[Sent]] = [[(f"APPEND a {number}", None, 0, 0)] for number in range(3, 8)]
+    assert fits([[("SET a 1", OK, 0, 5)], [("SET a 2", OK, 1, 9)], *lost], {"a": "1"}, allowed.FAULTS)

@@ -9,6 +9,7 @@ the actions in the order of their replies, and reorders only those that share a 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -63,17 +64,21 @@ class _Run(NamedTuple):
 def find_fault(model: Model, history: RoundHistory) -> str | None:
     """Return why no order of a round's actions fits the model, or None if one does. Raise `Undecided`."""
     try:
-        search = _Search(model, history, actions_of(history))
+        actions = actions_of(history)
     except WrongReply as error:
         return f"{error}\n{describe_round(history)}"
+    # Requests without a reply multiply the orders, and often none of them has been executed.
+    answered = [action for action in actions if action.reply is not None]
+    with suppress(Undecided):
+        if len(answered) < len(actions) and _Search(model, history, answered).run(reorders_all=False):
+            return None
+    search = _Search(model, history, actions)
     if search.run(reorders_all=False):
         return None
     # Keys also meet in ways that `Action.names` leaves out, such as in a bucket of WATCH.
-    try:
+    with suppress(Undecided):
         if search.run(reorders_all=True):
             return None
-    except Undecided:
-        pass
     return f"no order of the requests fits; in the best one, {search.obstacle}\n{describe_round(history)}"
 
 
