@@ -67,11 +67,12 @@ def test_new_format_is_written_only_after_finalize_and_old_data_survives() -> No
     assert formats_on_disk(cluster) == {(SUPPORTED.newest, SUPPORTED.newest)}
     for node in cluster.hosts:
         assert cluster.call(node, ("MGET", "old", "new")) == b"*2\r\n$1\r\n1\r\n$1\r\n2\r\n"
-    expected = "the cluster has format 9, and node 3 reads formats 1 to 8; start a newer version of comity"
+    too_old = f"reads formats 1 to {BEFORE.newest}; start a newer version of comity"
+    expected = f"the cluster has format {SUPPORTED.newest}, and node 3 {too_old}"
     assert cluster.hosts[1].peers.on_handshake(3, "", 99, "", BEFORE) == expected
     cluster.formats = BEFORE
     cluster.kill(3)
-    with pytest.raises(StateError, match=r"the log has format 9, and .* reads formats 1 to 8; start a newer"):
+    with pytest.raises(StateError, match=f"the log has format {SUPPORTED.newest}, and .* {too_old}"):
         cluster.start(3)
 
 
@@ -86,7 +87,7 @@ def test_finalize_fails_while_a_member_is_old_or_unreachable() -> None:
     cluster.elect()
     assert b"node 3 is unreachable" in finalize(cluster, 1)
     cluster.hosts[1].peers.link_up(3, BEFORE)  # Node 3 was downgraded, and has not yet connected to node 1.
-    assert b"node 3 reads formats 1 to 8" in finalize(cluster, 1)
+    assert b"node 3 reads formats 1 to %d" % BEFORE.newest in finalize(cluster, 1)
     assert cluster.hosts[1].metadata_group.catalogue.format == BEFORE.newest
 
 
