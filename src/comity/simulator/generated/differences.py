@@ -10,7 +10,9 @@ from comity.simulator.generated import programs
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.replies import Reply, parse
 from comity.simulator.generated.steps import (
+    Command,
     Disconnect,
+    Once,
     Pipeline,
     Script,
     Step,
@@ -262,7 +264,8 @@ def is_refused(step: Step) -> bool:
     """Return True if the manual lets comity refuse part of a step that Redis would run.
 
     A request cannot list keys if it uses several databases and has a script, MOVE or COPY ... DB. A flush
-    aborts a transaction even if the key that it watches was missing.
+    aborts a transaction even if the key that it watches was missing, and so does PFDEBUG if it rewrites the
+    key. A command in CLIENT ONCE does not block, which changes the type of null that two commands return.
     """
     match step:
         case Pipeline(steps):
@@ -270,9 +273,11 @@ def is_refused(step: Step) -> bool:
         case Disconnect(inner):
             return inner is not None and is_refused(inner)
         case Transaction(watched=[_, *_], before=before) if any(
-            words[0].upper().startswith(b"FLUSH") for words in wire(Pipeline(before))
+            words[0].upper().startswith((b"FLUSH", b"PFDEBUG")) for words in wire(Pipeline(before))
         ):
             return True
+        case Once(Command(words)):
+            return words[0].upper() in ("BLMOVE", "BRPOPLPUSH")
         case Script() | Transaction():
             commands = wire(step)
             scripts = [words for words in commands if words[0].decode() in programs.NAMES]
@@ -296,9 +301,22 @@ def _compare(words: Words, got: Reply, wanted: Reply, queued: Sequence[Words] = 
     elif name == b"EXEC":
         return _compare_each(words, queued, got, wanted)
     elif name.decode("latin-1") in programs.NAMES and got.items and got.items[:1] == wanted.items[:1]:
-        return _compare_each(words, programs.calls_of(words), got.items[1], wanted.items[1])
+        calls = programs.calls_of(words)
+        return _compare_each(
+            words, calls, _with_maps(calls, got.items[1]), _with_maps(calls, wanted.items[1])
+        )
     agree = any(each.agree(words, got, wanted) for each in _BY_COMMAND.get(name, ()))
     return None if agree else Mismatch(words, got, wanted)
+
+
+def _with_maps(calls: Sequence[Words], replies: Reply) -> Reply:
+    """Mark a script's replies to LCS IDX as maps, which a RESP2 client receives as arrays in Lua's order."""
+    maps = {at for at, words in enumerate(calls) if words[0].upper() == b"LCS"}
+    items = (
+        item._replace(kind="%") if at in maps and item.items else item
+        for at, item in enumerate(replies.items)
+    )
+    return replies._replace(items=tuple(items))
 
 
 def _compare_each(words: Words, inner: Sequence[Words], got: Reply, wanted: Reply) -> Mismatch | None:
