@@ -123,7 +123,7 @@ def test_every_section_has_link_command_and_common_mistake() -> None:
 
 
 def test_every_link_points_to_existing_docs_page() -> None:
-    for label, path in re.findall(r"\[([^]]+)]\(([^)]+)\)", TEXT):
+    for label, path in re.findall(r"\[([^]]+)]\(([^)#]+)[^)]*\)", TEXT):
         assert (PAGE.parent / path).exists(), path
         assert (PAGE.parent / path).resolve().is_relative_to((ROOT / "docs").resolve()), label
 
