@@ -77,7 +77,6 @@ def test_chaos_run_passes_and_reports_its_faults(tmp_path: Path) -> None:
 
 
 @pytest.mark.skipif(not can_cut, reason="needs Linux, root, ip and iptables")
-@pytest.mark.soak
 def test_chaos_run_with_cut_links_passes(tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
     done = comity(
