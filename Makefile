@@ -16,7 +16,7 @@ FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-install lint format docs docs-serve docs-generate evidence proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-install lint format docs docs-serve docs-generate mutants compatibility evidence proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -30,10 +30,12 @@ help:
 	@echo "make lint           run ruff, mypy --strict, import-linter and the import cycle check"
 	@echo "make docs           build the manual as a searchable site in site/; make docs-serve also serves it"
 	@echo "make docs-generate  regenerate the manual's tables and pictures"
+	@echo "make mutants        record a catching seed for each mutant that has none, or a stale one (5 minutes)"
+	@echo "make compatibility  run Valkey's test suite from the checkout VALKEY=path, and update its page"
 	@echo "make evidence       simulate every replication mode and mutant, and update the test evidence page (an hour)"
 	@echo "make targets        run chaos tests on etcd and PostgreSQL, and update their page (25 minutes, as root)"
 	@echo "make bench          compare throughput and latency with etcd, Valkey, Kvrocks and the previous release"
-	@echo "make soak           run the long tests: thousands of seeds, mutants, chaos on real processes"
+	@echo "make soak           run the long tests: thousands of seeds, and chaos on real processes"
 	@echo "make dist           build the wheel and source archive; make release VERSION=... also checks and tags"
 
 # exec makes comity a direct child of make, so the nodes stop however make exits.
@@ -113,8 +115,16 @@ proof: evidence
 
 evidence: setup
 	$(BIN)/comity simulate --all --seeds 1000 --json > tools/docs/seeds.json
-	$(BIN)/comity simulate --mutants --json > tools/docs/mutants.json
-	$(BIN)/python tools/docs/evidence.py
+	$(MAKE) mutants
+
+# The page is written even if a mutant survives, so that it matches the seeds.
+mutants: setup
+	set -f; $(BIN)/python -m tools.mutant_seeds --jobs $(JOBS) $(ARGS); status=$$?; \
+		$(BIN)/python tools/docs/evidence.py && exit $$status
+
+compatibility: setup
+	$(if $(VALKEY),,$(error Give the path of a checkout of valkey-io/valkey: make compatibility VALKEY=path))
+	$(BIN)/python -m tests.compatibility "$(VALKEY)" $(ARGS)
 
 targets: setup
 	$(BIN)/python tools/docs/external_systems.py
@@ -133,7 +143,6 @@ soak: setup
 	$(BIN)/comity simulate --replication raft --seeds 2000 --nodes 5
 	$(BIN)/comity simulate --replication raft-quiet --seeds 1000 --rate 12
 	$(BIN)/comity simulate --replication engine --seeds 1000
-	$(BIN)/comity simulate --mutants
 	$(BIN)/comity simulate --all --seeds 1000
 	$(BIN)/comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds 2000
 	$(BIN)/comity simulate --replication byzantine --nodes 7 --byzantine 2 --seeds 2000

@@ -2,9 +2,9 @@
 
     python tools/docs/evidence.py [RESULT.json ...]
 
-Each file is the output of one command in `COMMANDS`. Without arguments, the script reads seeds*.json and
-mutants*.json in this directory. It merges the results into evidence.json, where a new result replaces the
-earlier one for the same mode or mutant, and then writes the page.
+Each file is the output of one command in `COMMANDS`. Without arguments, the script reads seeds*.json in this
+directory. It merges the results into evidence.json, where a new result replaces the earlier one for the same
+mode, and then writes the page. The figures on mutants are those that `make mutants` has recorded.
 """
 
 from __future__ import annotations
@@ -15,13 +15,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
+from comity.simulator.coverage import catching_seeds
 from comity.simulator.mutants import MUTANTS
 from comity.simulator.sim_profiles import TRIALS, VARIANTS
 
 HERE = Path(__file__).parent
 PAGE = HERE.parents[1] / "docs" / "reference" / "test-evidence.md"
 KEPT = HERE / "evidence.json"
-YARDSTICK = HERE.parents[1] / "src" / "comity" / "simulator" / "mutants" / "seeds.json"
 
 SEPARATE = ("byzantine", "engine")
 """Replication modes that `--all` does not run."""
@@ -31,8 +31,7 @@ FIELDS = ("seeds", "passed", "simulated_ms", "faults", "operations", "restarts")
 COMMANDS = """\
 comity simulate --all --seeds N --json
 comity simulate --replication byzantine --nodes 4 --byzantine 1 --seeds N --json
-comity simulate --replication engine --seeds N --json
-comity simulate --mutants --json"""
+comity simulate --replication engine --seeds N --json"""
 
 HEAD = f"""# Test evidence
 
@@ -61,7 +60,8 @@ includes the mutants of shared code, such as storage, transactions and migration
 ## Mutants
 
 A mutant is a deliberate bug that the simulator must detect. `comity simulate --mutants` runs each one
-and prints the rule that it violates. `tools/docs/evidence.json` records the first seed that caught it.
+and prints the rule that it violates. `make mutants` records a seed that catches each one in
+`src/comity/simulator/mutants/seeds.json`, and CI runs every mutant with its seed.
 
 | Check | Mutants caught | Most seeds needed |
 |---|--:|--:|
@@ -70,11 +70,6 @@ and prints the rule that it violates. `tools/docs/evidence.json` records the fir
 
 def merge(found: dict[str, Any], result: dict[str, Any]) -> None:
     """Add the output of one command to `found`. Raises `ValueError` for any other output."""
-    if "mutants" in result:
-        for row in result["mutants"]:
-            kind = row["violation"]["kind"] if row["violation"] else None
-            found["mutants"][row["mutant"]] = {"seed": row["seed"], "seeds": row["seeds"], "kind": kind}
-        return
     # A single run names only its protocol, so it cannot tell `quorum` from `quorum-eventual`.
     rows = {result["protocol"]: result} if result.get("protocol") in SEPARATE else result
     if not rows or not rows.keys() <= MODES.keys():
@@ -93,7 +88,7 @@ def _mode_row(mode: str, found: dict[str, Any]) -> str:
             f"{sum(row['operations'].values()):,}",
         ]
     names = [mutant.name for mutant in MUTANTS if mutant.protocol == mode]
-    caught = sum(found["mutants"].get(name, {}).get("seed") is not None for name in names)
+    caught = sum(name in catching_seeds() for name in names)
     mutants = f"{caught} of {len(names)}" if names else ""
     return f"| `{mode}` | {MODES[mode].level} | {' | '.join(figures)} | {mutants} |\n"
 
@@ -102,43 +97,23 @@ def page(found: dict[str, Any]) -> str:
     """Return the text of the page."""
     text = HEAD + "".join(_mode_row(mode, found) for mode in sorted(MODES)) + MUTANT_HEAD
     seeds: dict[str, list[int]] = {}
-    survivors = []
-    for mutant in MUTANTS:
-        if row := found["mutants"].get(mutant.name):
-            if row["seed"] is None:
-                survivors.append(f"`{mutant.name}`")
-            else:
-                seeds.setdefault(row["kind"], []).append(row["seeds"])
+    for seed, kind in catching_seeds().values():
+        seeds.setdefault(kind, []).append(seed + 1)
     for kind, needed in sorted(seeds.items(), key=lambda item: (-len(item[1]), item[0])):
         text += f"| `{kind}` | {len(needed)} | {max(needed)} |\n"
-    if survivors:
-        text += f"\nThese mutants survived: {', '.join(survivors)}.\n"
     return text
 
 
-def yardstick(found: dict[str, Any]) -> dict[str, dict[str, int]]:
-    """Return the seeds needed to catch each mutant, by protocol. Simulation reports use this as their
-    baseline.
-    """
-    took: dict[str, dict[str, int]] = {}
-    for mutant in MUTANTS:
-        if mutant.name in found["mutants"]:
-            took.setdefault(mutant.protocol, {})[mutant.name] = found["mutants"][mutant.name]["seeds"]
-    return took
-
-
 def main(arguments: Sequence[str]) -> None:
-    """Merge the result files, then write evidence.json, the page and the mutant baseline."""
-    found = json.loads(KEPT.read_text()) if KEPT.exists() else {"seeds": {}, "mutants": {}}
-    defaults = sorted([*HERE.glob("seeds*.json"), *HERE.glob("mutants*.json")])
-    for path in [*map(Path, arguments)] or defaults:
+    """Merge the result files, then write evidence.json and the page."""
+    found = json.loads(KEPT.read_text()) if KEPT.exists() else {"seeds": {}}
+    for path in [*map(Path, arguments)] or sorted(HERE.glob("seeds*.json")):
         try:
             merge(found, json.loads(path.read_text()))
         except (OSError, ValueError) as error:
             raise SystemExit(f"{path}: {error}") from None
     KEPT.write_text(json.dumps(found, indent=1, sort_keys=True) + "\n")
     PAGE.write_text(page(found))
-    YARDSTICK.write_text(json.dumps(yardstick(found), indent=1, sort_keys=True) + "\n")
 
 
 if __name__ == "__main__":

@@ -110,5 +110,5 @@ def _print_mutant_table(console: Console, hunted_all: Iterable[MutantSearch]) ->
 
 def _format_outcome(hunted: MutantSearch) -> str:
     if hunted.violation is None:
-        return f"SURVIVED {pluralize(hunted.seeds, 'seed')}"
+        return f"{'CRASHED in' if hunted.crash else 'SURVIVED'} {pluralize(hunted.seeds, 'seed')}"
     return f"{hunted.violation.kind}, seed {hunted.seed}"

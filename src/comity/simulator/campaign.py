@@ -14,6 +14,7 @@ from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
 from comity.simulator.errors import Violation
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
+from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
 from comity.simulator.rounds.plan import PROTOCOLS, generated_case, with_suitable_faults
 from comity.simulator.scenario import Choice
@@ -277,6 +278,8 @@ class MutantSearch(msgspec.Struct, frozen=True, kw_only=True):
     healthy: dict[int, Violation] = {}
     """Seeds on which the mutant's scenario failed without the bug. Must be empty."""
     simulated_ms: int = 0
+    crash: str = ""
+    """The last crash of the mutant, if any. A crash does not count as catching it."""
 
 
 def hunt(
@@ -284,31 +287,30 @@ def hunt(
 ) -> MutantSearch:
     """Run a mutant on up to `seeds` successive seeds, until one catches it.
 
-    As a control, first run its scenario without the bug on `healthy` seeds.
+    As a control, run its scenario without the bug on the first `healthy` seeds and, unless that is 0, on the
+    catching seed. A violation that occurs without the bug catches nothing, and ends the search.
     """
-    simulated_ms = 0
-    wrong: dict[int, Violation] = {}
-    sound = Plan(mutant=mutant, bug=False, source=source)
-    for seed in range(first, first + healthy):
-        result = run_case(sound.case(seed))
-        simulated_ms += result.simulated_ms
-        if result.violation is not None:
-            wrong[seed] = result.violation
-    plan = Plan(mutant=mutant, source=source)
+    plan, sound = Plan(mutant=mutant, source=source), Plan(mutant=mutant, bug=False, source=source)
+    controls = {seed: run_case(sound.case(seed)) for seed in range(first, first + healthy)}
+    runs: list[Result] = []
+    caught, crash = None, ""
     for seed in range(first, first + seeds):
-        result = run_case(plan.case(seed))
-        simulated_ms += result.simulated_ms
-        if result.violation is not None:
-            return MutantSearch(
-                mutant=mutant,
-                seed=seed,
-                violation=result.violation,
-                seeds=seed - first + 1,
-                healthy=wrong,
-                simulated_ms=simulated_ms,
-            )
+        runs.append(result := run_case(plan.case(seed)))
+        if result.violation is not None and result.violation.kind == CRASH:
+            crash = result.violation.detail
+        elif result.violation is not None:
+            if healthy and seed not in controls:
+                controls[seed] = run_case(sound.case(seed))
+            caught = None if healthy and controls[seed].violation else result
+            break
     return MutantSearch(
-        mutant=mutant, seed=None, violation=None, seeds=seeds, healthy=wrong, simulated_ms=simulated_ms
+        mutant=mutant,
+        seed=caught.seed if caught else None,
+        violation=caught.violation if caught else None,
+        seeds=len(runs),
+        healthy={seed: each.violation for seed, each in controls.items() if each.violation is not None},
+        simulated_ms=sum(each.simulated_ms for each in (*controls.values(), *runs)),
+        crash=crash,
     )
 
 

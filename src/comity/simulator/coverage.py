@@ -17,6 +17,7 @@ from zlib import crc32
 import msgspec
 
 from comity.node.groups.local import Replica
+from comity.simulator.mutants import MUTANTS
 from comity.simulator.runtime.message_names import status_of
 from comity.simulator.simulation import Result, Simulation
 
@@ -192,17 +193,18 @@ class CoverageTotals(msgspec.Struct):
 
 
 @cache
-def seeds_of_mutants() -> dict[str, dict[str, int]]:
-    """Return protocol -> mutant -> seeds needed to catch it, as recorded by tools/docs/evidence.py."""
+def catching_seeds() -> dict[str, tuple[int, str]]:
+    """Return mutant -> (first catching seed, kind of violation), as `make mutants` has recorded them."""
     kept = files("comity.simulator.mutants").joinpath("seeds.json").read_bytes()
-    return msgspec.json.decode(kept, type=dict[str, dict[str, int]])
+    return msgspec.json.decode(kept, type=dict[str, tuple[int, str]])
 
 
 def _mutant_benchmark(protocol: str, tried: int) -> MutantBenchmark:
-    known = seeds_of_mutants()
-    took = known.get(protocol) or {name: seeds for each in known.values() for name, seeds in each.items()}
+    needed = {name: seed + 1 for name, (seed, _) in catching_seeds().items()}
+    own = {each.name for each in MUTANTS if each.protocol == protocol} & needed.keys()
+    took = {name: seeds for name, seeds in needed.items() if name in own or not own}
     return MutantBenchmark(
-        of=protocol if protocol in known else "comity",
+        of=protocol if own else "comity",
         mutants=len(took),
         caught=sum(seeds <= tried for seeds in took.values()),
         median_seeds=median_high(took.values()),

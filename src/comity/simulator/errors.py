@@ -33,6 +33,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - liveness: the cluster did not recover after the faults ended.
     - exception: the program raised an unexpected exception.
+    - mutant-crash: a mutant crashed instead of breaking a rule.
     - format: a frame did not survive encoding, or stored state was too new for its node.
     - double-vote: an honest replica signed two votes in one step.
     - time: a log's time is far ahead of all clocks, or a key does not expire.

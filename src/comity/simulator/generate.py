@@ -18,6 +18,7 @@ from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.faults.write_bursts import plan_write_bursts
 from comity.simulator.mutants import Mutant, inserted, mutant_named
+from comity.simulator.mutants.crashes import blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import patched_attributes
 from comity.simulator.plugins import include
 from comity.simulator.rounds.plan import generated_case
@@ -165,25 +166,18 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     starts.
     """
     include(case.source)
-    if case.rounds:
-        return _run_rounds(case, attach)
-    with (
-        inserted(mutant_named(case.mutant) if case.mutant else None),
-        patched_attributes(IDEAL_SIGNATURE_PATCHES),
-    ):
-        simulation = ByzantineSimulation(case) if trial_of(case.protocol).chartered else Simulation(case)
-        if attach is not None:
-            attach(simulation)
-        return simulation.run()
-
-
-def _run_rounds(case: Case, attach: Callable[[Simulation], None] | None) -> Result:
-    with (
-        patched_attributes(replacements_for(case.settings.thresholds)),
-        inserted(mutant_named(case.mutant) if case.mutant else None),
-    ):
-        simulation = RoundsSimulation(case)
+    crashes: list[str] = []
+    patches = replacements_for(case.settings.thresholds) if case.rounds else IDEAL_SIGNATURE_PATCHES
+    mutant = noting_crashes(mutant_named(case.mutant), crashes) if case.mutant else None
+    with patched_attributes(patches), inserted(mutant):
+        ordinary = ByzantineSimulation if trial_of(case.protocol).chartered else Simulation
+        simulation = RoundsSimulation(case) if case.rounds else ordinary(case)
         if attach is not None:
             attach(simulation)
         result = simulation.run()
-    return simulation.checked(result)
+    if isinstance(simulation, RoundsSimulation):
+        result = simulation.checked(result)
+    # The mutant of an external protocol may be meant to crash.
+    if result.violation is None or mutant is None or case.source:
+        return result
+    return msgspec.structs.replace(result, violation=blame_crash(result.violation, crashes))

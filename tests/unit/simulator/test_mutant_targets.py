@@ -19,6 +19,7 @@ import pytest
 import comity
 from comity.protocols.plugins import read
 from comity.simulator import mutants
+from comity.simulator.coverage import catching_seeds
 from comity.simulator.mutants import MUTANTS, Mutant, inserted
 from comity.simulator.mutants.mutation import StaleTargetError, always, patched_attributes, replacements_of
 from comity.simulator.sim_profiles import trial_of
@@ -93,7 +94,7 @@ def defects(owner, name, value):
     if inspect.isfunction(original) and inspect.isfunction(value) and not accepts_calls_of(value, original):
         yield "takes other arguments than its replacement"
     if inspect.isfunction(original) and inspect.isfunction(value):
-        # Callers pass optional parameters by keyword, and a TypeError would count as catching the mutant.
+        # Callers pass optional parameters by keyword.
         pairs = zip(
             *(inspect.signature(each).parameters.values() for each in (original, value)), strict=False
         )
@@ -139,9 +140,18 @@ def test_mutants_name_existing_trials_and_lies():
         assert all(any(f'"{lie}"' in text for text in product_sources()) for lie in mutant.lies), mutant.name
 
 
-def test_recorded_seeds_belong_to_existing_mutants():
-    groups = json.loads((MUTANTS_FOLDER / "seeds.json").read_text()).values()
-    assert {name for group in groups for name in group} <= {each.name for each in MUTANTS}
+def test_every_mutant_has_a_recorded_seed_and_no_other_name_has():
+    assert sorted(catching_seeds()) == sorted(each.name for each in MUTANTS), "run make mutants"
+
+
+def test_mutants_have_unique_names_and_name_the_rule_they_break():
+    assert len({each.name for each in MUTANTS}) == len(MUTANTS) >= 100
+    assert all(each.wrong and each.rule for each in MUTANTS)
+
+
+def test_unknown_mutant_name_raises():
+    with pytest.raises(KeyError, match="unknown mutant 'nobody'"):
+        mutants.mutant_named("nobody")
 
 
 def test_mutants_assign_only_attributes_that_the_product_has():

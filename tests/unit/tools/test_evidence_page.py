@@ -1,4 +1,4 @@
-"""The test evidence page matches its recorded results and covers every simulation profile and mutant."""
+"""The test evidence page matches its recorded results and covers every simulation profile."""
 
 from __future__ import annotations
 
@@ -10,8 +10,6 @@ from typing import Any
 
 import pytest
 
-from comity.simulator.coverage import seeds_of_mutants
-from comity.simulator.mutants import MUTANTS
 from comity.simulator.sim_profiles import TRIALS
 
 DOCS = Path(__file__).parents[3] / "docs"
@@ -32,20 +30,14 @@ def test_page_matches_recorded_results() -> None:
     assert (DOCS / "reference" / "test-evidence.md").read_text() == _build().page(found)
 
 
-def test_results_cover_every_profile_and_mutant() -> None:
+def test_results_cover_every_profile() -> None:
     found = json.loads((TOOLS / "evidence.json").read_text())
     assert set(found["seeds"]) - set(_build().SEPARATE) == set(TRIALS)
-    assert set(found["mutants"]) == {mutant.name for mutant in MUTANTS}
 
 
-def test_all_seeds_passed_and_no_mutant_survived() -> None:
+def test_all_seeds_passed() -> None:
     found = json.loads((TOOLS / "evidence.json").read_text())
     assert all(row["passed"] == row["seeds"] for row in found["seeds"].values())
-    assert all(row["seed"] is not None for row in found["mutants"].values())
-
-
-def test_mutant_seed_baseline_matches_recorded_results() -> None:
-    assert seeds_of_mutants() == _build().yardstick(json.loads((TOOLS / "evidence.json").read_text()))
 
 
 RESULT = {"seeds": 7, "passed": 6, "simulated_ms": 0, "faults": {"rot": 2}, "operations": {}, "restarts": 0}
@@ -53,7 +45,7 @@ RESULT = {"seeds": 7, "passed": 6, "simulated_ms": 0, "faults": {"rot": 2}, "ope
 
 def test_results_of_separate_runs_are_merged() -> None:
     build = _build()
-    found: dict[str, Any] = {"seeds": {}, "mutants": {}}
+    found: dict[str, Any] = {"seeds": {}}
     build.merge(found, {"protocol": "engine", **RESULT})
     build.merge(found, {"raft": {**RESULT, "passed": 7}})
     page = build.page(found)
@@ -64,4 +56,4 @@ def test_results_of_separate_runs_are_merged() -> None:
 
 def test_a_single_run_that_could_be_a_variant_is_rejected() -> None:
     with pytest.raises(ValueError, match="expected the output of"):
-        _build().merge({"seeds": {}, "mutants": {}}, {"protocol": "quorum", **RESULT})
+        _build().merge({"seeds": {}}, {"protocol": "quorum", **RESULT})
