@@ -48,6 +48,7 @@ from comity.store.scripts.lua import (
     SHORT_SCRIPT_LIMITS,
     Call,
     Program,
+    Reply,
     ScriptError,
 )
 from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, OUTGROWN, Overlay
@@ -173,28 +174,16 @@ class ScriptRunner(Commands):
             oom_check = OomCheck(overlay, partial(self._oom_error, overlay, database), read_only)
             if (rejection := oom_check.start_rejection(program, script_call.keys)) is not None:
                 return rejection
-        only, access = table.sole_owner, self.admission.access
+        only = table.sole_owner
         guarded = connection.permissions is not None and not connection.permissions.unrestricted
 
         def call(words: list[bytes]) -> bytes:
             """Execute one `redis.call` of the script on the overlay, and return the encoded reply."""
-            if self.clients.monitor.monitors:
-                self.clients.monitor.broadcast_command(overlay.selected_database(database), "lua", words)
             command = find(words[0])
             if command is None:
                 return UNKNOWN_COMMAND
             if not arity_fits(command, len(words)):
                 return WRONG_ARITY
-            if (
-                guarded
-                and (
-                    denial := access.script_rejection(
-                        connection, command, words, overlay.selected_database(database)
-                    )
-                )
-                is not None
-            ):
-                return denial
             name = command.name
             if "in_script" in command.flags:
                 return (
@@ -219,8 +208,6 @@ class ScriptRunner(Commands):
                     overlay.effects.append(words)  # The message is sent after the commit.
                     overlay.has_publications = True
                     return resp.integer(self.publisher.count_receivers(connection, words))
-            if connection.tracking is not None:
-                connection.tracking.script_reads.update(keys_read(words))
             if name in DATABASE_COMMANDS and on_one_group:
                 reply = call_on_one_group(self.databases, connection, database, overlay, words)
                 if reply is not None:
@@ -268,11 +255,12 @@ class ScriptRunner(Commands):
         lua.is_permitted = is_permitted
         end_slice = (lambda: OUTGROWN) if long_script is None else long_script.end_slice
         run_command: Call = call
-        observed = guarded or connection.tracking is not None or self.clients.monitor.monitors
-        if on_one_group and not observed:
+        if on_one_group:
             owns_key = None if only is not None else lambda key: table.route_key(key) is group
             max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
+        if guarded or connection.tracking is not None or self.clients.monitor.monitors:
+            run_command = partial(self._call_with_checks, run_command, connection, overlay, database)
         reply = lua.run(
             program,
             script_call.keys,
@@ -288,6 +276,21 @@ class ScriptRunner(Commands):
         elif lua.aborted:
             overlay.abort_reason = overlay.abort_reason or reply
         return reply
+
+    def _call_with_checks(
+        self, call: Call, connection: Connection, overlay: Overlay, database: int, words: list[bytes]
+    ) -> Reply:
+        """Report a script's command to MONITOR, check its ACLs, track the keys that it reads, and run it."""
+        database = overlay.selected_database(database)
+        if self.clients.monitor.monitors:
+            self.clients.monitor.broadcast_command(database, "lua", words)
+        command = find(words[0])
+        if command is not None and arity_fits(command, len(words)):
+            if denial := self.admission.access.script_rejection(connection, command, words, database):
+                return denial
+            if connection.tracking is not None:
+                connection.tracking.script_reads.update(keys_read(words))
+        return call(words)
 
     def run_transaction(
         self,

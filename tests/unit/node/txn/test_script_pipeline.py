@@ -11,6 +11,7 @@ from comity.node.txn import script_committer
 from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
 from comity.store.scripts.effects import ANY_DELETION, encode_effects
+from comity.store.scripts.overlay import Overlay
 from comity.store.state_machine import StateMachine
 
 INCREMENT = ("EVAL", "return redis.call('INCR', KEYS[1])", 1, "n")
@@ -182,3 +183,27 @@ def test_transaction_with_a_script_runs_on_a_node_without_a_replica():
     cluster.run(500)
     replies = cluster.received(1, client).replace(b"+QUEUED\r\n", b"").replace(b"+OK\r\n", b"")
     assert replies == b"*2\r\n" + integers([1, 2, 3]) + b"*-1\r\n$1\r\n3\r\n"
+
+
+def test_script_forms_of_a_restricted_user_are_checked_monitored_and_tracked(cluster, monkeypatch):
+    opened, open_draft = set(), Overlay.open_draft
+    monkeypatch.setattr(Overlay, "open_draft", lambda self, key: opened.add(key) or open_draft(self, key))
+    assert cluster.call(1, ("ACL", "SETUSER", "app", "on", ">pw", "~a*", "+@all", "-del")) == b"+OK\r\n"
+    monitor, client = cluster.connect(1), cluster.connect(1)
+    cluster.send(1, monitor, ("MONITOR",))
+    cluster.send(1, client, ("HELLO", 3, "AUTH", "app", "pw"), ("CLIENT", "TRACKING", "ON"))
+    cluster.run(200)
+    cluster.received(1, client)
+    calls = ["INCR a", "DEL a", "GET secret", "RPUSH a2 x", "RPOPLPUSH a2 secret", "HGET a3 f"]
+    text = ",".join("redis.pcall('" + "','".join(call.split()) + "')" for call in calls)
+    cluster.send(1, client, ("EVAL", f"return {{{text}}}", 0))
+    cluster.run(50)
+    denied = b"-ERR ACL"
+    replies = [reply[: len(denied)] for reply in cluster.received(1, client).split(b"\r\n")[1:-1]]
+    assert replies == [b":1", denied, denied, b":1", denied, b"_"]
+    assert opened == {b"a", b"a2", b"a3"}
+    lines = cluster.received(1, monitor).replace(b'"', b"").decode().splitlines()
+    assert [line.partition("lua] ")[2] for line in lines if "lua] " in line] == calls
+    assert cluster.call(1, ("MSET", "a3", 1, "secret", 1)) == b"+OK\r\n"
+    cluster.run(20)
+    assert cluster.received(1, client) == b">2\r\n$10\r\ninvalidate\r\n" + encode(("a3",))
