@@ -276,8 +276,8 @@ class CrossShardExecutor(Commands):
             command = self._fetch_command(state, database, group_keys)
             store = partial(_store_keys, state, database, group_keys)
             submit_or_fail(group, [command], partial(self._on_fetched, state, store))
-        if not parts:
-            self._speculate(state)
+        if not parts and not self._execute_or_fetch_more(state):
+            self._release(state)
 
     def _fetch_listings(self, state: CrossShardRequest, fetched: FetchedDatabases) -> None:
         """Ask for each missing listing in all the groups that its command covers."""

@@ -1,0 +1,36 @@
+"""What a transaction leaves behind when it waits, starts again or gives up."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+
+@pytest.fixture
+def cluster():
+    cluster = started()
+    admin = Client(cluster)
+    assert admin("KEYSPACE CREATE far REPLICAS 1 NODES 3") == OK
+    assert admin("MSET k 1 far:k 2") == OK
+    cluster.run(100)
+    return cluster
+
+
+def test_script_without_keys_releases_its_reservation_if_it_gives_up_before_a_retry(cluster, monkeypatch):
+    client, host = Client(cluster), cluster.hosts[1]
+    queue, attempts = host.coordinator._wait_queue, []
+    add = queue.add
+
+    def conflict_and_then_disconnect(queued):
+        attempts.append(queued)
+        if len(attempts) == 1:
+            host.client_input.on_data(Client(cluster).connection, b"SET k 5\r\n")
+        elif len(attempts) == 2:
+            host.client_input.on_disconnect(client.connection)
+        add(queued)
+
+    monkeypatch.setattr(queue, "add", conflict_and_then_disconnect)
+    client.send("EVAL redis.call('INCR','k')redis.call('INCR','far:k') 0")
+    cluster.run(200)
+    assert len(attempts) == 2
+    assert Client(cluster)("MSET k 3 far:k 4", within_ms=10_000) == OK
