@@ -56,9 +56,13 @@ class ReadOnlyTxns(Commands):
             """Record one group's versions and replies. Once all groups have answered, validate the reads,
             fall back to two-phase commit, or reply with the failure.
             """
+            if number not in pending:
+                return
             pending.discard(number)
             part = txn.participants[number]
-            if replies[0][:1] == b"$" and len(replies) == 1 + len(part.reply_positions):
+            if len(replies) != 1 + len(part.reply_positions):  # A proxy has split the commands.
+                replies = [OVERLOADED]
+            if replies[0][:1] == b"$":
                 found[number] = keys[number], replies[0]
                 for position, reply in zip(part.reply_positions, replies[1:], strict=True):
                     txn.replies[position] = reply

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.node.groups import proxy
+
 
 @pytest.fixture
 def cluster():
@@ -34,3 +36,9 @@ def test_script_without_keys_releases_its_reservation_if_it_gives_up_before_a_re
     cluster.run(200)
     assert len(attempts) == 2
     assert Client(cluster)("MSET k 3 far:k 4", within_ms=10_000) == OK
+
+
+def test_read_only_transaction_may_have_more_commands_than_one_proxied_request(cluster, monkeypatch):
+    monkeypatch.setattr(proxy, "MAX_BATCH_COMMANDS", 4)
+    replies = Client(cluster).pipeline("MULTI", "GET k", *["GET far:k"] * 9, "EXEC")
+    assert replies[-1] == [b"1", *[b"2"] * 9]
