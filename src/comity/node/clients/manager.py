@@ -562,6 +562,11 @@ class ClientManager:
             self.resumable.pop(connection.number, None)
             self.parked.park(connection)
 
+    def hold(self, connection: Connection, args: list[bytes]) -> None:
+        """Requeue a command that was dispatched but is not yet outstanding, and park its connection."""
+        connection.outstanding += 1
+        self.requeue_commands(connection, [args], hold=True)
+
     def requeue_maybe_executed(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
         """Requeue and hold commands of a request that may have taken effect, and are safe to repeat. If they
         are then rejected, the client is told that their outcome is unknown.

@@ -65,11 +65,6 @@ class ParkedClients:
         _, since_ns, _, commands = self._waiting.get(connection.number, (connection, 0, 0, 0))
         return since_ns if commands == connection.answered_commands else 0
 
-    def requeue_and_park(self, connection: Connection, args: list[bytes]) -> None:
-        """Requeue a command that was already dequeued, and park its connection."""
-        connection.queue.appendleft(args)
-        self.park(connection)
-
     def retry_all(self) -> None:
         """Let all parked connections retry."""
         self.timer.set(NEVER)

@@ -53,7 +53,7 @@ class LocalCommands:
         reply = reply or self.reply(request.connection, request.info, request.commands[0])
         if reply is HELD:
             # The command needs a group that is frozen for a migration. Retry it later, like a data command.
-            self.clients.parked.requeue_and_park(request.connection, request.commands[0])
+            self.clients.hold(request.connection, request.commands[0])
         elif reply is not None:
             self.clients.answer(request.connection, reply, None, request.commands[0])
             # A local command takes no measurable time, so only a threshold of 0 logs it.

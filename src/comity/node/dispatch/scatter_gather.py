@@ -148,7 +148,7 @@ class ScatterGather(GroupHandle):
             return
         refusals = [self._part_rejection(connection, part.group, info) for part in parts]
         if HELD in refusals:
-            self.clients.parked.requeue_and_park(connection, args)
+            self.clients.hold(connection, args)
             return
         if rejection := next(filter(None, refusals), None):
             self.clients.answer(connection, rejection, info, args)

@@ -462,7 +462,7 @@ class MultiExec(Commands):
         several = group is self.router.multi_group_placeholder and self.coordinator.is_enabled
         rejection = None if several else self._rejection(group, write=False)
         if rejection is HELD:
-            self.clients.parked.requeue_and_park(connection, args)
+            self.clients.hold(connection, args)
             return None
         if rejection is not None:
             return rejection

@@ -115,7 +115,7 @@ class ScriptExecutor(Commands):
             return
         rejection = self.committer.rejection(group)
         if rejection is HELD:
-            self.clients.parked.requeue_and_park(connection, args)
+            self.clients.hold(connection, args)
         elif rejection is not None:
             reroute_if_moved(connection, rejection)
             self.clients.answer(connection, rejection)

@@ -42,3 +42,19 @@ def test_read_only_transaction_may_have_more_commands_than_one_proxied_request(c
     monkeypatch.setattr(proxy, "MAX_BATCH_COMMANDS", 4)
     replies = Client(cluster).pipeline("MULTI", "GET k", *["GET far:k"] * 9, "EXEC")
     assert replies[-1] == [b"1", *[b"2"] * 9]
+
+
+@pytest.mark.parametrize("command", ["EVAL return(1) 1 k", "WATCH k", "MGET k far:k", "MSET k 1 far:k 2"])
+def test_held_command_is_counted_and_monitored_once(cluster, monkeypatch, command):
+    client, monitor, host = Client(cluster), Client(cluster), cluster.hosts[1]
+    info = host.admission.command_index.by_name[command.split()[0].encode()]
+    calls = info.calls
+    assert monitor("MONITOR") == OK
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            type(host.router.default), "frozen", property(lambda group: group is host.router.default)
+        )
+        client.send(command)
+        assert client.receive(within_ms=50) == []
+    assert not isinstance(client.receive()[0], str)
+    assert (info.calls - calls, len(monitor.receive())) == (1, 1)
