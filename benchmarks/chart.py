@@ -6,7 +6,7 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from comity.svg import Markup, circle, document, rect, text
+from comity.drawing.svg import Markup, circle, document, rect, text
 
 OURS = "#1c7ed6"
 PEERS = {

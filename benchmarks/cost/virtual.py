@@ -144,7 +144,7 @@ def virtual_environment(seed: int) -> Iterator[VirtualLoop]:
     patches: dict[str, Any] = {
         "time.monotonic": loop.time,
         "time.monotonic_ns": lambda: clock.now_ns,
-        "comity.elapsed.elapsed_ns": lambda: clock.now_ns,
+        "comity.system.elapsed.elapsed_ns": lambda: clock.now_ns,
         "comity.server.host_loop.elapsed_ns": lambda: clock.now_ns,
         "time.perf_counter_ns": lambda: clock.now_ns,
         "time.process_time_ns": lambda: 0,

@@ -28,7 +28,7 @@ from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, Forward, encod
 from comity.protocols.primary_backup import messages as primary_backup
 from comity.protocols.primary_backup.terms import MAX_EPOCH, make_term
 from comity.protocols.raft import messages as raft
-from comity.store.batches import encode_batch
+from comity.store.payloads.batches import encode_batch
 
 pytestmark = pytest.mark.slow
 

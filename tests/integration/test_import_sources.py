@@ -14,7 +14,7 @@ import comity
 from comity.ops.importer.live_source import LiveImport
 from comity.ops.importer.servers import SourceServers, source_options
 from comity.ops.importer.target import Target
-from comity.store.probe_keys import make_probe_key
+from comity.store.state.probe_keys import make_probe_key
 
 REDIS = server_program()
 VALKEY = shutil.which("valkey-server")

@@ -20,7 +20,7 @@ from tests.support.reference_server import (
 
 from comity.store.command_table import TABLE
 from comity.store.commands.transactions import encode_exec
-from comity.store.introspection import command as command_reply
+from comity.store.introspection.command_info import command as command_reply
 
 
 @pytest.fixture(scope="module")

@@ -11,7 +11,7 @@ from tests.differential.servers import InMemory, Server, comity_processes, valke
 from comity.formats.resp import integer
 from comity.simulator.generated.shrinking import show
 from comity.simulator.generated.steps import Pipeline, Transaction, command
-from comity.store.types import hashes
+from comity.store.types.hashes import commands as hashes
 
 
 @pytest.fixture(scope="module")

@@ -6,7 +6,7 @@ from tests.releases import sources
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.node.clients.wording import reworded
 from comity.node.txn import coordinator, multi
-from comity.store import client_sessions
+from comity.store.sessions import client_sessions
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ from comity.backup.service import Plan, SnapshotSchedule
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.backup_messages import Group
 from comity.replica import Committed, EntryKind
-from comity.store.batches import encode_batch, encode_proposal
-from comity.store.snapshots import SnapshotChunkData
+from comity.store.payloads.batches import encode_batch, encode_proposal
+from comity.store.persistence.snapshots import SnapshotChunkData
 
 HOUR_S, DAY_S, WEEK_S = 3600, 86_400, 604_800
 DEFAULT_PLAN = Plan(keep_s=WEEK_S, snapshot_s=6 * HOUR_S, verify_s=0, rate=1)

@@ -13,9 +13,9 @@ from contextlib import suppress
 
 import hiredis
 
-from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_batch, encode_proposal
 
 
 def server_program() -> str | None:

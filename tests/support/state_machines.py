@@ -5,11 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from comity.formats.versions import SUPPORTED
-from comity.store.batches import Answer, encode_batch, encode_proposal
 from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import Answer, encode_batch, encode_proposal
 
 START_MS = 1_000_000
 

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from comity import elapsed
 from comity.client.leases import Lease
+from comity.system import elapsed
 
 SECOND_NS = 10**9
 

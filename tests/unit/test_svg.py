@@ -9,11 +9,11 @@ from xml.etree import ElementTree
 import pytest
 from benchmarks import chart
 
-from comity.svg import DARK, document
+from comity.drawing.svg import DARK, document
 
 IMAGES = Path(__file__).parents[2] / "docs" / "images"
 SHARED = [path for path in IMAGES.glob("*.svg") if path.name != "demo.svg"]
-"""Images drawn with `comity.svg`. The terminal demo is always dark, and the tour has its own style."""
+"""Images drawn with `drawing.svg`. The terminal demo is always dark, and the tour has its own style."""
 
 
 @pytest.mark.parametrize("path", [*SHARED, *IMAGES.glob("tour/*.svg")], ids=lambda path: path.name)

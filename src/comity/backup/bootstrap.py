@@ -36,9 +36,9 @@ from comity.server.cluster_key import ClusterKeyFile
 from comity.server.config import ServerConfig
 from comity.server.driver import AsyncioDriver
 from comity.server.node import Node
-from comity.store import layout
 from comity.store.commands.migration import as_element_commands, copy_commands
-from comity.store.meta import EMPTY, encode_meta
+from comity.store.engines import layout
+from comity.store.persistence.meta import EMPTY, encode_meta
 from comity.system.limits import scaled_cache_bytes
 
 SKIPPED_GROUP_IDS = 1 << 20

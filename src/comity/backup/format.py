@@ -17,7 +17,7 @@ import msgspec
 from comity.formats.versions import FIRST, WITH_DATABASES
 from comity.node.runtime.backup_messages import Group, Position, Values
 from comity.replica import Committed
-from comity.store.snapshots import SnapshotChunkData
+from comity.store.persistence.snapshots import SnapshotChunkData
 
 PACK_BYTES = 16 << 20
 """The default size of a backup segment's records at which the segment is full."""

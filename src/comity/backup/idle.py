@@ -25,8 +25,8 @@ from comity.backup.format import (
 from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.groups.log.byzantine import decode_block_contents
 from comity.replica import Committed, EntryKind
-from comity.store.batches import decode_batch, decode_proposal
-from comity.store.probe_keys import is_probe_key
+from comity.store.payloads.batches import decode_batch, decode_proposal
+from comity.store.state.probe_keys import is_probe_key
 
 IDLE_POINT_INTERVAL_MS = 3_600_000
 """How often a recovery point is stored although nothing has changed. Without these points, the target alone

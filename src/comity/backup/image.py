@@ -16,12 +16,12 @@ from comity.node.groups.log.byzantine import decode_block_contents
 from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
 from comity.replica import Committed, EntryKind
-from comity.store.batches import encode_batch, encode_proposal
-from comity.store.byzantine_machine import ByzantineStateMachine
 from comity.store.commands.two_phase import encode_decide
-from comity.store.layout import HASH_BYTES, Cell
-from comity.store.probe_keys import without_probe_keys
-from comity.store.state_machine import StateMachine
+from comity.store.engines.layout import HASH_BYTES, Cell
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_batch, encode_proposal
+from comity.store.state.probe_keys import without_probe_keys
 
 NO_ORIGIN = (0, 0)
 """The (node ID, incarnation) given to the state machines of a restore. It matches no node that proposed a log

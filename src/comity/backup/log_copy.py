@@ -9,7 +9,7 @@ from comity.backup.format import Base, Chunk, DigestSample, Entries, Packer
 from comity.backup.node_client import Nodes
 from comity.node.runtime.backup_messages import Group, LogPosition, Position, ReadSnapshot, Sample
 from comity.replica import Committed
-from comity.store.snapshots import SnapshotChunkData
+from comity.store.persistence.snapshots import SnapshotChunkData
 
 EMPTY_LOG_POSITION = (0, 0)
 SAMPLE_INTERVAL_S = 10.0

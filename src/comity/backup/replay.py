@@ -13,13 +13,13 @@ from comity.backup.errors import DamageError
 from comity.backup.format import AnyPiece, Chunk, DigestSample, Entries, KeyedValues, PackName, RestorePoint
 from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
 from comity.node.runtime.backup_messages import Position
-from comity.store.byzantine_machine import ByzantineStateMachine
-from comity.store.change_feed import UNWATCHED
-from comity.store.digest import sampled_digest_of
 from comity.store.engines import Engine
 from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import StoreLimits
-from comity.store.state_machine import StateMachine
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.machine.digest import sampled_digest_of
+from comity.store.machine.state_machine import StateMachine
+from comity.store.state.change_feed import UNWATCHED
 from comity.system.limits import scaled_cache_bytes
 
 CACHE_BYTES = 128 << 20

@@ -15,8 +15,8 @@ from comity.formats.keyspace_names import key_prefix
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
 from comity.store.commands.migration import IMPORT_PART, as_element_commands, split_into_parts
-from comity.store.layout import Cell
-from comity.store.state_machine import StateMachine
+from comity.store.engines.layout import Cell
+from comity.store.machine.state_machine import StateMachine
 from comity.store.types.elements import HASH_BYTES
 from comity.store.values.value import HASH, LIST, STREAM
 

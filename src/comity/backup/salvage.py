@@ -25,8 +25,8 @@ from comity.server.config import ServerConfig
 from comity.server.node import Node
 from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
 from comity.store.engines import Engine
-from comity.store.keyed_store import CLIENT
-from comity.store.state_machine import StateMachine
+from comity.store.leaderless.keyed_store import CLIENT
+from comity.store.machine.state_machine import StateMachine
 
 
 class SalvagedGroup(NamedTuple):

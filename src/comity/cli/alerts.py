@@ -12,7 +12,7 @@ import typer
 from comity.cli.errors import execute_or_exit, exit_on_invalid_value, fail
 from comity.cli.options import AsJson, Url, complete_from
 from comity.observe.messages import shown_subject
-from comity.values.scalars import parse_whole_duration
+from comity.parsing.scalars import parse_whole_duration
 
 SILENCES_SETTING = "comity-alerts-off"
 """The setting that lists the silenced alerts, each as `RULE` or `RULE@END` with the end in Unix seconds."""

@@ -40,7 +40,7 @@ from comity.ops.backup.control import (
     verify_in_subprocess,
     wait_for_exit,
 )
-from comity.values.scalars import InvalidValueError, parse_size, parse_whole_duration
+from comity.parsing.scalars import InvalidValueError, parse_size, parse_whole_duration
 
 MAX_HEALTHY_AGE_MS = 5000
 """The backup process counts as up to date while its newest recovery point is at most this old."""

@@ -17,8 +17,8 @@ from comity.chaos import exit_codes
 from comity.cli.options import Address, AsJson, Backend, Jobs
 from comity.cli.progress import progress_with_eta
 from comity.cli.value_options import duration_option, size_option
+from comity.parsing import TOO_DEEP, is_json_too_deep
 from comity.system.limits import usable_cpus
-from comity.text_input import TOO_DEEP, is_json_too_deep
 
 if TYPE_CHECKING:
     from comity.checkers import Analysis, Limits, Reading

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from comity.ops.admin_http import ADMIN_SCHEME
-from comity.values.addresses import join_address
+from comity.parsing.addresses import join_address
 
 RENAMED_OPTIONS: Final[Mapping[str, Mapping[str, str]]] = {
     "explain": {"--node": "--url", "--level": "--consistency"},

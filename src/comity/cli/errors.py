@@ -10,7 +10,7 @@ import typer
 
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import execute
-from comity.values.scalars import InvalidValueError
+from comity.parsing.scalars import InvalidValueError
 
 
 def fail(command: str, message: str, code: int) -> NoReturn:

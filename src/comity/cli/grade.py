@@ -19,7 +19,7 @@ from comity.learn.course import grading
 from comity.learn.course.exercises import EXERCISES, exercise_named
 from comity.learn.course.picture import draw, format_steps
 from comity.learn.course.sandboxes import Sandboxes
-from comity.text_input import read_utf8
+from comity.parsing import read_utf8
 
 EXIT_CODE_BY_VERDICT = {"passed": HELD, "failed": BROKEN, "undecided": UNDECIDED}
 MAX_SOLUTION_BYTES = 200_000

@@ -9,7 +9,7 @@ from typing import Annotated
 import typer
 
 from comity.cli.errors import fail
-from comity.values.addresses import join_address
+from comity.parsing.addresses import join_address
 
 
 def init(

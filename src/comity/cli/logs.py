@@ -17,8 +17,8 @@ from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
 from comity.ops.node_status import NoNodeReachableError, query_members
 from comity.ops.redis_connection import connect
-from comity.values.scalars import parse_log_level
-from comity.values.times import parse_start_ms
+from comity.parsing.scalars import parse_log_level
+from comity.parsing.times import parse_start_ms
 
 POLL_S = 0.5
 REORDER_WINDOW_S = 1.0

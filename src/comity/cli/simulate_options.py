@@ -7,8 +7,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comity.text_input import MAX_SETTINGS_BYTES, read_json, read_text, read_toml
-from comity.text_input.files import FileTooLarge
+from comity.parsing import MAX_SETTINGS_BYTES, read_json, read_text, read_toml
+from comity.parsing.files import FileTooLarge
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan

@@ -16,8 +16,8 @@ from comity.chaos import exit_codes
 from comity.cli.progress import pluralize, progress_with_eta, seed_summary
 from comity.cli.simulate_files import write_case, write_diagram, write_histories
 from comity.cli.simulate_options import ScenarioOptions, confidence_rows
-from comity.text_input import MAX_CASE_BYTES, read_json
-from comity.values.fields import parse_field
+from comity.parsing import MAX_CASE_BYTES, read_json
+from comity.parsing.fields import parse_field
 
 if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary

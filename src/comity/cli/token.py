@@ -8,7 +8,7 @@ import typer
 
 from comity.cli.errors import execute_or_exit, exit_on_invalid_value
 from comity.cli.options import Url
-from comity.values.scalars import parse_whole_duration
+from comity.parsing.scalars import parse_whole_duration
 
 app = typer.Typer(add_completion=False, help="Issue or revoke expiring access tokens.")
 

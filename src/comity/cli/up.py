@@ -14,8 +14,8 @@ from comity.cli.options import Config, ConfiguredKeyspaces, Engine, ProtocolSour
 from comity.ops.local.cluster import DEFAULT_BASE_PORT, USAGE_EXIT_CODE, LocalCluster, print_status
 from comity.ops.local.data_dir import DISK_KEY_FILE, LOG, current_node_id, node_directories, supervisor_pid
 from comity.ops.login import Login, use
-from comity.text_input import read_password
-from comity.values.addresses import bracketed
+from comity.parsing import read_password
+from comity.parsing.addresses import bracketed
 
 if TYPE_CHECKING:
     from comity.server.config import ServerConfig

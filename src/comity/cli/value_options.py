@@ -7,7 +7,7 @@ from typing import Any
 
 import typer
 
-from comity.values.scalars import (
+from comity.parsing.scalars import (
     InvalidValueError,
     parse_boolean,
     parse_duration,

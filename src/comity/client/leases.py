@@ -16,7 +16,7 @@ from typing import Any
 
 import redis
 
-from comity.elapsed import elapsed_s
+from comity.system.elapsed import elapsed_s
 
 ACQUIRE = """
 local free, left = nil, 1e9

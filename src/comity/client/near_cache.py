@@ -20,7 +20,7 @@ from comity.client.commands import CommandArgs, Request
 from comity.client.options import Options
 from comity.client.sessions import Session
 from comity.client.topology import LINEARIZABLE, ClusterTopology
-from comity.elapsed import elapsed_s
+from comity.system.elapsed import elapsed_s
 
 CACHEABLE_COMMANDS = frozenset(
     {"BITCOUNT", "EXISTS", "GET", "GETBIT", "GETRANGE", "HEXISTS", "HGET", "HLEN", "HSTRLEN"}

@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, fields
 from typing import Any
 
-from comity.values.fields import parse_field
-from comity.values.scalars import InvalidValueError
+from comity.parsing.fields import parse_field
+from comity.parsing.scalars import InvalidValueError
 
 _NUMBER_TYPES = {"call_s": float, "wait_s": float, "near_cache": int, "near_cache_bytes": int}
 """The numeric options. They may be given as text, as they are in a URL."""

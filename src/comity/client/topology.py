@@ -12,10 +12,10 @@ from typing import Any, NamedTuple
 
 from redis.utils import str_if_bytes
 
+from comity.parsing.addresses import WILDCARD_HOSTS, host_error, join_address
+from comity.parsing.urls import reject_bare_number
 from comity.placement import WHOLE, Shards
 from comity.placement.balancers import BALANCERS
-from comity.values.addresses import WILDCARD_HOSTS, host_error, join_address
-from comity.values.urls import reject_bare_number
 
 DEFAULT_PORT = 6379
 LATENCY_EWMA_WEIGHT = 0.1

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import parse_qs, urlencode
 
 from comity.client.options import Options
-from comity.values.urls import (
+from comity.parsing.urls import (
     TLS_BY_SCHEME,
     UrlError,
     parse_database,

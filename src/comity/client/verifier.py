@@ -21,12 +21,12 @@ import msgspec
 
 from comity.client.quorum import Quorum
 from comity.formats import resp
+from comity.parsing import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8
 from comity.protocols.byzantine.charter import CharterError, read_charters, read_secret
 from comity.protocols.byzantine.signatures import public_key_of
 from comity.store.command import Command
 from comity.store.command_table import TABLE, arity_fits, keys_of, unknown_command, wrong_arity
 from comity.store.commands.transactions import encode_exec
-from comity.text_input import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8
 
 READ_BYTES = 64 << 10
 MAX_PIPELINED_COMMANDS = 64

@@ -7,10 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from textwrap import wrap
 
-from comity.explorer.checker import INVOKED, Call
-from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, InputEvent
-from comity.explorer.space import DUPLICATES, Step
-from comity.lanes import (
+from comity.drawing.lanes import (
     BLUE,
     GREY,
     RED,
@@ -20,7 +17,10 @@ from comity.lanes import (
     vertical_lane,
     violation_text,
 )
-from comity.svg import circle, document, text
+from comity.drawing.svg import circle, document, text
+from comity.explorer.checker import INVOKED, Call
+from comity.explorer.reactions import CRASH, RECEIVE, REQUEST, SYNC, TIMEOUT, InputEvent
+from comity.explorer.space import DUPLICATES, Step
 
 ORANGE = "#f08c00"
 STYLE_BY_EVENT = {

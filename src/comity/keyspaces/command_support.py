@@ -7,7 +7,7 @@ import msgspec
 from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
 from comity.store.command import Command
 from comity.store.command_table import TABLE
-from comity.store.semantics import Semantics
+from comity.store.leaderless.semantics import Semantics
 
 KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
 """Multi-key commands that can be executed as independent single-key commands."""

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces.catalogue import ACTIVE, ENGINE, GroupSpec, KeyspaceError
+from comity.parsing.fields import parse_fields
 from comity.protocols.engine.options import EXAMPLES
 from comity.replica import (
     CAUSAL,
@@ -19,7 +20,6 @@ from comity.replica import (
     KeyedProtocol,
     Protocol,
 )
-from comity.values.fields import parse_fields
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """All consistency levels, strongest first. Every log-replicated protocol can provide all of them."""

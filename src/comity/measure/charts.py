@@ -7,12 +7,12 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from comity.drawing.svg import Markup, circle, document, path, rect, text
 from comity.measure.balancers import BalancerResult
 from comity.measure.failover import MACHINE, PROCESS, FailoverSummary
 from comity.measure.keyspaces import STEADY
 from comity.measure.results import Measurement, Side
 from comity.replica.guarantees import Guarantees
-from comity.svg import Markup, circle, document, path, rect, text
 
 READ_COLOUR, WRITE_COLOUR, GAP_COLOURS = "#1971c2", "#e8590c", {PROCESS: "#74b816", MACHINE: "#ae3ec9"}
 NAME_X, LEFT, TOP, ROW = 24, 236, 132, 58

@@ -7,8 +7,8 @@ import urllib.error
 from typing import Any
 
 from comity.ops.login import current
+from comity.parsing.addresses import with_brackets
 from comity.server.http_client import open_url
-from comity.values.addresses import with_brackets
 
 TIMEOUT_S = 20.0
 

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
 
+from comity.parsing.urls import RedisUrl, UrlError, parse_url
 from comity.security.redaction import redact_url
-from comity.values.urls import RedisUrl, UrlError, parse_url
 
 MAX_TIMEOUT_S = 7 * 86_400
 TLS_FILE_OPTIONS = ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile")

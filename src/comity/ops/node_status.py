@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any
 
 from comity.ops.redis_connection import connect, explain_error, resolve_url, unreachable_message
-from comity.values.addresses import WILDCARD_HOSTS
+from comity.parsing.addresses import WILDCARD_HOSTS
 
 STATUS_TIMEOUT_S = 2.0
 MAX_CONCURRENT_QUERIES = 16

@@ -10,8 +10,8 @@ from comity.ops import admin_http
 from comity.ops.admin_http import ADMIN_SCHEME
 from comity.ops.errors import CommandError
 from comity.ops.login import current, login_in, parse_url_option, use
+from comity.parsing.urls import reject_bare_number
 from comity.security.redaction import redact_url
-from comity.values.urls import reject_bare_number
 from comity.version import TOOL_LIBRARY
 
 DEFAULT_NODES = ("127.0.0.1:7001", "127.0.0.1:7002", "127.0.0.1:7003")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from comity.store.categories import CATEGORIES
 from comity.store.command import Command
 from comity.store.command_table import TABLE
+from comity.store.introspection.categories import CATEGORIES
 
 _ACL_ONLY_SUBCOMMANDS = {
     "memory": "doctor help malloc-stats purge stats usage",

@@ -12,7 +12,7 @@ from comity.security.names import name_of
 from comity.security.users import READ_WRITE, READS, WRITES, Selector, User
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
-from comity.store.glob import matcher
+from comity.store.compat.glob import matcher
 from comity.store.types.write_options import COMPARISONS
 
 DATABASE, COMMAND, KEY, CHANNEL = "database", "command", "key", "channel"

@@ -23,6 +23,9 @@ from comity.node.clients.audit import ADMINISTRATION, DENIED, LOGIN
 from comity.node.runtime.spans import is_trace_id
 from comity.node.status.redaction import hide_data
 from comity.observe.metrics import render
+from comity.parsing import TOO_DEEP, UnreadableText, is_json_too_deep
+from comity.parsing.addresses import join_address
+from comity.parsing.decoding import to_utf8
 from comity.replica import (
     AddMember,
     Done,
@@ -46,9 +49,6 @@ from comity.server.probes import answer_probe
 from comity.server.tls import Tls
 from comity.store.command_table import find
 from comity.system.limits import usable_cpus
-from comity.text_input import TOO_DEEP, UnreadableText, is_json_too_deep
-from comity.text_input.decoding import to_utf8
-from comity.values.addresses import join_address
 
 if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from comity.parsing import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8
 from comity.protocols.byzantine.charter import (
     Charter,
     CharterError,
@@ -17,7 +18,6 @@ from comity.protocols.byzantine.charter import (
 )
 from comity.protocols.byzantine.signatures import public_key_of
 from comity.server.errors import SettingsError
-from comity.text_input import MAX_KEY_BYTES, MAX_LIST_FILE_BYTES, read_json, read_utf8
 
 
 def read_charter_file(path: Path) -> list[Charter]:

@@ -17,12 +17,12 @@ from typing import cast
 
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.connection import MASTER
+from comity.parsing.addresses import join_address
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
 from comity.server.listener import Listener, bind
 from comity.server.tls import Tls
 from comity.system.calls import tune_connection
-from comity.values.addresses import join_address
 
 HIGH_WATER_BYTES = 1 << 20
 LOW_WATER_BYTES = 256 << 10

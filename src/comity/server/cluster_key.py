@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import os
 
+from comity.parsing import MAX_KEY_BYTES, read_utf8
 from comity.server.errors import SettingsError
 from comity.system.calls import file_calls
-from comity.text_input import MAX_KEY_BYTES, read_utf8
 
 KEY_FILE_NAME = "cluster.key"
 MIN_KEY_LENGTH = 32

@@ -14,6 +14,10 @@ import msgspec
 
 from comity.node import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
 from comity.node.runtime.dynamic_config import SETTINGS
+from comity.parsing import MAX_LIST_FILE_BYTES, read_utf8
+from comity.parsing.addresses import host_in, is_loopback
+from comity.parsing.fields import parse_field
+from comity.parsing.scalars import InvalidValueError, parse_boolean, parse_log_level
 from comity.placement import Machine
 from comity.protocols.raft import RaftOptions
 from comity.replica import Member
@@ -28,10 +32,6 @@ from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 from comity.system.limits import scaled_cache_bytes
-from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
-from comity.values.addresses import host_in, is_loopback
-from comity.values.fields import parse_field
-from comity.values.scalars import InvalidValueError, parse_boolean, parse_log_level
 
 ENGINES = ("rocksdb", "memory")
 ANY_PORT = -1

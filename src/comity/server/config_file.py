@@ -6,10 +6,10 @@ import re
 import tomllib
 from typing import Any
 
+from comity.parsing import MAX_SETTINGS_BYTES, TOO_DEEP, read_toml
+from comity.parsing.addresses import bracketed
+from comity.parsing.nesting import is_value_too_deep
 from comity.server.errors import SettingsError
-from comity.text_input import MAX_SETTINGS_BYTES, TOO_DEEP, read_toml
-from comity.text_input.nesting import is_value_too_deep
-from comity.values.addresses import bracketed
 
 _DURABLE = "not needed, because every write is logged to disk"
 _MEMBERS = "the setting members"

@@ -19,11 +19,11 @@ import subprocess
 from collections.abc import Callable
 from typing import Any
 
+from comity.parsing import MAX_KEY_BYTES, read_text
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, SettingsError, StartError
 from comity.server.replacement import sync_directory
 from comity.system.calls import file_calls
-from comity.text_input import MAX_KEY_BYTES, read_text
 
 KEYS_FILE = "keys.json"
 NAMES_KEY_BYTES = 64

@@ -17,10 +17,10 @@ from collections.abc import Callable
 from time import time_ns
 from typing import TypeVar, TypeVarTuple
 
-from comity.elapsed import elapsed_ns
 from comity.node import Host, Turn
 from comity.replica import NEVER
 from comity.server.threads import Worker
+from comity.system.elapsed import elapsed_ns
 
 Args = TypeVarTuple("Args")
 Result = TypeVar("Result")

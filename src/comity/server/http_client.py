@@ -11,7 +11,7 @@ import urllib.request
 from typing import Any
 from urllib.parse import quote, unquote_to_bytes, urlsplit
 
-from comity.values.addresses import is_loopback
+from comity.parsing.addresses import is_loopback
 
 
 class _NoRedirects(urllib.request.HTTPRedirectHandler):

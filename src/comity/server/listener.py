@@ -16,10 +16,10 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from comity.observe.log import error_text
+from comity.parsing.addresses import host_error
+from comity.parsing.urls import reject_bare_number
 from comity.server.errors import AddressError, StartError
 from comity.system.calls import raise_open_file_limit
-from comity.values.addresses import host_error
-from comity.values.urls import reject_bare_number
 
 BACKLOG = 1024
 ACCEPT_BATCH = 64

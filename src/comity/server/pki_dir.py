@@ -19,13 +19,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
+from comity.parsing import MAX_LIST_FILE_BYTES, read_json, read_pem
 from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_VALIDITY_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
 from comity.server.replacement import sync_directory
 from comity.system.calls import file_calls
-from comity.text_input import MAX_LIST_FILE_BYTES, read_json, read_pem
 
 CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"

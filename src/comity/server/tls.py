@@ -18,10 +18,10 @@ import time
 from collections.abc import Callable
 from typing import Any
 
+from comity.parsing import read_pem
 from comity.server import certificates
 from comity.server.certificates import NODE, USER, Identity
 from comity.server.errors import SettingsError
-from comity.text_input import read_pem
 
 CA_CERTIFICATE_FILE, CERTIFICATE_FILE, PRIVATE_KEY_FILE, REVOCATION_LIST_FILE = (
     "ca.crt",

@@ -22,7 +22,7 @@ from comity.simulator.errors import Violation
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.settings import Case, Settings
 from comity.simulator.simulation import Result
-from comity.store.txn_table import PreparedTxn, TxnTable
+from comity.store.state.txn_table import PreparedTxn, TxnTable
 
 MILLISECOND_NS = 1_000_000
 CLASSIC, COMITY = "two-phase-classic", "two-phase"

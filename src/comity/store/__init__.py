@@ -9,10 +9,10 @@ Commands must be deterministic, so that replicas agree: a command may depend onl
 and the timestamp of its log entry. `limits` bounds the state, and `layout` defines how it is stored.
 """
 
-from comity.store.batches import Answer, encode_batch, encode_proposal
 from comity.store.errors import CommandError, EngineError, SnapshotError, StateError, StoreError
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import Answer, encode_batch, encode_proposal
 
 __all__ = [
     "Answer",

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 from functools import wraps
 
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_DATABASES, WITH_SHARDS
-from comity.store.context import CommandContext
 from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
 
 Apply = Callable[[CommandContext, list[bytes]], bytes]
 """A command handler: it takes the context and the arguments, name first, and returns the encoded reply."""
@@ -102,7 +102,7 @@ class Command:
     summary: str
     complexity: str
     syntax: str = ""
-    """The arguments after the name, in the notation of `comity.store.syntax`."""
+    """The arguments after the name, in the notation of `comity.store.introspection.syntax`."""
     slow_on: str = ""
     """The condition under which the command is slow, for the reference. Empty if there is none."""
     key_access: tuple[str, ...] = ()

@@ -33,22 +33,15 @@ from comity.store.commands import (
     two_phase,
 )
 from comity.store.scripts import effects, listings
-from comity.store.types import (
-    bitmaps,
-    blocking,
-    conditional_strings,
-    field_expiry,
-    field_updates,
-    geo,
-    hashes,
-    hyperloglogs,
-    lists,
-    sets,
-    sorted_sets,
-    streams,
-    strings,
-)
+from comity.store.types import blocking, sorted_sets, streams
+from comity.store.types.hashes import commands as hashes
+from comity.store.types.hashes import field_expiry, field_updates
+from comity.store.types.lists import commands as lists
+from comity.store.types.sets import commands as sets
+from comity.store.types.sorted_sets import geo
 from comity.store.types.streams.read_options import streams_position
+from comity.store.types.strings import bitmaps, conditional_strings, hyperloglogs
+from comity.store.types.strings import commands as strings
 
 __all__ = [
     "INTERNAL",

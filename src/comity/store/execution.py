@@ -8,7 +8,6 @@ from operator import itemgetter
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
-from comity.store import replies
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
     INTERNAL,
@@ -23,12 +22,13 @@ from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.commands.two_phase import KEEP
-from comity.store.context import CommandContext
+from comity.store.compat import replies
+from comity.store.engines.layout import ABSENT
 from comity.store.errors import CommandError, StoreError
-from comity.store.layout import ABSENT
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES, REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.runs import MIN_RUN_COMMANDS, run_handler
-from comity.store.types.strings import get, set_
+from comity.store.state.context import CommandContext
+from comity.store.types.strings.commands import get, set_
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _CANNOT_NEST = b"-ERR '%b' cannot be inside another command\r\n"

@@ -18,19 +18,19 @@ from functools import partial
 from itertools import repeat, takewhile
 from operator import countOf, is_, itemgetter, mod
 
-from comity.store.commands.arguments import INTEGER_MAX
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import INTEGER_MAX
+from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
-from comity.store.replies import ONE, ZERO, bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import member_keys, parse_scores, try_to_charge_returned
-from comity.store.types.hashes import hset
-from comity.store.types.lists import lpop, lpush, rpop, rpush
-from comity.store.types.sets import sadd
+from comity.store.types.hashes.commands import hset
+from comity.store.types.lists.commands import lpop, lpush, rpop, rpush
+from comity.store.types.sets.commands import sadd
 from comity.store.types.sorted_sets import order
 from comity.store.types.sorted_sets.changes import zadd
 from comity.store.types.streams.entries import approximate_trim, room_before_trim, xadd
 from comity.store.types.streams.state import MAX_ID_PART, StreamMetadata, metadata_of, pack
-from comity.store.types.strings import incr
+from comity.store.types.strings.commands import incr
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM, Value
 
 MIN_RUN_COMMANDS = 5

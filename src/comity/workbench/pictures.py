@@ -8,9 +8,9 @@ from contextlib import suppress
 from itertools import pairwise
 from math import ceil, log10
 
-from comity import svg
 from comity.checkers import Operation, Outcome
-from comity.lanes import GREY, RED, vertical_lane
+from comity.drawing import svg
+from comity.drawing.lanes import GREY, RED, vertical_lane
 from comity.workbench.messages import Message, NodeError, canonical, printable
 from comity.workbench.result import Result
 from comity.workbench.settings import FAULTS

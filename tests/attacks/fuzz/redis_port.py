@@ -11,7 +11,7 @@ from tests.attacks.fuzz.mutator import EDGES, Mutator
 
 from comity.replica import SeededRng
 from comity.store.command_table import TABLE
-from comity.store.syntax import Argument, parse
+from comity.store.introspection.syntax import Argument, parse
 
 FLUSH_COMMANDS = frozenset({b"FLUSHALL", b"FLUSHDB"})
 """Commands that are excluded because they legitimately delete the writers' data."""

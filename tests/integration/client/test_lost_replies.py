@@ -10,7 +10,7 @@ from tests.integration.client.adapters import Connect, FaultyProxy
 
 import comity
 from comity.client import leases
-from comity.store.client_sessions import TOO_MANY_FORGOTTEN, UNKNOWN_CLIENT
+from comity.store.sessions.client_sessions import TOO_MANY_FORGOTTEN, UNKNOWN_CLIENT
 
 
 @pytest.mark.parametrize("single", [False, True])

@@ -13,9 +13,9 @@ from comity.node.commands.backup import MAX_EXPORTS
 from comity.node.runtime.backup_messages import EXPORT_RUN, GetCatalogue, Progress, encode
 from comity.ops.export import rdb_file, snapshot
 from comity.ops.export.rdb_file import RdbFile
-from comity.store.probe_keys import make_probe_key
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
+from comity.store.state.probe_keys import make_probe_key
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from comity.backup.spool import Spool
 from comity.ops.backup.common import recovery_point_before
 from comity.ops.backup.control import verify_in_subprocess
 from comity.ops.backup.restore import gap_notes
-from comity.store.probe_keys import make_probe_key
+from comity.store.state.probe_keys import make_probe_key
 
 PROBE_KEY = make_probe_key(b"k:probe")
 

@@ -10,7 +10,7 @@ from tests.support.backup_timeline import DEFAULT_PLAN, HOUR_S, START_MS, WEEK_S
 from comity.backup import housekeeping
 from comity.backup.archive import expired_packs, restorable_spans
 from comity.backup.format import PackName
-from comity.store.probe_keys import make_probe_key
+from comity.store.state.probe_keys import make_probe_key
 
 MANUAL = Path(__file__).parents[3] / "docs" / "operating" / "backup.md"
 WRITE, PROBE_WRITE = set_payload(b"key"), set_payload(make_probe_key(b"probe"))

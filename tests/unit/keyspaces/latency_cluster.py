@@ -27,7 +27,7 @@ from comity.replica import (
     SeededRng,
     View,
 )
-from comity.store.semantics import Semantics
+from comity.store.leaderless.semantics import Semantics
 
 MS = 1_000_000
 ONE_WAY_NS = 20 * MS

@@ -21,7 +21,7 @@ from comity.replica import (
     SeededRng,
     View,
 )
-from comity.store.semantics import Semantics
+from comity.store.leaderless.semantics import Semantics
 
 NODES = (1, 2, 3)
 

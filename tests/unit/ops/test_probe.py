@@ -12,7 +12,7 @@ import pytest
 from comity.checkers import Status, analyse, open_history
 from comity.ops.probe.keyspace import KEYS_PER_HISTORY, MAX_HISTORY_OPERATIONS, KeyspaceProbe
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, Session
-from comity.store.probe_keys import is_probe_key
+from comity.store.state.probe_keys import is_probe_key
 
 
 class Store:

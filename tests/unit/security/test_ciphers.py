@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from comity.security.ciphers import Cipher, WrongKeyError
 from comity.server.encryption import DataKeys
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.memory import MemoryEngine
 

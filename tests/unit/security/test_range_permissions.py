@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from comity.security.rights import Permissions
 from comity.security.users import User, apply_rules
 from comity.store.command_table import TABLE
-from comity.store.glob import matcher
+from comity.store.compat.glob import matcher
 
 texts = st.text(alphabet="ab:;*[]\\", min_size=1, max_size=4).map(str.encode)
 

@@ -11,7 +11,6 @@ from typing import Any, cast
 
 import pytest
 
-from comity.elapsed import elapsed_ns
 from comity.formats.versions import SUPPORTED
 from comity.node import Host, Job, NodeLimits, Turn, WalWrite
 from comity.node.fast_path import StepOutput
@@ -21,6 +20,7 @@ from comity.server.clients import Client
 from comity.server.driver import AsyncioDriver
 from comity.server.sync_policy import INLINE_SYNC_NS
 from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, WalFiles
+from comity.system.elapsed import elapsed_ns
 
 FAR_NS = 1 << 62
 

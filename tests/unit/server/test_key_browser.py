@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from comity.formats.escaping import escape, unescape, unescape_pattern
 from comity.server.http import Request
 from comity.server.key_browser.exposure import Exposure
-from comity.store.glob import matcher
+from comity.store.compat.glob import matcher
 
 HOME, NODE, OTHER = "127.0.0.1", "192.0.2.1", "192.0.2.9"
 ANY = "0.0.0.0"  # Nothing is bound.

@@ -16,7 +16,7 @@ from comity.simulator.generate import case_of, run_case
 from comity.simulator.settings import Fault
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import Simulation
-from comity.store.layout import HASH_BYTES
+from comity.store.engines.layout import HASH_BYTES
 
 SPLIT_POINTS = (b"t:c1", b"t:k3")
 

@@ -1,6 +1,6 @@
 """The order in which LRU eviction ranks keys."""
 
-from comity.store.access_tracker import AccessTracker
+from comity.store.machine.access_tracker import AccessTracker
 
 
 def test_lru_ranks_keys_by_their_last_read_or_write_across_generations():

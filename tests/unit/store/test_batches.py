@@ -9,10 +9,10 @@ from hypothesis import strategies as st
 from tests.support.state_machines import Log, Replica, words
 
 from comity.store import execution
-from comity.store.batches import Answer, encode_batch, encode_proposal
 from comity.store.command import Apply
 from comity.store.commands.transactions import encode_exec
 from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.payloads.batches import Answer, encode_batch, encode_proposal
 
 
 def replica_with(limits: ReplicatedLimits | None = None) -> Replica:

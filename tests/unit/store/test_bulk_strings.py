@@ -7,7 +7,7 @@ import pytest
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.limits import StoreLimits
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 KEYS = [b"k%d" % number for number in range(12)]
 
@@ -28,7 +28,7 @@ def state(context):
 
 @pytest.mark.parametrize("multi_pass_keys", [0, 128])
 def test_bulk_writes_and_reads_equal_single_ones_in_every_cache_state(monkeypatch, multi_pass_keys):
-    monkeypatch.setattr("comity.store.context.MAX_MULTI_PASS_KEYS", multi_pass_keys)
+    monkeypatch.setattr("comity.store.state.context.MAX_MULTI_PASS_KEYS", multi_pass_keys)
     rng, jobs = random.Random(0), {}
     machines = bulk, single = StateMachine(1, MemoryEngine()), StateMachine(1, MemoryEngine())
     for step in range(1, 400):

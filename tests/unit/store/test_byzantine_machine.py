@@ -9,13 +9,13 @@ from tests.support.state_machines import SMALL
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 from comity.formats.versions import SUPPORTED, WITH_ENGINES
-from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
-from comity.store.batches import Batch
-from comity.store.byzantine_machine import ByzantineStateMachine
-from comity.store.change_feed import UNWATCHED
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import POSTPONED
 from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.payloads.batches import Batch
+from comity.store.state.change_feed import UNWATCHED
 
 ALL = [template for kind in GRAMMAR for template in templates(kind)]
 ALL += [*OTHERS.split("|"), "FLUSHALL", "PEXPIRE K 1500", "RANDOMKEY", "SCAN 0", "KEYS *", "MEMORY USAGE K"]

@@ -7,7 +7,7 @@ from tests.support.state_machines import Log, Replica, words
 
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 MEGABYTE = b"x" * (1 << 20)
 

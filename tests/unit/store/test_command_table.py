@@ -21,9 +21,9 @@ from comity.store.command_table import (
     unknown_subcommand,
     wrong_arity,
 )
-from comity.store.introspection import command
-from comity.store.reference import render
-from comity.store.syntax import Argument, parse
+from comity.store.introspection.command_info import command
+from comity.store.introspection.reference import render
+from comity.store.introspection.syntax import Argument, parse
 
 REQUIRED = """
     GET SET SETNX SETEX PSETEX GETSET GETDEL GETEX MGET MSET MSETNX APPEND STRLEN GETRANGE SETRANGE INCR
@@ -260,4 +260,4 @@ def test_the_reference_in_the_documentation_is_up_to_date(rewrite: bool) -> None
     page = Path(__file__).parents[3] / "docs" / "reference" / "commands.md"
     if rewrite:
         page.write_text(render(), encoding="utf-8")
-    assert page.read_text(encoding="utf-8") == render(), "run python -m comity.store.reference"
+    assert page.read_text(encoding="utf-8") == render(), "run python -m comity.store.introspection.reference"

@@ -9,10 +9,10 @@ from pathlib import Path
 
 PROGRAM = """
 import hashlib, random
-from comity.store.batches import encode_batch, encode_proposal
+from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.commands.transactions import encode_exec
 from comity.store.engines.memory import MemoryEngine
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 stream = random.Random(5)
 engine = MemoryEngine()

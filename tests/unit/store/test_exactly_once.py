@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.limits import ReplicatedLimits, StoreLimits
 
 

@@ -6,9 +6,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
-from comity.store.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
+from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 
 
 def test_key_expires_at_the_exact_millisecond() -> None:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
-from comity.store.expiry import ExpiryIndex
+from comity.store.state.expiry import ExpiryIndex
 
 PREFIX = layout.generation_prefix(0, 2)
 FAMILY = layout.family_prefix(PREFIX, layout.FAMILY_EXPIRY)

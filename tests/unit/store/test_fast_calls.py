@@ -12,13 +12,13 @@ import pytest
 from comity.formats.versions import WITH_DATABASES
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
+from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.effects import effects, encode_effects, ignoring_deletions
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
 from comity.store.scripts.net_writes import net_writes
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.shortcuts import SHORTCUTS
-from comity.store.state_machine import StateMachine
 
 COMMANDS = (
     "set s 1;INCRBY s 2;GET s;get;LPUSH s x;RPUSH l a b;SADD t a;LRANGE l 0 -1;HSET h f v;HGET h f;SPOP t;"

@@ -6,8 +6,8 @@ import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
-from comity.store.batches import LOCKED
 from comity.store.commands.two_phase import CHANGED, encode_decide, encode_prepare
+from comity.store.payloads.batches import LOCKED
 from comity.store.scripts.effects import encode_effects, with_format_check
 
 OLD, NEW = WITH_ENTRY_FORMATS, WITH_DATABASES

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from comity.store.glob import matcher
+from comity.store.compat.glob import matcher
 
 
 def reference_match(pattern: bytes, text: bytes) -> bool:

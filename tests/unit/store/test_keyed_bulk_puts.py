@@ -7,7 +7,7 @@ import random
 import pytest
 
 from comity.store.engines.memory import MemoryEngine
-from comity.store.keyed_store import KeyedStore
+from comity.store.leaderless.keyed_store import KeyedStore
 from comity.store.limits import StoreLimits
 
 

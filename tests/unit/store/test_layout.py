@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from tests.support.state_machines import Log, Replica, words
 
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
-from comity.store.meta import decode_meta
+from comity.store.persistence.meta import decode_meta
 from comity.store.values.records import decode_cell, encode_cell, encode_cell_of_format_1
 from comity.store.values.rows import Rows
 

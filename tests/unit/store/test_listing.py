@@ -15,11 +15,11 @@ from xxhash import xxh3_64_intdigest
 from comity.node.groups.keyed.key_walks import KeyWalk
 from comity.node.groups.keyed.pages import merge_pages, read_page
 from comity.node.runtime.messages import ListedKey, PageRequest
-from comity.store import replies
+from comity.store.compat import replies
+from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
-from comity.store.glob import matcher
-from comity.store.keyed_store import CLIENT
-from comity.store.scan import count_visible_keys, keyspace_of, keyspace_of_pattern
+from comity.store.leaderless.keyed_store import CLIENT
+from comity.store.leaderless.scan import count_visible_keys, keyspace_of, keyspace_of_pattern
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from comity.store.long_double import Infinite, Value, add, format_long_double, parse
+from comity.store.compat.long_double import Infinite, Value, add, format_long_double, parse
 
 
 def exactly(value: Value) -> Fraction:

@@ -6,8 +6,8 @@ from comity.formats.versions import WITH_DATABASES
 from comity.store.command_table import INTERNAL, arity_fits
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import INTERNAL_ERROR, execute_guarded
+from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.lua import ScriptError, flags_of
-from comity.store.state_machine import StateMachine
 
 
 @pytest.mark.parametrize("text", [b"#!\nreturn 1", b"#!", b"#! \t\r\nreturn 1"])

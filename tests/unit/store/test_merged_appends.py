@@ -8,8 +8,8 @@ import pytest
 
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_nested
+from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.effects import execute_as_of
-from comity.store.state_machine import StateMachine
 from comity.store.values.rows import pack_node
 from comity.store.values.tree import Tree
 

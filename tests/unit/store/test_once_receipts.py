@@ -9,7 +9,7 @@ from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.node.control.migration.client_export import ClientExport
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.receipts import MAX_SCOPES
+from comity.store.sessions.receipts import MAX_SCOPES
 
 OK, UNKNOWN, REUSED = b"+OK\r\n", b"-INDETERMINATE ", b"-ERR this client id and sequence were already used"
 

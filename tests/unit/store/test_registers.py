@@ -6,10 +6,10 @@ import random
 
 import pytest
 
-from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
-from comity.store.registers import Registers, payload_of
-from comity.store.state_machine import StateMachine
+from comity.store.leaderless.registers import Registers, payload_of
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_batch, encode_proposal
 
 KEY = b"key"
 COMMANDS: list[list[bytes]] = [

@@ -2,7 +2,7 @@
 
 import pytest
 
-from comity.store.replies import joined_bulks
+from comity.store.compat.replies import joined_bulks
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 30])

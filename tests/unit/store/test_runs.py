@@ -7,10 +7,10 @@ import random
 import pytest
 
 from comity.store import execution, runs
-from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.values.tree import Tree
 
 RUNS = {

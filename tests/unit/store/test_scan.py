@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.state_machines import Log, Replica, words
 
-from comity.store.introspection import command
+from comity.store.introspection.command_info import command
 from comity.store.limits import MAX_STRING_BYTES
 
 

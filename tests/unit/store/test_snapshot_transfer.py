@@ -10,12 +10,12 @@ from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.snapshots import decode_chunk, encode_chunk, encode_part
 from comity.formats.versions import SUPPORTED
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import SnapshotError, StateError
-from comity.store.snapshots import IDLE_TIMEOUT_MS, SnapshotChunkData
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.persistence.snapshots import IDLE_TIMEOUT_MS, SnapshotChunkData
 from comity.store.values import records
 
 Chunks = list[tuple[bytes, SnapshotChunkData]]

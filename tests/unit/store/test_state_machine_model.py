@@ -15,10 +15,10 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from tests.support.state_machines import SMALL, START_MS, Log, Replica
 
-from comity.store.batches import Answer, encode_batch
 from comity.store.commands.transactions import encode_exec
-from comity.store.flush import FlushJob
 from comity.store.limits import StoreLimits
+from comity.store.payloads.batches import Answer, encode_batch
+from comity.store.persistence.flush import FlushJob
 
 KEYS = [b"a", b"b", b"c", b"d", b"e"]
 keys = st.sampled_from(KEYS)

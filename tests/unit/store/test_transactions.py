@@ -7,7 +7,7 @@ import pytest
 from tests.support.state_machines import Log, Replica, words
 
 from comity.store.commands.transactions import encode_exec
-from comity.store.context import WATCH_BUCKETS
+from comity.store.state.context import WATCH_BUCKETS
 
 
 @pytest.fixture

@@ -4,7 +4,8 @@ import pytest
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import SUPPORTED, WITH_ENGINES
-from comity.store.types import elements, lists
+from comity.store.types import elements
+from comity.store.types.lists import commands as lists
 
 LIMIT = 200
 SIZE = 300

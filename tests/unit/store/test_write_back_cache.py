@@ -10,14 +10,14 @@ import pytest
 from tests.support.state_machines import Log, Replica, words
 from xxhash import xxh3_64_digest
 
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import StateError
 from comity.store.limits import StoreLimits
-from comity.store.meta import decode_buckets, decode_meta, encode_buckets, encode_meta
-from comity.store.state_machine import StateMachine
-from comity.store.write_back_cache import ABOVE_ALL_HASHES
+from comity.store.machine.state_machine import StateMachine
+from comity.store.persistence.meta import decode_buckets, decode_meta, encode_buckets, encode_meta
+from comity.store.state.write_back_cache import ABOVE_ALL_HASHES
 
 
 def test_cache_stays_within_size_limit() -> None:

@@ -24,7 +24,7 @@ from comity.checkers.inputs.json_lines import JSON_LINES, JsonLinesWriter, write
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
 from comity.checkers.inputs.shape import guess_type, split_independent, split_independent_batches
 from comity.checkers.semantics import Semantics
-from comity.text_input import UnreadableText, utf8_stream
+from comity.parsing import UnreadableText, utf8_stream
 
 __all__ = [
     "FORMATS",

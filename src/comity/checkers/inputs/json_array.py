@@ -12,8 +12,8 @@ from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event
 from comity.checkers.inputs.json_lines import parse_event
 from comity.checkers.inputs.lines import LINE_LIMIT_BYTES, Format
-from comity.text_input import TOO_DEEP
-from comity.text_input.decoding import CHUNK_BYTES, wrong_encoding
+from comity.parsing import TOO_DEEP
+from comity.parsing.decoding import CHUNK_BYTES, wrong_encoding
 
 _SPACE = re.compile(r"[ \t\r\n]*")
 _scan_value = json.JSONDecoder(parse_int=str).raw_decode

@@ -11,9 +11,9 @@ import msgspec
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event, History, freeze, thaw
 from comity.checkers.inputs.lines import Format, split_lines
-from comity.text_input import MAX_DEPTH, TOO_DEEP
-from comity.text_input.decoding import wrong_encoding
-from comity.text_input.nesting import is_value_too_deep
+from comity.parsing import MAX_DEPTH, TOO_DEEP
+from comity.parsing.decoding import wrong_encoding
+from comity.parsing.nesting import is_value_too_deep
 
 DEPTH_LIMIT = MAX_DEPTH
 

@@ -10,7 +10,7 @@ import msgspec
 from comity.checkers.errors import HistoryError
 from comity.checkers.history import Event
 from comity.checkers.semantics import Semantics
-from comity.text_input.decoding import wrong_encoding
+from comity.parsing.decoding import wrong_encoding
 
 LINE_LIMIT_BYTES = 16 * 1024 * 1024
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from textwrap import wrap
 
-from comity.lanes import (
+from comity.drawing.lanes import (
     BLUE,
     GREY,
     RED,
@@ -14,9 +14,9 @@ from comity.lanes import (
     vertical_lane,
     violation_text,
 )
+from comity.drawing.svg import Markup, circle, document, element, path, text
 from comity.learn.course.grading import Grade
 from comity.learn.course.run import Step, printable
-from comity.svg import Markup, circle, document, element, path, text
 
 COLOURS = {"call": BLUE, "end": BLUE, "receive": GREY, "fault": RED}
 LANE, ROW, COLUMNS, CHARACTER_WIDTH, MAX_SHOWN_STEPS = 66, 17, 115, 6.8, 90

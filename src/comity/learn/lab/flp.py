@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from comity.lanes import BLUE, GREY, RED
+from comity.drawing.lanes import BLUE, GREY, RED
 from comity.learn.lab.adversary import Bivalent, find_witnesses
 from comity.learn.lab.cores import NODES, BenOr, ChandraToueg, Deterministic, FixedRaft, Raft, Rounds
 from comity.learn.lab.pictures import Arrow, Mark, Panel

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from comity.lanes import GREY, horizontal_lane, message_arrow
+from comity.drawing.lanes import GREY, horizontal_lane, message_arrow
+from comity.drawing.svg import circle, document, text
 from comity.simulator.diagrams.space_time import STYLE
-from comity.svg import circle, document, text
 
 LEFT_MARGIN, LANE_HEIGHT, PANEL_HEIGHT = 140, 62, 215
 

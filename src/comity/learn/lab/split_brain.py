@@ -6,7 +6,7 @@ that its write arrives after the lease has expired.
 
 from __future__ import annotations
 
-from comity.lanes import BLUE, GREY, RED
+from comity.drawing.lanes import BLUE, GREY, RED
 from comity.learn.lab.pictures import Arrow, Mark, Panel
 from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop

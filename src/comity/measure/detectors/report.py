@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable, Sequence
 
+from comity.drawing.svg import Markup, circle, document, path, text
 from comity.measure.detectors.measure import Row
-from comity.svg import Markup, circle, document, path, text
 
 TABLE_HEADER = (
     "| nodes | detector | first detection: median, p99 | full detection: median, p99 | messages/s | "

@@ -21,9 +21,9 @@ from comity.replica import NEVER
 from comity.security.names import name_of
 from comity.security.rights import CHANNEL, COMMAND, Denial, Permissions
 from comity.security.users import DEFAULT_USER, RuleError, User, read
-from comity.store import replies
 from comity.store.command import Command
 from comity.store.command_table import TABLE
+from comity.store.compat import replies
 
 DEFAULT_USER_NAME = b"default"
 MONITOR = TABLE[b"MONITOR"]

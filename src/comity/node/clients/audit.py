@@ -18,6 +18,7 @@ from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import MAX_VALUE_LENGTH
 from comity.node.runtime.timers import TimerId
+from comity.parsing.addresses import host_in
 from comity.protocols.engine.options import has_password
 from comity.replica import NEVER
 from comity.security.chain import Line
@@ -25,8 +26,7 @@ from comity.security.names import commands_named_by, name_of
 from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
-from comity.store.glob import matcher
-from comity.values.addresses import host_in
+from comity.store.compat.glob import matcher
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 """Kinds of line: a node's start, a login attempt, a denied request and an administrative command."""

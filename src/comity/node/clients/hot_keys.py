@@ -12,7 +12,7 @@ from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
 from comity.store.command_table import keys_of
-from comity.store.probe_keys import is_probe_key
+from comity.store.state.probe_keys import is_probe_key
 
 MAX_COUNTED_KEYS = 100
 """The number of keys whose accesses are counted in one window."""

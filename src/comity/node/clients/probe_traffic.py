@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from comity.node.clients.connection import Connection
 from comity.store.command_table import TABLE, nested_command
-from comity.store.probe_keys import is_probe_key
+from comity.store.state.probe_keys import is_probe_key
 
 PROBE_NAME = b"comity-probe"
 """The connection name that the probe sets with HELLO."""

@@ -17,8 +17,8 @@ from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import parse_networks
 from comity.node.runtime.timers import TimerId
+from comity.parsing.addresses import host_in
 from comity.replica import NEVER
-from comity.values.addresses import host_in
 
 ADDRESS_NOT_ALLOWED = (
     b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"

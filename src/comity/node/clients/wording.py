@@ -14,8 +14,10 @@ import re
 
 from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_group
 from comity.node.runtime import errors
-from comity.store import client_sessions, context, execution, receipts
+from comity.store import execution
 from comity.store.commands import migration, ranges
+from comity.store.sessions import client_sessions, receipts
+from comity.store.state import context
 
 _MIGRATING = b"TRYAGAIN the keys are migrating to another shard: nothing was done; try again"
 _REPLY_DROPPED = b"INDETERMINATE the command was executed once, but its reply is no longer stored"

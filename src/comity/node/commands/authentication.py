@@ -24,10 +24,10 @@ from comity.node.dispatch.admission import Admission
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
+from comity.parsing.addresses import host_in
 from comity.replica import NEVER
 from comity.security import passwords, tokens
 from comity.security.rights import Permissions
-from comity.values.addresses import host_in
 
 WRONG_PASSWORD = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 LOCKED_OUT = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"

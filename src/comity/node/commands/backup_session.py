@@ -21,11 +21,11 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import Timer
 from comity.replica import NEVER, Answered, Outcome
 from comity.store.commands.migration import decode_give_reply
-from comity.store.digest import sampled_digest_of
 from comity.store.errors import CommandError, StoreError
-from comity.store.keyed_store import CLIENT, MAX_BACKUP_TRACKING_BYTES
+from comity.store.leaderless.keyed_store import CLIENT, MAX_BACKUP_TRACKING_BYTES
 from comity.store.limits import KEY_OVERHEAD_BYTES
-from comity.store.snapshots import SnapshotChunkData, SnapshotSender
+from comity.store.machine.digest import sampled_digest_of
+from comity.store.persistence.snapshots import SnapshotChunkData, SnapshotSender
 
 _Replica = TypeVar("_Replica", bound=LocalReplica)
 

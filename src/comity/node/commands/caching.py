@@ -9,7 +9,7 @@ from comity.node.clients.connection import Connection, Tracking
 from comity.node.clients.ids import is_issued_by
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.dispatch.tracking import TrackingTable
-from comity.store.commands.arguments import integer, syntax_error
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
 MAX_PREFIXES = 1000

@@ -7,9 +7,9 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
 from comity.node.clients.ids import is_issued_by
-from comity.store.commands.arguments import integer, syntax_error
+from comity.parsing.addresses import host_in, with_brackets
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
-from comity.values.addresses import host_in, with_brackets
 
 ClientFields = Mapping[str, object]
 """The fields of a connection's line in CLIENT LIST."""

@@ -14,7 +14,7 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
-from comity.store.commands.arguments import integer, syntax_error
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"

@@ -13,7 +13,7 @@ from comity.node.control.clock import ClusterClock
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.replica import LogReplica
-from comity.store.batches import encode_rewind
+from comity.store.payloads.batches import encode_rewind
 
 SHORT_TTL_S = 3600
 """The default argument of COMITY.RESETCLOCK. Keys with at most this long left keep their remaining TTL; the

@@ -15,10 +15,10 @@ from comity.node.clients.connection import Connection
 from comity.node.control.cluster_slots import SlotMap, hex_id
 from comity.node.dispatch.local import Commands, Handler
 from comity.placement import SLOTS, slot_of
-from comity.store.commands.arguments import integer
+from comity.store.compat.arguments import integer
+from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError
-from comity.store.layout import HASH_BYTES
-from comity.store.probe_keys import without_probe_keys
+from comity.store.state.probe_keys import without_probe_keys
 
 CLUSTER_SUPPORT_DISABLED = b"-ERR This instance has cluster support disabled\r\n"
 MAX_SCANNED_KEYS = 10_000

@@ -40,7 +40,7 @@ from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import FILE_NAME
 from comity.security.redaction import redact_url_list, restore_url_list
 from comity.store.commands import encodings
-from comity.store.commands.arguments import integer
+from comity.store.compat.arguments import integer
 
 MAX_PATTERNS = 100
 MAX_PATTERN_BYTES = 256

@@ -11,7 +11,7 @@ from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler, printable
-from comity.store.commands.arguments import (
+from comity.store.compat.arguments import (
     syntax_error,
 )
 

@@ -9,7 +9,7 @@ from comity.node.clients.connection import Connection
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.runtime.latency import MAX_SAMPLES
 from comity.node.runtime.metrics import Histogram
-from comity.store.commands.arguments import integer
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 
 DEFAULT_SLOWLOG_ENTRIES = 10

@@ -13,9 +13,9 @@ from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.txn.scripts import ScriptExecutor
-from comity.store import replies
+from comity.store.compat import replies
+from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
-from comity.store.glob import matcher
 from comity.store.scripts.libraries import ENGINE, Library, LibraryError, decode_dump, encode_dump, name_of
 from comity.store.scripts.lua import ScriptError
 

@@ -14,7 +14,7 @@ from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.txn.scripts import ScriptExecutor
-from comity.store.commands.arguments import arity_error
+from comity.store.compat.arguments import arity_error
 
 HELP = (
     "MEMORY <subcommand> [<arg> [value] [opt] ...]. Subcommands are:",

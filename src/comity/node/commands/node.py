@@ -47,7 +47,7 @@ class NodeCommands(Commands):
         }
 
     def _command(self, connection: Connection, args: list[bytes]) -> bytes:
-        from comity.store import introspection
+        from comity.store.introspection import command_info as introspection
 
         return introspection.command(args, connection.protocol)
 

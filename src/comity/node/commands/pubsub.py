@@ -26,8 +26,8 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
 from comity.node.runtime.timers import TimerId
-from comity.store.glob import matcher
-from comity.store.notifications import events_of
+from comity.store.compat.glob import matcher
+from comity.store.machine.notifications import events_of
 
 Subscribers = dict[bytes, dict[int, Connection]]
 """The subscribers of each channel or pattern, by connection number."""

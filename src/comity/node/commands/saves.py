@@ -11,7 +11,7 @@ from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.export_messages import Outcome, Output, Size
-from comity.store.commands.arguments import syntax_error
+from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
 
 STARTED = b"+Background saving started\r\n"

@@ -20,9 +20,9 @@ from comity.node.control.topology import HostPort, NodeLocator
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
+from comity.parsing.addresses import join_address
 from comity.replica import NEVER
 from comity.store.errors import CommandError
-from comity.values.addresses import join_address
 
 USUAL_MASTER_NAME = "mymaster"
 """Another name for `default`, unless a keyspace has this name."""

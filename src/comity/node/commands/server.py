@@ -9,7 +9,7 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.roles import PortRoles
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
 from comity.node.groups.peers import Peers
-from comity.values.addresses import host_in
+from comity.parsing.addresses import host_in
 
 
 @dataclass(eq=False)

@@ -17,7 +17,7 @@ from comity.node.clients.connection import LEVELS, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.local import LocalReplica
 from comity.replica import KeyedProtocol
-from comity.store.registers import client_data
+from comity.store.leaderless.registers import client_data
 
 MAX_QUORUM = 1000
 MAX_TOKEN_BYTES = 64 << 10

@@ -21,7 +21,7 @@ from comity.protocols.byzantine.charter import amended
 from comity.protocols.byzantine.client import COMMAND, REQUEST
 from comity.protocols.byzantine.mempool import is_allowed
 from comity.protocols.byzantine.messages import AMENDMENT, ORDER, decode_or_none
-from comity.store.commands.arguments import arity_error
+from comity.store.compat.arguments import arity_error
 from comity.store.errors import CommandError
 
 

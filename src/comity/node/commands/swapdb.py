@@ -17,8 +17,8 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.runtime.errors import HELD
-from comity.store import replies
-from comity.store.commands.arguments import NOT_AN_INTEGER
+from comity.store.compat import replies
+from comity.store.compat.arguments import NOT_AN_INTEGER
 
 NOT_IN_CLUSTER_MODE = b"-ERR SWAPDB is not allowed in cluster mode\r\n"
 CANCELLED = (

@@ -17,7 +17,7 @@ from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.export_messages import Outcome, Output, Size
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
-from comity.store.commands.arguments import integer, syntax_error
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
 NO_REPLICATION = (

@@ -21,10 +21,10 @@ from comity.security import tokens, users
 from comity.security.rights import COMMAND, DATABASE, Denial
 from comity.security.rule_formats import rule_needing_format_9
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
-from comity.store import replies
-from comity.store.categories import CATEGORIES
-from comity.store.commands.arguments import integer, integer_at_least
+from comity.store.compat import replies
+from comity.store.compat.arguments import integer, integer_at_least
 from comity.store.errors import CommandError
+from comity.store.introspection.categories import CATEGORIES
 
 MAX_USERS = 1000
 MAX_TOTAL_RULE_BYTES = 1 << 20

@@ -31,7 +31,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, KeyedProtocol
-from comity.store.commands.arguments import integer
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 
 CATCH_UP_NS = 500 * MILLISECOND_NS

@@ -22,12 +22,12 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import new_session
 from comity.node.runtime.errors import HELD
 from comity.replica import LINEARIZABLE
-from comity.store import replies
-from comity.store.commands.arguments import NOT_AN_INTEGER, WRONG_DATABASE, integer, syntax_error
+from comity.store.compat import replies
+from comity.store.compat.arguments import NOT_AN_INTEGER, WRONG_DATABASE, integer, syntax_error
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
 from comity.store.execution import execute_guarded
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 NOT_IN_CLUSTER_MODE = b"-ERR SELECT is not allowed in cluster mode\r\n"
 NOT_FINALIZED = resp.error(f"ERR a database other than 0 {REQUIRES_FINALIZE}")

@@ -14,9 +14,9 @@ from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INTERNAL_ERROR
-from comity.store import replies
 from comity.store.command import Command
 from comity.store.command_table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
+from comity.store.compat import replies
 from comity.store.errors import CommandError
 
 Handler = Callable[[Connection, list[bytes]], bytes | None]

@@ -45,9 +45,9 @@ from comity.store.command import (
 )
 from comity.store.command_table import keys_of
 from comity.store.commands.ranges import cursor_after, range_options
-from comity.store.cursors import parse_cursor, position_argument
+from comity.store.compat.cursors import parse_cursor, position_argument
 from comity.store.errors import CommandError
-from comity.store.keyed_store import CLIENT
+from comity.store.leaderless.keyed_store import CLIENT
 
 LOOKAHEAD_COMMANDS = 16
 """How many commands at the head of a pipeline are examined. The pipeline is split only if they go to more

@@ -17,8 +17,8 @@ from comity.node.clients.connection import Connection, Tracking
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.store.change_feed import EXPIRED
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
+from comity.store.state.change_feed import EXPIRED
 
 MAX_EVICTED_KEYS = 1000
 """If more keys than this must be evicted at once, all caches are flushed instead."""

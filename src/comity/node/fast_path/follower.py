@@ -10,7 +10,7 @@ from comity.protocols.raft.fast_path import StableFollower
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, Message, ReadIndexReply
 from comity.replica import NEVER, NodeId
 from comity.replica.logged import COMMAND
-from comity.store.batches import INTERNAL_COMMAND_PREFIX
+from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 
 
 class Follower(StableReplica):

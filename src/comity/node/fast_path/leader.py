@@ -13,7 +13,7 @@ from comity.protocols.raft.fast_path import StableLeader
 from comity.protocols.raft.messages import AppendReply, HeartbeatReply, Message, ReadIndex
 from comity.replica import NEVER, NodeId
 from comity.replica.logged.heartbeats import HeartbeatRounds
-from comity.store.batches import encode_proposal
+from comity.store.payloads.batches import encode_proposal
 
 USEFUL_DELAYS_NS = range(MILLISECOND_NS // 2, 3 * MILLISECOND_NS)
 """An Append is delayed only if the follower must be told the commit index in 0.5 to 3 ms anyway."""

@@ -15,7 +15,7 @@ from comity.protocols.raft import RaftCore
 from comity.protocols.raft.messages import CODEC, Append, Message
 from comity.replica import Committed, NodeId
 from comity.replica.logged import COMMAND
-from comity.store.batches import INTERNAL_COMMAND_PREFIX
+from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 
 SLOW_WRITE_NS = MILLISECOND_NS
 """A faster write is no event for the latency monitor, and the step need not advance its clock for it."""

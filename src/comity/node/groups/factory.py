@@ -29,14 +29,13 @@ from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.charter import read_charters
 from comity.protocols.engine.core import EngineCore
 from comity.replica import CoreContext, KeyedProtocol, Members, Protocol, Recovered, SeededRng, View
-from comity.store import layout
-from comity.store.byzantine_machine import ByzantineStateMachine
-from comity.store.engines import Engine
+from comity.store.engines import Engine, layout
 from comity.store.engines.memory import MemoryEngine
-from comity.store.keyed_store import KeyedStore
+from comity.store.leaderless.keyed_store import KeyedStore
+from comity.store.leaderless.semantics import Semantics
 from comity.store.limits import StoreLimits
-from comity.store.semantics import Semantics
-from comity.store.state_machine import StateMachine
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.machine.state_machine import StateMachine
 
 
 def group_number(name: str) -> int:

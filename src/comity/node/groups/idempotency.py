@@ -10,8 +10,8 @@ from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
-from comity.store.client_sessions import UNKNOWN_CLIENT
 from comity.store.commands import two_phase
+from comity.store.sessions.client_sessions import UNKNOWN_CLIENT
 
 UNKNOWN_CLIENT_REPLY = b"-" + UNKNOWN_CLIENT + b"\r\n"
 IDEMPOTENT_COMMANDS = frozenset(command.name for command in two_phase.COMMANDS)

@@ -29,9 +29,9 @@ from comity.replica import (
     SnapshotWrite,
     View,
 )
-from comity.store.keyed_store import KeyedStore
-from comity.store.scan import MAX_EXACT_COUNT
-from comity.store.state_machine import StateMachine
+from comity.store.leaderless.keyed_store import KeyedStore
+from comity.store.leaderless.scan import MAX_EXACT_COUNT
+from comity.store.machine.state_machine import StateMachine
 
 MAX_SKEW_MS = 5_000
 """How far the time recorded in a replicated log may be ahead of this node's clock and still count as ordinary

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.groups.base import GroupHandle
 from comity.store.command_table import keys_of
-from comity.store.scan import LISTING_COMMANDS, keyspace_of
+from comity.store.leaderless.scan import LISTING_COMMANDS, keyspace_of
 
 
 class Placeholders(NamedTuple):

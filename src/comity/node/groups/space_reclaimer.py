@@ -15,8 +15,7 @@ from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.replica.logged.core import LoggedCore
-from comity.store import layout
-from comity.store.engines import Tables
+from comity.store.engines import Tables, layout
 from comity.store.errors import EngineError
 
 INTERVAL_NS = 5 * SECOND_NS

@@ -8,7 +8,7 @@ import msgspec
 
 from comity.formats.versions import WITH_ENGINES
 from comity.replica import Committed
-from comity.store.batches import Natural
+from comity.store.payloads.batches import Natural
 
 CLUSTER_ID_SETTING, SESSION_ID_SETTING = "comity-backup-of", "comity-backup-run"
 """The names of the settings that hold the cluster's ID in its backups, and the ID of the running backup."""

@@ -22,7 +22,7 @@ from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NEVER, NodeId
-from comity.store.change_feed import ChangeFeed
+from comity.store.state.change_feed import ChangeFeed
 
 Result = TypeVar("Result")
 

@@ -15,11 +15,11 @@ from urllib.parse import urlsplit
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
 from comity.node.runtime.alert_rules import RULES, parse_silences
+from comity.parsing.fields import parse_field
+from comity.parsing.scalars import InvalidValueError, parse_boolean, parse_size
 from comity.security.redaction import is_valid_url, redact_url
 from comity.store.commands import encodings
 from comity.store.limits import MAX_STORED_BYTES
-from comity.values.fields import parse_field
-from comity.values.scalars import InvalidValueError, parse_boolean, parse_size
 
 MAX_VALUE_LENGTH = 256
 URL_SETTINGS = ("comity-alert-to", "comity-traces-to")

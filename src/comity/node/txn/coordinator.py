@@ -34,9 +34,9 @@ from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, S
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.commands import migration, two_phase
 from comity.store.commands.once_parts import encode_part
-from comity.store.receipts import digest_of
 from comity.store.scripts.effects import Read
-from comity.store.txn_table import TxnTable
+from comity.store.sessions.receipts import digest_of
+from comity.store.state.txn_table import TxnTable
 
 RECOVERY_DELAY_MS = 300
 """How long a prepared transaction may stay undecided before the group's leader starts to recover it."""

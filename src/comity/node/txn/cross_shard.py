@@ -38,7 +38,7 @@ from comity.store.command_table import keys_of, names_with_flag
 from comity.store.commands import excerpts, migration, two_phase
 from comity.store.commands.databases import names_database
 from comity.store.commands.transfers import DEPART
-from comity.store.layout import HASH_BYTES
+from comity.store.engines.layout import HASH_BYTES
 from comity.store.scripts.database_overlay import DatabaseOverlay, parse_transfer
 from comity.store.scripts.effects import Read, with_format_check
 from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome

@@ -9,8 +9,8 @@ import msgspec
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
-from comity.store.batches import SET_SPELLINGS
-from comity.store.lock_checks import key_accesses
+from comity.store.machine.lock_checks import key_accesses
+from comity.store.payloads.batches import SET_SPELLINGS
 from comity.store.scripts.effects import Read
 
 MAX_BATCHED_TXN_BYTES = 4096

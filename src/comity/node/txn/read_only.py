@@ -20,7 +20,7 @@ from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.coordinator import TxnCoordinator
 from comity.node.txn.model import Txn
 from comity.store.commands import migration, two_phase
-from comity.store.lock_checks import key_accesses
+from comity.store.machine.lock_checks import key_accesses
 
 LOCK_FREE_ATTEMPTS = 3
 """The number of lock-free attempts before a transaction falls back to two-phase commit."""

@@ -10,7 +10,7 @@ from comity.node.clients.connection import Connection
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
-from comity.store import replies
+from comity.store.compat import replies
 from comity.store.scripts.lua import Lua, Program, ScriptError, flags_of, sha_of
 
 MAX_SCRIPT_BYTES = 1 << 20

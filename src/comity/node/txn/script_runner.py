@@ -36,10 +36,10 @@ from comity.node.txn.script_databases import (
     list_on_one_group,
 )
 from comity.node.txn.script_memory import OomCheck, declares_growth
-from comity.store import replies
 from comity.store.command_table import arity_fits, find, keys_of
-from comity.store.commands.arguments import recurring_integer
 from comity.store.commands.two_phase import FLUSH_COMMANDS
+from comity.store.compat import replies
+from comity.store.compat.arguments import recurring_integer
 from comity.store.errors import CommandError
 from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.listings import LISTING_COMMANDS

@@ -26,7 +26,7 @@ from comity.node.txn.script_pipeline import take_script
 from comity.node.txn.script_runner import ScriptRunner
 from comity.node.txn.speculation import SpeculativeRequest
 from comity.replica import LINEARIZABLE
-from comity.store import replies
+from comity.store.compat import replies
 from comity.store.scripts.effects import Read
 from comity.store.scripts.lua import (
     Program,

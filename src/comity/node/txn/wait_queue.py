@@ -11,7 +11,7 @@ import msgspec
 
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
-from comity.store.txn_table import TxnTable
+from comity.store.state.txn_table import TxnTable
 
 POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 """The longest time between two checks of the waiting transactions."""

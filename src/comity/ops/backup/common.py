@@ -18,14 +18,14 @@ from comity.backup.replay import ProgressCallback
 from comity.backup.targets import target_at
 from comity.node.clients.audit import ADMINISTRATION
 from comity.ops.local.data_dir import DISK_KEY_FILE
+from comity.parsing import times
+from comity.parsing.scalars import InvalidValueError
 from comity.replica import NEVER
 from comity.security.chain import Line
 from comity.server.datadir import SCRATCH_PREFIX
 from comity.server.encryption import load_master_key
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine
-from comity.values import times
-from comity.values.scalars import InvalidValueError
 
 ProgressBar = Callable[[str], AbstractContextManager[ProgressCallback]]
 """Opens a progress bar with a label, and provides the function that advances it."""

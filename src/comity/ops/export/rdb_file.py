@@ -12,12 +12,12 @@ from pathlib import Path
 from comity.keyspaces import databases
 from comity.ops.export.snapshot import Snapshot
 from comity.server.replacement import sync_directory
-from comity.store.context import CommandContext
-from comity.store.layout import Cell
+from comity.store.engines.layout import Cell
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.writing import length, string, value_pieces
 from comity.store.scripts.libraries import FUNCTION_OPCODE
+from comity.store.state.context import CommandContext
 from comity.store.types.streams.dumping import encode_stream_chunks
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.store.values.value import HASH, STREAM

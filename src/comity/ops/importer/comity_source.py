@@ -10,7 +10,7 @@ from comity.ops.importer.connection import BulkConnection, is_error
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.servers import Address, parse_address
 from comity.ops.importer.target import Target
-from comity.store.scan import keyspace_of_pattern
+from comity.store.leaderless.scan import keyspace_of_pattern
 
 LEADERLESS_MODES = (b"paxos", b"quorum", b"gossip")
 DATABASE_PREFIX = b":db"

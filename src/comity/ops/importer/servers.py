@@ -14,7 +14,7 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from comity.client.errors import reply_code
 from comity.ops.importer.connection import BulkConnection, Command, as_mapping, is_error
-from comity.values.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
+from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
 
 Address = tuple[str, int]
 MAX_REDIRECTS = 16

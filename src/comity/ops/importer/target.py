@@ -19,9 +19,9 @@ from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.importer.sample import WrittenSample
 from comity.ops.importer.target_limits import TargetLimits
 from comity.ops.importer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
-from comity.store.glob import matcher
-from comity.store.probe_keys import is_probe_key
+from comity.store.compat.glob import matcher
 from comity.store.rdb.crc64 import crc64
+from comity.store.state.probe_keys import is_probe_key
 
 MAX_RESTORE_BYTES = 1 << 20
 """Larger collections are written in chunks, so that no command keeps the destination busy for long."""

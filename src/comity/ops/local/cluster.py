@@ -18,7 +18,7 @@ from comity.ops.local.preflight import bind_error, wait_for_unused_nodes
 from comity.ops.login import Login, current
 from comity.ops.processes import ServerProcess
 from comity.ops.redis_connection import DEFAULT_DATA_DIR, DEFAULT_NODES
-from comity.values.addresses import host_in, join_address
+from comity.parsing.addresses import host_in, join_address
 
 READY_TIMEOUT_S = 60.0
 STOP_TIMEOUT_S = 15.0

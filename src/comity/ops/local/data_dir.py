@@ -16,10 +16,10 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from comity.ops.login import Login, login_in
+from comity.parsing import read_password
 from comity.server.datadir import lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import read_replacement
-from comity.text_input import read_password
 
 LOCK, URL, LOG = "up.lock", "up.url", "up.log"
 """The names of the lock file, the file with the cluster's URL, and the log file."""

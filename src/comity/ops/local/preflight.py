@@ -6,9 +6,9 @@ import time
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from comity.parsing.addresses import join_address
 from comity.server.datadir import lock_holder
 from comity.server.listener import listen_on
-from comity.values.addresses import join_address
 
 SHUTDOWN_WAIT_S = 10.0
 """How long to wait for the nodes of a killed `comity up` to exit before starting without them."""

@@ -16,7 +16,7 @@ from comity.checkers.models import MODELS_BY_READ_LEVEL
 from comity.formats.keyspace_names import key_prefix
 from comity.node.runtime.messages import Verdict
 from comity.ops.probe.sessions import DefiniteFailureError, IndeterminateError, RoamingSession, Session
-from comity.store.probe_keys import make_probe_key
+from comity.store.state.probe_keys import make_probe_key
 
 Client = Session | RoamingSession
 KEYS_PER_HISTORY = 4

@@ -23,11 +23,11 @@ from comity.ops.login import current
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.rebuild.cluster_state import REBUILD_ID_STEP, ClusterState, leader_among
 from comity.ops.redis_connection import execute, resolve_url
+from comity.parsing.addresses import host_in
 from comity.server import pki_dir
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
-from comity.values.addresses import host_in
 
 ELECTION_TIMEOUT_S = 3.0
 """How long a rebuild waits at its start for the cluster to have a reachable leader."""

@@ -17,6 +17,7 @@ from typing import Any
 import grpc
 from aetcd import rpc
 
+from comity.parsing import MAX_LIST_FILE_BYTES, read_utf8
 from comity.protocols.engine.contract import (
     ABSENT,
     ANSWER_BYTES,
@@ -31,7 +32,6 @@ from comity.protocols.engine.contract import (
     Space,
     Unavailable,
 )
-from comity.text_input import MAX_LIST_FILE_BYTES, read_utf8
 
 ADDRESS = r"(?:[\w.-]+|\[[0-9a-fA-F:.]+\])(?::\d{1,5})?"
 URL = re.compile(rf"etcd(s?)://(?:([\w.-]+)@)?({ADDRESS}(?:,{ADDRESS}){{0,8}})(?:/([\w./-]{{0,100}}))?")

@@ -36,7 +36,7 @@ from comity.simulator.byzantine.faulty_node import (
     FaultyNode,
     falsified,
 )
-from comity.store.batches import encode_batch, encode_proposal
+from comity.store.payloads.batches import encode_batch, encode_proposal
 
 PROTOCOL_ATTACKS = MISBEHAVIORS | {
     "flatter": "echo each vote or vote nil, and propose blocks that conflict with locks",

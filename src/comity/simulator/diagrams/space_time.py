@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from comity.drawing.svg import Markup, circle, document, element, path, rect, text
 from comity.simulator.diagrams.layout import (
     MAX_LABELLED_OPERATIONS,
     Axis,
@@ -19,7 +20,6 @@ from comity.simulator.diagrams.recording import Frame, LeaderSpan, RecordedOpera
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.schedule_text import describe_case
 from comity.simulator.simulation import FINAL_READER_ID
-from comity.svg import Markup, circle, document, element, path, rect, text
 
 __all__ = ["OUTCOME_LABELS", "STYLE", "Drawing", "Window", "client_name", "draw"]
 

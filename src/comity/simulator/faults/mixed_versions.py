@@ -13,9 +13,8 @@ from comity.keyspaces.catalogue import CatalogueDecoder
 from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.settings import Fault, Settings
-from comity.store import layout
-from comity.store.engines import Engine
-from comity.store.meta import decode_meta
+from comity.store.engines import Engine, layout
+from comity.store.persistence.meta import decode_meta
 from comity.store.values.records import EXPIRES, STRING
 
 PREVIOUS_FORMATS = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)

@@ -1,4 +1,4 @@
-"""The forms in which data commands are generated, in the notation of `comity.store.syntax`.
+"""The forms in which data commands are generated, in the notation of `comity.store.introspection.syntax`.
 
 A command's form is its syntax in the command table, so a new command or option is generated at once.
 `_REPLACED` has the exceptions: the syntax leaves something out, or some of its uses would let chance decide
@@ -9,8 +9,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from comity.store import syntax
 from comity.store.command_table import TABLE
+from comity.store.introspection import syntax
 
 DATA_COMMANDS = {
     name.decode(): entry

@@ -5,8 +5,8 @@ from __future__ import annotations
 from comity.replica import SeededRng
 from comity.simulator.generated.features import Features
 from comity.simulator.generated.forms import MIXED_TYPES, Form
+from comity.store.introspection.syntax import Argument
 from comity.store.rdb.payloads import with_footer
-from comity.store.syntax import Argument
 
 ALL = "100000"
 """A count that exceeds the size of every collection."""

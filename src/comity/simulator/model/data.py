@@ -6,8 +6,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.store.context import CommandContext
-from comity.store.layout import Cell
+from comity.store.engines.layout import Cell
+from comity.store.state.context import CommandContext
 from comity.store.values.value import HASH, KINDS, new_value
 
 Key = tuple[int, bytes]

@@ -23,7 +23,7 @@ from comity.simulator.model.explanation import describe_round
 from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import NULLS, Model, Outcome
-from comity.store.context import WATCH_BUCKETS
+from comity.store.state.context import WATCH_BUCKETS
 
 MAX_STATES = 30_000
 """The most states that the search of one round visits before it gives up without a verdict."""

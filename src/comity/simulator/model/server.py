@@ -17,15 +17,15 @@ from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words
 from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Data, Key, Stored, freeze, thaw
-from comity.store.client_sessions import SessionTable
 from comity.store.command_table import arity_fits, find
-from comity.store.context import CommandContext
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute, execute_nested
 from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.machine.state_machine import StateMachine
 from comity.store.scripts.libraries import name_of
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, flags_of, sha_of
-from comity.store.state_machine import StateMachine
+from comity.store.sessions.client_sessions import SessionTable
+from comity.store.state.context import CommandContext
 from comity.store.values.value import HASH
 
 DATABASES = 16

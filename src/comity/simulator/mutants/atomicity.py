@@ -17,10 +17,10 @@ from comity.node.txn.speculation import SpeculativeRequest
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.store.command import Command
 from comity.store.command_table import keys_of
-from comity.store.context import CommandContext
 from comity.store.errors import CommandError
 from comity.store.scripts.lua import Lua
 from comity.store.scripts.overlay import Overlay
+from comity.store.state.context import CommandContext
 
 
 def fail_past_budget(self: CommandContext, error: bytes) -> None:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from comity import elapsed
 from comity.node.control import clock
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import often, quick, world
+from comity.system import elapsed
 
 MUTANTS = (
     Mutant(

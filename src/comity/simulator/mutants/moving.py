@@ -18,11 +18,11 @@ from comity.simulator.faults.injector import random_fault
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import FaultSeries, often, world
 from comity.simulator.settings import Fault, Settings
-from comity.store.batches import Answer, Batch, decode_batch, encode_batch
-from comity.store.context import CommandContext
-from comity.store.migration_cursor import MigrationCursor
-from comity.store.receipts import Receipt, Receipts
-from comity.store.state_machine import StateMachine
+from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import Answer, Batch, decode_batch, encode_batch
+from comity.store.sessions.receipts import Receipt, Receipts
+from comity.store.state.context import CommandContext
 
 _original_step, _original_freeze = MigrationWorker.step, LogSource.freeze
 _original_find = Receipts.find

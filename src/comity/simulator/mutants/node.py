@@ -16,11 +16,11 @@ from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import LEADERS_CUT_OFF, often, world
 from comity.simulator.settings import Settings
-from comity.store import layout
-from comity.store.batch_dedup import BatchDedupTable, OriginRow
-from comity.store.batches import Answer, Batch, decode_proposal, encode_proposal
-from comity.store.expired_sessions import ExpiredSessions
-from comity.store.state_machine import StateMachine
+from comity.store.engines import layout
+from comity.store.machine.batch_dedup import BatchDedupTable, OriginRow
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import Answer, Batch, decode_proposal, encode_proposal
+from comity.store.sessions.expired_sessions import ExpiredSessions
 
 _recover, _start, _admit, _stage = (
     WriteAheadLog.recover,

@@ -10,8 +10,8 @@ from comity.protocols.two_phase.core import TxnState
 from comity.simulator.mutants.mutation import Mutant, Replacement
 from comity.simulator.mutants.plans import often, world
 from comity.simulator.settings import Settings
-from comity.store import state_machine
-from comity.store.txn_table import PreparedTxn, TxnTable
+from comity.store.machine import state_machine
+from comity.store.state.txn_table import PreparedTxn, TxnTable
 
 _record_outcome, _prepare, _blocks, _encode = (
     TxnTable.record_outcome,

@@ -10,8 +10,8 @@ from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
 from comity.simulator.model.data import LIBRARIES, Data, Key, Stored, freeze
 from comity.simulator.runtime.cluster import Cluster
-from comity.store.layout import HASH_BYTES
-from comity.store.probe_keys import is_probe_key
+from comity.store.engines.layout import HASH_BYTES
+from comity.store.state.probe_keys import is_probe_key
 
 MODELLED_DATABASES = 8
 """The databases from this one on are for the sessions that the model does not follow."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity import elapsed
+from comity.system import elapsed
 
 PPM_SCALE = 1_000_000
 """Drift is in parts per million."""

@@ -17,7 +17,7 @@ from typing import Any
 
 import msgspec
 
-from comity.values.scalars import InvalidValueError, parse_duration
+from comity.parsing.scalars import InvalidValueError, parse_duration
 
 MICROSECONDS_PER_MS = 1000
 

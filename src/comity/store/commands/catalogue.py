@@ -6,9 +6,9 @@ from collections.abc import Sequence
 
 from comity.formats.resp import OK
 from comity.store.command import command
-from comity.store.commands.arguments import integer
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
 
 CONFLICT = b"CONFLICT the catalogue has changed meanwhile"
 NAME = b"COMITY.CATALOGUE"

@@ -8,8 +8,8 @@ from __future__ import annotations
 from itertools import pairwise
 
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, SLOW_ON_LARGE_VALUE, command, node_only
-from comity.store.context import CommandContext
 from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
 
 
 def names_database(args: list[bytes], selected: int) -> bool:

@@ -6,15 +6,15 @@ from comity.formats.errors import FormatError
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
 from comity.store.command import ONE_KEY, READ_ACCESS, command
-from comity.store.commands.arguments import integer, syntax_error
-from comity.store.context import TOO_LONG, CommandContext
+from comity.store.compat.arguments import integer, syntax_error
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor, flavor_of_version
 from comity.store.rdb.payloads import FOOTER_BYTES, with_footer
 from comity.store.rdb.reading import EXPIRING_HASH, decode_value, expiring_fields, stream_revision
 from comity.store.rdb.writing import encode_value
-from comity.store.replies import bulk
+from comity.store.state.context import TOO_LONG, CommandContext
 from comity.store.types.elements import check_count, member_key, parse_double
 from comity.store.types.sorted_sets.order import tree_contents
 from comity.store.types.streams import dumping

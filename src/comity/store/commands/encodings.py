@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.store.commands.arguments import integer
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value
 

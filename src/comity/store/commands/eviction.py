@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from comity.formats.resp import integer as number
 from comity.store.command import command
-from comity.store.commands.arguments import integer
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
+from comity.store.state.context import CommandContext
 
 NAME = b"COMITY.EVICT"
 

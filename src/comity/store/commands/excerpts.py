@@ -12,17 +12,17 @@ from typing import Any
 import msgspec
 
 from comity.store.command import command
-from comity.store.commands.arguments import integer
 from comity.store.commands.migration import MALFORMED, MOVED, TOO_LARGE, copy_commands
 from comity.store.commands.patches import is_large
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
+from comity.store.state.write_back_cache import weight_of
 from comity.store.values.node import Node
 from comity.store.values.rows import LAST_ROW, Packed, Rows, pack_node
 from comity.store.values.tree import MAX_LEAF_BYTES
 from comity.store.values.value import Value
-from comity.store.write_back_cache import weight_of
 
 FETCH = b"COMITY.FETCH"
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from comity.formats.resp import integer as number
 from comity.store.command import ONE_KEY, READ_ACCESS, SLOW_ON_LARGE_VALUE, UPDATE_ACCESS, command
-from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
+from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
-from comity.store.replies import ONE, ZERO
+from comity.store.state.context import CommandContext
 
 NO_KEY = b":-2\r\n"
 NO_EXPIRY = b":-1\r\n"

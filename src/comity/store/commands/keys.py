@@ -23,14 +23,14 @@ from comity.store.command import (
     TWO_KEYS,
     command,
 )
-from comity.store.commands.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
-from comity.store.context import CommandContext
-from comity.store.cursors import Cursor, bucket_start, parse_cursor
+from comity.store.compat.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
+from comity.store.compat.cursors import Cursor, bucket_start, parse_cursor
+from comity.store.compat.glob import matcher
+from comity.store.compat.replies import ONE, ZERO, bulk
+from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError, LimitError
-from comity.store.glob import matcher
-from comity.store.layout import HASH_BYTES
-from comity.store.probe_keys import count_probe_keys, without_probe_keys
-from comity.store.replies import ONE, ZERO, bulk
+from comity.store.state.context import CommandContext
+from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.values.node import ENTRY_BYTES
 
 SCAN_COUNT = 10

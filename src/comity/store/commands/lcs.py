@@ -6,10 +6,10 @@ from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, TWO_KEYS, command
-from comity.store.commands.arguments import integer, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer, syntax_error
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError, LimitError
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
 from comity.store.values.value import Value
 
 MAX_BYTE_PAIRS = 128 << 20

@@ -8,17 +8,17 @@ from typing import Any
 import msgspec
 
 from comity.formats.resp import OK
-from comity.store.client_sessions import ClientRecord
 from comity.store.command import command
-from comity.store.commands.arguments import integer
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
+from comity.store.compat.replies import bulk
+from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError
-from comity.store.layout import Cell
-from comity.store.replies import bulk
+from comity.store.sessions.client_sessions import ClientRecord
+from comity.store.state.context import CommandContext
+from comity.store.state.write_back_cache import weight_of
 from comity.store.types.elements import HASH_BYTES
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Value, new_value
-from comity.store.write_back_cache import weight_of
 
 FREEZE = b"COMITY.SEAL"
 IMPORT_PART = b"COMITY.TAKE"

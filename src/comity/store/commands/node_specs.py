@@ -17,11 +17,11 @@ from comity.store.command import (
     node_only,
     subcommand,
 )
-from comity.store.commands.arguments import WRONG_DATABASE, arity_error, integer
 from comity.store.commands.transactions import client
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import WRONG_DATABASE, arity_error, integer
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
 
 
 def ping(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
 from comity.store.command import METADATA_ACCESS, READ_ACCESS, command
-from comity.store.commands.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.commands.encodings import encoding_of
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import arity_error, integer_at_least, syntax_error
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
-from comity.store.write_back_cache import weight_of
+from comity.store.state.context import CommandContext
+from comity.store.state.write_back_cache import weight_of
 
 _SUBCOMMANDS = (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT")
 NODE_MEMORY_SUBCOMMANDS = frozenset({b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS"})

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 
 import msgspec
 
-from comity.store.client_sessions import ANSWER_DROPPED
-from comity.store.context import CommandContext
+from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
-from comity.store.receipts import ANY_SCOPE, SEQUENCE_REUSED, Receipt
-from comity.store.replies import translate_nulls
+from comity.store.sessions.client_sessions import ANSWER_DROPPED
+from comity.store.sessions.receipts import ANY_SCOPE, SEQUENCE_REUSED, Receipt
+from comity.store.state.context import CommandContext
 
 
 class OncePart(msgspec.Struct, frozen=True, array_like=True):

@@ -13,10 +13,10 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.store.command import command
-from comity.store.commands.arguments import integer
 from comity.store.commands.migration import MALFORMED, PART_BYTES
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
 from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.journal import Action, Edit, Journal
 from comity.store.values.node import ENTRY_BYTES

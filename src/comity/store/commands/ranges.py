@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.store.command import METADATA_ACCESS, ONE_KEY, RANGE_SCAN_TIP, command
-from comity.store.commands.arguments import integer_at_least, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer_at_least, syntax_error
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.probe_keys import is_probe_key
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
+from comity.store.state.probe_keys import is_probe_key
 
 DEFAULT_LIMIT = 1000
 """The maximum number of keys in a reply if LIMIT is not given."""

@@ -10,11 +10,11 @@ from itertools import islice
 
 import msgspec
 
-from comity.store.client_sessions import SessionTable, encodable_record
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_SESSIONS
-from comity.store.context import CommandContext
-from comity.store.replies import bulk
+from comity.store.compat.replies import bulk
+from comity.store.sessions.client_sessions import SessionTable, encodable_record
+from comity.store.state.context import CommandContext
 
 EXPORT_SESSIONS = b"COMITY.SESSIONS"
 FIRST_POSITION = _SESSIONS = b"s"

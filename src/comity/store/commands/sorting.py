@@ -5,10 +5,10 @@ from __future__ import annotations
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
-from comity.store.commands.arguments import integer, syntax_error
-from comity.store.context import WRONG_TYPE, CommandContext
+from comity.store.compat.arguments import integer, syntax_error
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
+from comity.store.state.context import WRONG_TYPE, CommandContext
 from comity.store.types.elements import (
     array_reply,
     check_bytes,

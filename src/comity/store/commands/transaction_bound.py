@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from comity.store import replies
-from comity.store.batches import INTERNAL_COMMAND_PREFIX
 from comity.store.commands.ranges import MAX_REPLY_BYTES
-from comity.store.context import CommandContext
+from comity.store.compat import replies
+from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 from comity.store.scripts.hard_limits import REPLIES_TOO_LARGE
+from comity.store.state.context import CommandContext
 from comity.store.types import elements
 from comity.store.values.node import ENTRY_BYTES
 

@@ -14,12 +14,12 @@ import msgspec
 from comity.formats.resp import OK, array, bulk
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
-from comity.store.commands.arguments import INTEGER_MAX, arity_error, integer
 from comity.store.commands.transaction_bound import limit_rejection
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import INTEGER_MAX, arity_error, integer
+from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
-from comity.store.receipts import Receipt, digest_of, scope_of
-from comity.store.replies import translate_nulls
+from comity.store.sessions.receipts import Receipt, digest_of, scope_of
+from comity.store.state.context import CommandContext
 
 MALFORMED = b"ERR malformed transaction"
 _ABORTED = b"-EXECABORT Transaction discarded because of: "

@@ -7,9 +7,9 @@ from __future__ import annotations
 
 from comity.formats.resp import OK
 from comity.store.command import command
-from comity.store.commands.arguments import integer
 from comity.store.commands.migration import IMPORT_PART, delete_migrated, import_part
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
+from comity.store.state.context import CommandContext
 
 DEPART = b"COMITY.DEPART"
 """The command that deletes a key that moves to another database."""

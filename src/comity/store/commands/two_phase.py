@@ -1,6 +1,6 @@
 """Internal commands for a group's part in two-phase commit. Only nodes put them into the log.
 
-See `comity.protocols.two_phase` for the protocol, and `comity.store.txn_table` for the stored state.
+See `comity.protocols.two_phase` for the protocol, and `comity.store.state.txn_table` for the stored state.
 """
 
 from __future__ import annotations
@@ -12,14 +12,14 @@ import msgspec
 from comity.formats.resp import OK, bulk
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
 from comity.store.command import command
-from comity.store.commands.arguments import integer
 from comity.store.commands.migration import MOVED
 from comity.store.commands.once_parts import earlier_replies, record_replies
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
+from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
-from comity.store.replies import translate_nulls
 from comity.store.scripts.effects import NEEDS_FORMAT_9, Read, are_current, execute_as_of
-from comity.store.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
+from comity.store.state.context import CommandContext
+from comity.store.state.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
 PREPARE = b"COMITY.PREPARE"
 DECIDE = b"COMITY.DECIDE"

@@ -22,7 +22,7 @@ from collections.abc import Mapping
 
 import msgspec
 
-from comity.store.commands.arguments import integer
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 
 POSITION_LIMIT = 1 << 62

@@ -6,7 +6,7 @@ published, so intermediate states need not be monotonic.
 
 from __future__ import annotations
 
-from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN
+from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.crdt.cell import (
     STAMP_LIMIT,
     Deadline,
@@ -19,7 +19,7 @@ from comity.store.crdt.cell import (
 )
 from comity.store.crdt.cells import Cells
 from comity.store.errors import CommandError
-from comity.store.types.strings import OVERFLOW
+from comity.store.types.strings.commands import OVERFLOW
 
 
 class Changes:

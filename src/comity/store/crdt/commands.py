@@ -9,18 +9,18 @@ from typing import Any, cast
 from xxhash import xxh3_64_intdigest
 
 from comity.formats.versions import FIRST, WITH_DATABASES
-from comity.store import replies
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_command, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY
-from comity.store.context import WRONG_TYPE, CommandContext, check_length
+from comity.store.compat import replies
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.crdt.cells import OWN_CELL_NAME, element_cell_name, elements, value_of, visible
 from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS
+from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
-from comity.store.layout import Cell
 from comity.store.limits import ReplicatedLimits
+from comity.store.state.context import WRONG_TYPE, CommandContext, check_length
 from comity.store.types.elements import HASH_BYTES
 from comity.store.types.write_options import COMPARISONS
 from comity.store.values.value import Kind, Value

@@ -9,17 +9,17 @@ from collections.abc import Callable
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
-from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer
-from comity.store.context import WRONG_TYPE
+from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, arity_error, integer
 from comity.store.crdt.cell import content, expiry_ms
 from comity.store.crdt.cells import OWN_CELL_NAME, element_cell_name, kind_of
 from comity.store.crdt.changes import Changes
 from comity.store.errors import CommandError
+from comity.store.state.context import WRONG_TYPE
 from comity.store.types.elements import parse_double
-from comity.store.types.geo import as_zadd_arguments
 from comity.store.types.sorted_sets.changes import parse_zadd_options
+from comity.store.types.sorted_sets.geo import as_zadd_arguments
 from comity.store.types.sorted_sets.order import sortable_score
-from comity.store.types.strings import OVERFLOW
+from comity.store.types.strings.commands import OVERFLOW
 from comity.store.values.value import HASH, SET, SORTED_SET, Kind
 
 Add = Callable[[Changes, list[bytes]], bytes]

@@ -10,7 +10,7 @@ from comity.formats.versions import SUPPORTED
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.commands import CrdtContext, rejection
-from comity.store.reclaim import Marker, Reclaim
+from comity.store.payloads.reclaim import Marker, Reclaim
 
 MAX_CACHE_BYTES, CACHED_STATE_OVERHEAD_BYTES = 128 << 10, 128
 """The limit on the encoded size of the cached states, and what each is charged in addition. The limit is

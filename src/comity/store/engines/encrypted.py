@@ -15,8 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
-from comity.store import layout
-from comity.store.engines import Engine, EngineView
+from comity.store.engines import Engine, EngineView, layout
 
 _FAMILIES_WITH_KEY_NAMES = frozenset({layout.FAMILY_CELLS, layout.FAMILY_EXPIRY, layout.FAMILY_FIELDS})
 """The kinds of engine record (key families) whose engine keys end with a client's key name."""

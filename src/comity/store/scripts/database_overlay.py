@@ -7,13 +7,13 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, integer
 from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
-from comity.store import replies
 from comity.store.command import Command
-from comity.store.commands.arguments import syntax_error
 from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.transfers import MOVE_FROM
 from comity.store.commands.two_phase import FLUSH_COMMANDS
+from comity.store.compat import replies
+from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
 from comity.store.scripts.listings import LISTING_COMMANDS, listing_of

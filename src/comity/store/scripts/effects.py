@@ -13,12 +13,12 @@ import msgspec
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS, WITH_WHOLE_REQUESTS
 from comity.store.command import command
-from comity.store.commands.arguments import integer
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.scripts.listings import LISTING, is_listing_current
 from comity.store.scripts.merged_appends import execute_merging_appends
 from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, has_pushes, merge_pushes
+from comity.store.state.context import CommandContext
 
 Read = tuple[bytes, int, int]
 """A key that was read, for validation at commit: (key, version, log index of the last deletion in its hash

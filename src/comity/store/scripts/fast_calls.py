@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from comity.formats.versions import WITH_DATABASES
-from comity.store import replies
 from comity.store.command import Apply, Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
+from comity.store.compat import replies
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR, execute
 from comity.store.scripts.list_shortcuts import move_tail_to_head

@@ -10,21 +10,21 @@ from typing import NamedTuple
 import msgspec
 
 from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
-from comity.store.client_sessions import SessionTable
 from comity.store.commands.excerpts import Fetched
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
 from comity.store.commands.transfers import with_event
-from comity.store.context import CommandContext
+from comity.store.engines.layout import ABSENT, HASH_BYTES, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
-from comity.store.expired_sessions import ExpiredSessions
-from comity.store.layout import ABSENT, HASH_BYTES, Cell
 from comity.store.limits import ReplicatedLimits
 from comity.store.scripts.effects import Read
 from comity.store.scripts.listings import ListedKeys, Listing
 from comity.store.scripts.overlay import Overlay
 from comity.store.scripts.partial_rows import PartialRows
+from comity.store.sessions.client_sessions import SessionTable
+from comity.store.sessions.expired_sessions import ExpiredSessions
+from comity.store.state.context import CommandContext
 from comity.store.values.rows import LAST_ROW, ROW_BITS
 from comity.store.values.value import KINDS, new_value
 

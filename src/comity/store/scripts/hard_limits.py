@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 import msgspec
 
-from comity.store.context import CommandContext
-from comity.store.layout import ABSENT
+from comity.store.engines.layout import ABSENT
 from comity.store.limits import COPY_COST_DIVISOR, REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.state.context import CommandContext
 
 TOO_MUCH_WORK = (
     b"ERR a transaction or script can scan at most %d keys and elements: nothing was done; split it into "

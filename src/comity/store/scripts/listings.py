@@ -13,15 +13,15 @@ import msgspec
 from xxhash import xxh3_64
 
 from comity.store.command import command
-from comity.store.commands.arguments import integer
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer
+from comity.store.compat.glob import matcher
+from comity.store.compat.replies import bulk
+from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError
-from comity.store.glob import matcher
-from comity.store.layout import HASH_BYTES
-from comity.store.probe_keys import count_probe_keys, without_probe_keys
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
+from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 
 LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"RANDOMKEY", b"DBSIZE"})
 LIST_KEYS = b"COMITY.LIST"

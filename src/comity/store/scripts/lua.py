@@ -14,8 +14,8 @@ import hiredis
 from lupa import lua51
 
 from comity.formats import resp
-from comity.store import replies
-from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN
+from comity.store.compat import replies
+from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from comity.store.context import CommandContext
+from comity.store.state.context import CommandContext
 from comity.store.types.streams.entries import NODE_ENTRIES
 from comity.store.types.streams.state import MAX_ID_PART, metadata_of, pack
 from comity.store.values.value import STREAM, Value

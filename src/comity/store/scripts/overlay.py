@@ -16,20 +16,20 @@ from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
-from comity.store.batches import SET_SPELLINGS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.commands.keys import scan_options
-from comity.store.context import CommandContext
-from comity.store.cursors import parse_cursor
+from comity.store.compat.cursors import parse_cursor
+from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError, LimitError
 from comity.store.execution import execute_guarded, execute_nested
-from comity.store.layout import ABSENT, Cell
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES
+from comity.store.payloads.batches import SET_SPELLINGS
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
 from comity.store.scripts.listings import LISTING_COMMANDS, as_read, digest_of, listing_of
+from comity.store.state.context import CommandContext
 from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows

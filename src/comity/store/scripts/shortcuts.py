@@ -18,7 +18,7 @@ from operator import itemgetter
 import msgspec
 from xxhash import xxh3_64_intdigest
 
-from comity.store.commands.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
+from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
 from comity.store.scripts import list_shortcuts
 from comity.store.scripts.lua import EMPTY_ARRAY, MAX_DIRECT_ELEMENTS, OK_STATUS, Reply
 from comity.store.scripts.merged_appends import approximate_excess

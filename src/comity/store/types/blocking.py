@@ -11,12 +11,12 @@ import re
 from comity.formats.resp import array
 from comity.formats.versions import WITH_DATABASES
 from comity.store.command import Command, command
-from comity.store.commands.arguments import INTEGER_MAX, integer
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import INTEGER_MAX, integer
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
-from comity.store.types import lists
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import parse_double
+from comity.store.types.lists import commands as lists
 from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
 from comity.store.types.streams.read_options import option_value

@@ -11,12 +11,12 @@ from operator import add
 from xxhash import xxh3_64_digest
 
 from comity.formats.versions import WITH_CORRECTED_REPLIES
-from comity.store.commands.arguments import integer, integer_at_least, syntax_error
-from comity.store.context import CommandContext
-from comity.store.cursors import bucket_start, parse_cursor
+from comity.store.compat.arguments import integer, integer_at_least, syntax_error
+from comity.store.compat.cursors import bucket_start, parse_cursor
+from comity.store.compat.glob import matcher
+from comity.store.compat.replies import joined_bulks
 from comity.store.errors import CommandError, LimitError
-from comity.store.glob import matcher
-from comity.store.replies import joined_bulks
+from comity.store.state.context import CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
 
@@ -31,7 +31,7 @@ MAX_PATTERN_SCAN_BYTES = 1 << 18
 
 SMALL_COLLECTION_ELEMENTS = 512
 SMALL_COLLECTION_BYTES = 80 << 10
-"""With short cursors (see `comity.store.cursors`), the first HSCAN, SSCAN or ZSCAN call returns all of a
+"""With short cursors (see `compat.cursors`), the first HSCAN, SSCAN or ZSCAN call returns all of a
 collection within these two limits, whatever its COUNT. They cover every collection that Redis, with its
 default settings, returns in one call.
 """
@@ -168,7 +168,7 @@ def scan_elements(
     """Run HSCAN, SSCAN or ZSCAN and return (next cursor, (member, value) pairs, whether to reply with
     values).
 
-    The members of a bucket (see `comity.store.cursors`) are returned together.
+    The members of a bucket (see `compat.cursors`) are returned together.
     """
     cursor = parse_cursor(args[2], ctx.short_cursors)
     pattern, count, valued = b"*", 10, True

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.store.context import CommandContext
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import LOOKUPS_PER_VISIT, charge_combination, check_count
 from comity.store.values.tree import Tree
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_64_hexdigest
 
-from comity.store.commands.arguments import syntax_error
+from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
 
 EXPIRY_OPTIONS = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})

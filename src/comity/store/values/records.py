@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from struct import Struct
 
-from comity.store.layout import Cell
+from comity.store.engines.layout import Cell
 from comity.store.values.rows import Rows
 from comity.store.values.value import decode_collection
 

@@ -12,8 +12,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.versions import FIRST
-from comity.store import layout
-from comity.store.engines import Engine
+from comity.store.engines import Engine, layout
 from comity.store.values.journal import Journal
 from comity.store.values.node import Node
 

@@ -10,7 +10,8 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.replica import Committed, EntryKind
-from comity.store import encode_batch, encode_proposal, execution, state_machine
+from comity.store import encode_batch, encode_proposal, execution
+from comity.store.machine import state_machine
 
 DAYS_NS = 86_400 * 1_000_000_000
 

@@ -7,7 +7,7 @@ from tests.support.info import info, replies, started_cluster
 
 from comity.formats.versions import WITH_DATABASES
 from comity.store.commands.keys import dbsize
-from comity.store.probe_keys import SUFFIX, is_probe_key, make_probe_key
+from comity.store.state.probe_keys import SUFFIX, is_probe_key, make_probe_key
 
 GREETING = ("HELLO", "2", "SETNAME", "comity-probe")
 PROBE_KEY = make_probe_key(b"1")

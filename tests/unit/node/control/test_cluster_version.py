@@ -15,9 +15,9 @@ from comity.formats.versions import (
 from comity.node import NodeLimits
 from comity.node.runtime.dynamic_config import SETTINGS, Setting, accept_any
 from comity.node.storage.wal import WriteAheadLog
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.errors import StateError
-from comity.store.meta import decode_meta
+from comity.store.persistence.meta import decode_meta
 
 BEFORE = Formats(SUPPORTED.oldest, SUPPORTED.newest - 1)
 

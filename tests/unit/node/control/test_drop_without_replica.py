@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.store import layout
+from comity.store.engines import layout
 
 OK = b"+OK\r\n"
 NIL = b"$-1\r\n"

@@ -10,7 +10,7 @@ from comity.formats import wal
 from comity.formats.versions import FIRST, SUPPORTED, Formats
 from comity.node.storage.wal import HOST_GROUP
 from comity.replica import TransferLeadership
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.limits import MAX_STRING_BYTES, ReplicatedLimits, StoreLimits
 
 OLD_BOOT = b"\x92\xa4boot\x01"

@@ -14,7 +14,7 @@ from comity.node.dispatch.catalogue_lease import PATIENCE_NS
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.proxy import GroupProxy
 from comity.replica import Record
-from comity.store import layout
+from comity.store.engines import layout
 
 OK = b"+OK\r\n"
 SMALL = NodeLimits(segment_bytes=4 << 10, log_bytes=16 << 10, flush_interval_ns=50_000_000)

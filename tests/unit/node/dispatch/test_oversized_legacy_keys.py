@@ -6,9 +6,9 @@ import pytest
 from tests.support.backup_cluster import BackupHarness, image_contents, parse_replies
 from tests.support.memory_cluster import Cluster
 
-from comity.store import semantics
-from comity.store.keyed_store import CLIENT
-from comity.store.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
+from comity.store.leaderless import semantics
+from comity.store.leaderless.keyed_store import CLIENT
+from comity.store.leaderless.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
 
 KEY = b"k:" + b"x" * MAX_KEY_BYTES
 MODES = ["paxos", "quorum", "gossip"]

@@ -8,7 +8,7 @@ from tests.support.reference_server import parsed
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_ENTRY_FORMATS, Formats
-from comity.store import cursors
+from comity.store.compat import cursors
 
 KEYSPACES = {
     **{mode: ("REPLICATION", mode) for mode in ("raft", "chain", "paxos", "quorum", "gossip")},

@@ -14,7 +14,7 @@ from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD, KIND_REPORT
 from comity.protocols.raft.messages import CODEC, Append, AppendReply, Heartbeat, ReadIndex, ReadIndexReply
 from comity.replica import Committed
 from comity.replica.logged import COMMAND, NOOP, Entry
-from comity.store.batches import INTERNAL_COMMAND_PREFIX
+from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 
 
 class IdleCluster(Interleaved):

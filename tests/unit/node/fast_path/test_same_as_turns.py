@@ -10,7 +10,7 @@ from tests.support.memory_cluster import MILLISECOND_NS, encode
 from comity.node.fast_path import CollectedOutput
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 COMMANDS = (
     *["SET {} value", "GET {}"] * 5,

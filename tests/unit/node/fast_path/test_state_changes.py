@@ -7,7 +7,7 @@ from tests.support.interleaved_cluster import Interleaved
 from tests.support.memory_cluster import encode
 
 from comity.node.fast_path.leader import Leader
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 
 class SteppedCluster(Interleaved):

@@ -14,7 +14,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.turn import Turn
 from comity.protocols.raft.core import RaftCore
 from comity.replica import Committed, EntryKind
-from comity.store.batches import encode_batch, encode_proposal
+from comity.store.payloads.batches import encode_batch, encode_proposal
 
 
 def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) -> None:

@@ -25,10 +25,10 @@ from comity.protocols.byzantine.messages import (
 from comity.protocols.byzantine.signatures import public_key_of, sign
 from comity.replica import Committed, EntryKind
 from comity.simulator.byzantine.charters import signing_key_of
-from comity.store.byzantine_machine import ByzantineStateMachine
-from comity.store.change_feed import UNWATCHED
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import StoreLimits
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.state.change_feed import UNWATCHED
 
 NEWEST = SUPPORTED.newest
 COMPARE_AND_SET = "SET vault:a 2 IFEQ 1"

@@ -11,9 +11,9 @@ from comity.protocols.byzantine.charter import CharterError, read_charters, writ
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, Request, Status
 from comity.protocols.byzantine.signatures import public_key_of, sign
 from comity.simulator.byzantine.charters import signing_key_of
-from comity.store import layout
-from comity.store.batches import encode_batch, encode_proposal
+from comity.store.engines import layout
 from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.payloads.batches import encode_batch, encode_proposal
 
 
 def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:

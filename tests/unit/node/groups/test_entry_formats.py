@@ -5,7 +5,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import SUPPORTED, WITH_ENGINES, Formats
-from comity.store.batches import encode_proposal
+from comity.store.payloads.batches import encode_proposal
 
 
 def test_entry_before_format_8_has_the_two_fields_that_older_nodes_read():

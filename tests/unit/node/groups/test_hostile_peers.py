@@ -30,7 +30,7 @@ from comity.protocols.raft.messages import Append, Entry, InstallSnapshot, Snaps
 from comity.replica import EntryKind, Member, Members
 from comity.replica.logged.snapshots import MAX_STAGING_CHUNKS, REJECTED_PAUSE_NS
 from comity.replica.members import encode_members
-from comity.store.batches import encode_batch
+from comity.store.payloads.batches import encode_batch
 
 
 def test_handshake_with_invalid_utf8_is_rejected() -> None:

@@ -10,7 +10,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.node.groups.space_reclaimer import MAX_BUSY_WAIT_NS
-from comity.store import layout
+from comity.store.engines import layout
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import EngineError
 

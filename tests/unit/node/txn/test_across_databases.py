@@ -9,7 +9,7 @@ from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.commands import two_phase
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
-from comity.store.state_machine import StateMachine
+from comity.store.machine.state_machine import StateMachine
 
 SAME = "ERR source and destination objects are the same"
 OUT_OF_RANGE = "ERR DB index is out of range"

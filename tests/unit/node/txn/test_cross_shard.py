@@ -16,8 +16,8 @@ from comity.protocols.two_phase import Request, Step
 from comity.store.commands import two_phase
 from comity.store.commands.migration import MOVED, READ_KEYS
 from comity.store.commands.two_phase import encode_versions
-from comity.store.meta import decode_meta
-from comity.store.txn_table import TxnOutcome, TxnTable
+from comity.store.persistence.meta import decode_meta
+from comity.store.state.txn_table import TxnOutcome, TxnTable
 
 OK = b"+OK\r\n"
 QUEUED = b"+QUEUED\r\n"

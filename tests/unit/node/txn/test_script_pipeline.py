@@ -8,11 +8,11 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import WITH_DATABASES
 from comity.node.txn import script_committer
-from comity.store.batches import encode_batch, encode_proposal
 from comity.store.engines.memory import MemoryEngine
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.scripts.effects import ANY_DELETION, encode_effects
 from comity.store.scripts.overlay import Overlay
-from comity.store.state_machine import StateMachine
 
 INCREMENT = ("EVAL", "return redis.call('INCR', KEYS[1])", 1, "n")
 

@@ -8,12 +8,12 @@ from tests.support.memory_cluster import Cluster
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import FIRST, Formats
-from comity.store.batches import decode_batch
-from comity.store.byzantine_machine import ByzantineStateMachine
-from comity.store.change_feed import ChangeFeed
 from comity.store.commands.transactions import encode_exec
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.payloads.batches import decode_batch
+from comity.store.state.change_feed import ChangeFeed
 from comity.store.types import elements
 
 TIGHT = StoreLimits(replicated=ReplicatedLimits(made_per_entry=600, visited_per_entry=3))

@@ -14,8 +14,8 @@ from comity.simulator.generated.generator import Features, Generator
 from comity.simulator.generated.shrinking import show, smaller
 from comity.simulator.generated.steps import Once, Pipeline, Step, Transaction, command, rounds, wire
 from comity.simulator.generated.values import Values
-from comity.store import syntax
 from comity.store.command_table import arity_fits
+from comity.store.introspection import syntax
 
 SWITCHES = [field.name for field in msgspec.structs.fields(Features) if field.type is bool]
 EVERYTHING = Features(types=tuple(forms.KEY_LETTERS), databases=2, **dict.fromkeys(SWITCHES, True))

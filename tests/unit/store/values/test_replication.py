@@ -10,8 +10,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from tests.support.state_machines import SMALL, Log, Replica
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
-from comity.store import layout
-from comity.store.flush import FlushJob
+from comity.store.engines import layout
+from comity.store.persistence.flush import FlushJob
 from comity.store.values.node import Node
 from comity.store.values.tree import Tree
 

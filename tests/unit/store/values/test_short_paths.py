@@ -8,8 +8,9 @@ from itertools import combinations, product
 
 import pytest
 
-from comity.store import expiry, layout
+from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
+from comity.store.state import expiry
 from comity.store.values import tree as trees
 from comity.store.values.journal import Journal
 from comity.store.values.node import Node

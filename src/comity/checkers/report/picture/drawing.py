@@ -28,7 +28,7 @@ from comity.checkers.report.picture.layout import (
 from comity.checkers.report.picture.selection import Selection
 from comity.checkers.report.picture.style import DARK, STYLE
 from comity.checkers.verdict import Edge
-from comity.svg import Markup, circle, document, element, path, rect, text
+from comity.drawing.svg import Markup, circle, document, element, path, rect, text
 
 HEADER_TOP = 64.0
 PILL_ROW_HEIGHT = 30.0

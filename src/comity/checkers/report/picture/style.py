@@ -1,4 +1,4 @@
-"""The CSS of history pictures. Styles common to all pictures are in `comity.svg`."""
+"""The CSS of history pictures. Styles common to all pictures are in `comity.drawing.svg`."""
 
 STYLE = (
     "text{font-size:13px;fill:#212529}.dim{font-size:12px;fill:#495057}.name{font-weight:600}"

@@ -9,13 +9,13 @@ from itertools import islice
 
 import msgspec
 
-from comity.store.client_sessions import (
+from comity.store.commands.migration import IMPORT_SESSIONS
+from comity.store.sessions.client_sessions import (
     ClientRecord,
     SessionTable,
     convert_for_keyspace_migration,
     encodable_record,
 )
-from comity.store.commands.migration import IMPORT_SESSIONS
 
 CLIENTS_PER_COMMAND = 256
 EXPIRED_SESSIONS_PER_COMMAND = 5000

@@ -25,7 +25,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
 from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
 from comity.store.commands.migration import decode_give_reply
-from comity.store.keyed_store import CLIENT
+from comity.store.leaderless.keyed_store import CLIENT
 
 MAX_PAGE_KEYS = 1000
 MAX_PAGE_BYTES = 4 << 20

@@ -14,8 +14,8 @@ from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.store.commands.migration import FREEZE, copy_commands
 from comity.store.commands.patches import PatchSender, is_large
-from comity.store.layout import Cell
-from comity.store.migration_cursor import MigrationCursor
+from comity.store.engines.layout import Cell
+from comity.store.machine.migration_cursor import MigrationCursor
 
 KeyCopies = list[tuple[bytes, list[list[bytes]]]]
 """Keys, each with the commands that recreate its value in another group."""

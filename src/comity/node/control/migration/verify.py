@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.node.control.migration.log_source import KeyCopies
 from comity.store.commands.migration import decode_give_reply
-from comity.store.registers import Registers, payload_of
+from comity.store.leaderless.registers import Registers, payload_of
 
 CLOCK_SKEW_MS = 10_000
 """The allowance for clock skew: a key that expires within this time may already be gone on another node."""

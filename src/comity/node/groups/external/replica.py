@@ -19,9 +19,9 @@ from comity.node.runtime.errors import MOVED, OVERLOADED
 from comity.protocols.engine.contract import Engine, EngineError, Space
 from comity.protocols.engine.core import FENCED, LARGE_VALUE_BYTES, EngineCore
 from comity.replica import KeyedProtocol, Outcome, Refused
-from comity.store.keyed_store import KeyedStore
-from comity.store.scan import LISTING_OR_COUNTING_COMMANDS
-from comity.store.semantics import Semantics
+from comity.store.leaderless.keyed_store import KeyedStore
+from comity.store.leaderless.scan import LISTING_OR_COUNTING_COMMANDS
+from comity.store.leaderless.semantics import Semantics
 
 Result = TypeVar("Result")
 

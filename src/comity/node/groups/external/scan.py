@@ -11,14 +11,14 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
 from comity.protocols.engine.core import EngineCore
-from comity.store import replies
 from comity.store.commands.keys import scan_options
-from comity.store.cursors import Cursor, bucket_start
+from comity.store.compat import replies
+from comity.store.compat.cursors import Cursor, bucket_start
+from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
-from comity.store.glob import matcher
-from comity.store.probe_keys import is_probe_key
-from comity.store.registers import type_of
-from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT
+from comity.store.leaderless.registers import type_of
+from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT
+from comity.store.state.probe_keys import is_probe_key
 
 PAGE_ROWS = 1000
 MAX_REPLY_BYTES = 16 << 20

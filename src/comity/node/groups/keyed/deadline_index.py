@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable
 from heapq import heappop, heappush
 
 from comity.replica import NEVER
-from comity.store.keyed_store import CLIENT, KeyedStore, Put
+from comity.store.leaderless.keyed_store import CLIENT, KeyedStore, Put
 
 MAX_INDEX_BYTES = 16 << 20
 ENTRY_BYTES = 200

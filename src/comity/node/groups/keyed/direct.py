@@ -14,7 +14,7 @@ from comity.node.clients.connection import ClientRequest
 from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.replica import Answered, KeyOperation, Outcome
-from comity.store.semantics import MAX_KEY_BYTES
+from comity.store.leaderless.semantics import MAX_KEY_BYTES
 
 PADDING_COMMANDS = frozenset({"setrange", "setbit"})
 """The commands that can create a large value from short arguments."""

@@ -25,9 +25,9 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
 from comity.replica.upkeep import StabilityCore, TrimmingCore
-from comity.store.keyed_store import CLIENT, Put
-from comity.store.reclaim import Marker, Reclaim
-from comity.store.registers import Registers
+from comity.store.leaderless.keyed_store import CLIENT, Put
+from comity.store.leaderless.registers import Registers
+from comity.store.payloads.reclaim import Marker, Reclaim
 
 MARGIN_MS = 2000
 """The delay between a deadline and reclaiming the data. It equals the clock skew at which the `clocks-differ`

@@ -13,9 +13,9 @@ from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.context import NodeContext
 from comity.replica import KeyedCore, KeyedProtocol, KeyOperation, Outcome
-from comity.store.access_tracker import AccessTracker
-from comity.store.keyed_store import KeyedStore
-from comity.store.semantics import Semantics
+from comity.store.leaderless.keyed_store import KeyedStore
+from comity.store.leaderless.semantics import Semantics
+from comity.store.machine.access_tracker import AccessTracker
 
 
 class KeyedReplica(Protocol):

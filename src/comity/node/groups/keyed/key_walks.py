@@ -7,9 +7,9 @@ from comity.node.clients.connection import ClientRequest
 from comity.node.groups.keyed.pages import END_POSITION, PAGE_RECORDS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
-from comity.store.cursors import Cursor
-from comity.store.glob import matcher
-from comity.store.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT, MAX_REPLY_BYTES
+from comity.store.compat.cursors import Cursor
+from comity.store.compat.glob import matcher
+from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT, MAX_REPLY_BYTES
 
 HASH_SPACE_SIZE = 1 << 64
 RANDOMKEY_PAGE_RECORDS = 16

@@ -21,7 +21,7 @@ from comity.node.runtime.errors import NO_QUORUM, OVERLOADED
 from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
 from comity.replica import EVENTUAL, NEVER, Answered, Outcome
 from comity.replica.upkeep import VersionedCore
-from comity.store import replies
+from comity.store.compat import replies
 from comity.store.errors import CommandError
 
 RETRY_NS = 100 * MILLISECOND_NS

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
-from comity.store.cursors import bucket_start
-from comity.store.glob import matcher
-from comity.store.keyed_store import CLIENT, KeyedStore
-from comity.store.probe_keys import is_probe_key
+from comity.store.compat.cursors import bucket_start
+from comity.store.compat.glob import matcher
+from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
+from comity.store.state.probe_keys import is_probe_key
 
 PAGE_RECORDS = 2000
 """The number of stored records after which a page is full."""

@@ -47,14 +47,14 @@ from comity.replica import (
     Refused,
     View,
 )
-from comity.store import scan
-from comity.store.access_tracker import AccessTracker
 from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY
-from comity.store.keyed_store import CLIENT, KeyedStore
+from comity.store.leaderless import scan
+from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
+from comity.store.leaderless.registers import padded_length
+from comity.store.leaderless.semantics import KEY_TOO_LONG, Semantics
 from comity.store.limits import FORMAT_1_REQUEST_BYTES
-from comity.store.registers import padded_length
-from comity.store.semantics import KEY_TOO_LONG, Semantics
+from comity.store.machine.access_tracker import AccessTracker
 
 BATCH_BUDGET_DIVISOR = 32
 """The values and replies of one batch may take at most `NodeLimits.register_bytes` divided by this number,

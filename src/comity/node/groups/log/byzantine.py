@@ -25,10 +25,10 @@ from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
 from comity.protocols.byzantine.state_transfer import SELF
 from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead, SnapshotWrite
-from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
-from comity.store.batches import Batch, decode_batch, decode_proposal
-from comity.store.byzantine_machine import ByzantineStateMachine
-from comity.store.snapshots import SnapshotChunkData
+from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
+from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.payloads.batches import Batch, decode_batch, decode_proposal
+from comity.store.persistence.snapshots import SnapshotChunkData
 
 ARGUMENT_OVERHEAD_BYTES, BATCH_OVERHEAD_BYTES = 5, 1024
 """Upper bounds on the encoding overhead of one command argument and of one batch."""

@@ -13,12 +13,12 @@ from xxhash import xxh3_64_intdigest
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
-from comity.store.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.commands.eviction import NAME
-from comity.store.expiry import Entry, ExpiryIndex
-from comity.store.layout import HASH_BYTES, Cell
-from comity.store.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
-from comity.store.write_back_cache import weight_of
+from comity.store.engines.layout import HASH_BYTES, Cell
+from comity.store.machine.access_tracker import MIN_GENERATION_KEYS, AccessTracker
+from comity.store.state.expiry import Entry, ExpiryIndex
+from comity.store.state.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
+from comity.store.state.write_back_cache import weight_of
 
 SAMPLE_KEYS = 64
 """The number of consecutive keys, in hash order, in one sample."""

@@ -45,10 +45,10 @@ from comity.replica import (
 )
 from comity.replica.logged import COMMAND, MEMBERS
 from comity.replica.logged.core import LoggedCore
-from comity.store.change_feed import UNWATCHED
-from comity.store.lock_checks import is_blocked
-from comity.store.scan import MAX_EXACT_COUNT
-from comity.store.state_machine import StateMachine
+from comity.store.leaderless.scan import MAX_EXACT_COUNT
+from comity.store.machine.lock_checks import is_blocked
+from comity.store.machine.state_machine import StateMachine
+from comity.store.state.change_feed import UNWATCHED
 
 COMMAND_COST_BYTES = 128
 """The number of bytes that each executed command counts for in the limit on bytes applied per turn, in

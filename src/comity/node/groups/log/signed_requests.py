@@ -17,8 +17,8 @@ from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
 from comity.protocols.byzantine.client import SIGNED_REQUEST, SignedReply, SignedRequest
 from comity.protocols.byzantine.messages import MAX_BLOCK_REQUESTS, Request, decode_or_none
-from comity.store.batch_dedup import FIRST_SESSION_ORIGIN
-from comity.store.batches import Batch
+from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
+from comity.store.payloads.batches import Batch
 
 REPLY_CACHE_BYTES, CACHE_ENTRY_OVERHEAD_BYTES = 64 << 20, 1024
 """The size limit of the reply cache, and the overhead that is counted for each entry. The same limit applies

@@ -27,8 +27,8 @@ from comity.node.runtime.spans import ActiveSpan, parse_traceparent
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.replica.logged.core import LARGE_ENTRY_BYTES
-from comity.store.batches import FROZEN, batch_has_origin, encode_batch, encode_proposal
 from comity.store.commands.two_phase import DECIDE
+from comity.store.payloads.batches import FROZEN, batch_has_origin, encode_batch, encode_proposal
 
 COUNTED_BATCH_BYTES = 128 << 10
 """A smaller batch cannot have enough arguments to need a `TimeoutExtension`, so its arguments are not

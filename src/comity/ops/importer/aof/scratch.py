@@ -8,18 +8,18 @@ from itertools import chain, count
 
 from comity.ops.importer.elements import element_commands
 from comity.ops.importer.rdb_values import Command, Sink, write_entries
-from comity.store.batches import encode_proposal
+from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import CommandError
 from comity.store.execution import execute
-from comity.store.layout import HASH_BYTES, Cell
 from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import encode_proposal
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import DATABASE, END, MILLISECONDS, NO_CHECKSUM, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.writing import length, string, value_pieces
 from comity.store.scripts.libraries import LibraryError, name_of
-from comity.store.state_machine import StateMachine
 from comity.store.types.elements import MAX_ELEMENTS
 from comity.store.types.streams.dumping import encode_stream_chunks
 from comity.store.values.value import STREAM

@@ -5,10 +5,10 @@ from __future__ import annotations
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command
-from comity.store.commands.arguments import arity_error, integer, integer_at_least, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import arity_error, integer, integer_at_least, syntax_error
+from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
-from comity.store.replies import ONE, ZERO, bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     charge_returned_elements,
     check_count,
@@ -16,7 +16,7 @@ from comity.store.types.elements import (
     parse_score,
     split_numkeys,
 )
-from comity.store.types.lists import NOT_POSITIVE, clamp_index_range, parse_pop_count
+from comity.store.types.lists.commands import NOT_POSITIVE, clamp_index_range, parse_pop_count
 from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,

@@ -9,9 +9,9 @@ from itertools import zip_longest
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import READ_ACCESS, command
-from comity.store.commands.arguments import integer, syntax_error
-from comity.store.context import WRONG_TYPE, CommandContext
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
+from comity.store.state.context import WRONG_TYPE, CommandContext
 from comity.store.types.elements import HASH_BYTES, check_bytes, parse_score
 from comity.store.types.set_algebra import (
     Inputs,
@@ -20,7 +20,7 @@ from comity.store.types.set_algebra import (
     intersection,
     intersection_size,
 )
-from comity.store.types.sets import parse_limit_option
+from comity.store.types.sets.commands import parse_limit_option
 from comity.store.types.sorted_sets.order import Scored, members_reply, sortable_score
 from comity.store.types.sorted_sets.reads import store
 from comity.store.values.tree import Tree

@@ -9,9 +9,9 @@ from struct import Struct
 
 from comity.formats.resp import array
 from comity.formats.versions import WITH_CORRECTED_REPLIES
-from comity.store.context import CommandContext
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError, LimitError
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     MAX_TOTAL_ELEMENT_BYTES,
     TOO_LONG,

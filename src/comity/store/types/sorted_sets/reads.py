@@ -8,12 +8,12 @@ from typing import NamedTuple
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, command
-from comity.store.commands.arguments import integer, recurring_integer, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer, recurring_integer, syntax_error
+from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
-from comity.store.replies import ZERO, bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import format_double, member_key, random_positions, scan_elements
-from comity.store.types.lists import clamp_index_range
+from comity.store.types.lists.commands import clamp_index_range
 from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.formats.errors import FormatError
-from comity.store.context import CommandContext
 from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
+from comity.store.state.context import CommandContext
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     UNKNOWN_READ_COUNT,

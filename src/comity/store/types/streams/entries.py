@@ -9,7 +9,7 @@ from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
 from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
-from comity.store.commands.arguments import (
+from comity.store.compat.arguments import (
     INTEGER_MIN,
     NO_SUCH_KEY,
     arity_error,
@@ -17,9 +17,9 @@ from comity.store.commands.arguments import (
     integer_at_least,
     syntax_error,
 )
-from comity.store.context import CommandContext
+from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError, LimitError
-from comity.store.replies import ZERO, bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.blocking import parse_timeout_ms
 from comity.store.types.elements import TOO_LONG
 from comity.store.types.streams.references import ACKED, DELREF, POLICIES, trim_with_policy

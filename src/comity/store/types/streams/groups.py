@@ -6,10 +6,10 @@ from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as count_of
 from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
-from comity.store.commands.arguments import arity_error, integer, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import arity_error, integer, syntax_error
+from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
-from comity.store.replies import ONE, ZERO
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements
 from comity.store.types.streams.entries import ReadArguments, parse_read_arguments, streams_reply
 from comity.store.types.streams.idle_claims import claim, entry_with_history, idle_ids

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.context import CommandContext
-from comity.store.replies import bulk
+from comity.store.compat.replies import bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import Consumer, Group, format_id, unpack
 from comity.store.values.value import Value

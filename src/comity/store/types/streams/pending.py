@@ -9,10 +9,10 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES, WITH_ENTRY_FORMATS
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
-from comity.store.commands.arguments import integer, integer_at_least, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer, integer_at_least, syntax_error
+from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
-from comity.store.replies import ZERO, bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, check_count
 from comity.store.types.streams.groups import with_consumer
 from comity.store.types.streams.pel import PendingEntries

@@ -9,9 +9,9 @@ from __future__ import annotations
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.command import ONE_KEY, command
-from comity.store.commands.arguments import integer_at_least, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import LOOKUPS_PER_VISIT, check_count
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, metadata_of, parse_id, stream

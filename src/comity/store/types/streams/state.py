@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 import msgspec
 
 from comity.formats.resp import array
-from comity.store.context import CommandContext
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import array_reply, check_count
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value

@@ -6,10 +6,10 @@ from comity.formats.resp import array, mapping, simple
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
-from comity.store.commands.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
-from comity.store.context import CommandContext
+from comity.store.compat.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
+from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
-from comity.store.replies import bulk
+from comity.store.state.context import CommandContext
 from comity.store.types.streams.groups import no_group
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (

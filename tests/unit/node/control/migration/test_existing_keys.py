@@ -13,7 +13,7 @@ from comity.node.control.migration import client_export, worker
 from comity.node.control.migration.worker import InflightCopy, MigrationWorker
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.commands.migration import IMPORT_SESSIONS
-from comity.store.migration_cursor import MigrationCursor
+from comity.store.machine.migration_cursor import MigrationCursor
 
 MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 OK = b"+OK\r\n"

@@ -12,7 +12,7 @@ from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.idle_detector import IdleDetector
 from comity.node.runtime.config import MILLISECOND_NS, NodeLimits
 from comity.placement import HASH, Shards
-from comity.store import key_backlog
+from comity.store.state import key_backlog
 
 OK = b"OK"
 

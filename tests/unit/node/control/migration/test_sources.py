@@ -9,7 +9,8 @@ from comity.node.control.migration.keyed_source import KeyedSource
 from comity.node.control.migration.log_source import LogSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
-from comity.store import key_backlog, migration_cursor
+from comity.store.machine import migration_cursor
+from comity.store.state import key_backlog
 
 OK = b"+OK\r\n"
 

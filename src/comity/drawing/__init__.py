@@ -1,0 +1,1 @@
+"""Helpers for the SVG diagrams that comity generates."""

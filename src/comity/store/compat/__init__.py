@@ -1,0 +1,1 @@
+"""Redis's conventions: arguments, replies, glob patterns, cursors and float arithmetic."""

@@ -1,0 +1,147 @@
+"""Batch deduplication: applies the batches of each proposing node (origin) once, and in order.
+
+A node numbers its batches from 1 in each incarnation and may resend them. Only the origin builds the replies,
+when it applies the batch itself, so replies are not part of the replicated state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import msgspec
+
+from comity.store.limits import ReplicatedLimits
+from comity.store.payloads.batches import Batch
+
+FIRST_SESSION_ORIGIN = 1 << 62
+"""Origin IDs from this value up are sessions of Byzantine-mode clients, which are evicted before any node."""
+
+
+class OriginRecord(msgspec.Struct, array_like=True, gc=False):
+    """The stored form of one proposing node's deduplication state; see `OriginRow`."""
+
+    incarnation: int
+    last: int
+    """The sequence number of the node's last applied batch."""
+    used: int
+    """The log index of the node's last batch, by which the least recently used node is evicted."""
+    refusals: int | dict[int, list[bytes]] = 0
+    """The number of the node's batches that were rejected for a locked key, from cluster format 5 on. Format
+    1 stored a map of cached replies here, which is ignored.
+    """
+
+
+class OriginRow:
+    """The deduplication state of one proposing node (origin).
+
+    It holds the node's newest incarnation, the sequence number and log index of its last applied batch, and
+    the number of its batches that were rejected because of a locked key (see `Batch`).
+    """
+
+    __slots__ = ("incarnation", "last_sequence", "last_used_index", "rejected_batches")
+
+    def __init__(self, incarnation: int) -> None:
+        self.incarnation = incarnation
+        self.last_sequence = 0
+        self.last_used_index = 0
+        self.rejected_batches = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(OriginRecord).decode
+
+
+class BatchDedupTable:
+    """The last applied batch of each proposing node (origin) in one replication group."""
+
+    __slots__ = ("_limits", "_stored_as_format_1", "changed_origins", "rows")
+
+    def __init__(self, limits: ReplicatedLimits) -> None:
+        self._limits = limits
+        self.rows: dict[int, OriginRow] = {}
+        self.changed_origins: dict[int, None] = {}
+        """The origins that were updated or evicted since the last flush, as an ordered set."""
+        self._stored_as_format_1: dict[int, None] = {}
+        """The origins whose stored rows are in format 1; see `begin_flush`."""
+
+    def admit(self, batch: Batch, index: int) -> OriginRow | None:
+        """Return the deduplication state of the node that proposed a batch, creating it for a new node or
+        incarnation. Return None if the batch is from an earlier incarnation.
+        """
+        row = self.rows.get(batch.origin)
+        if row is None or batch.incarnation > row.incarnation:
+            row = self.rows[batch.origin] = OriginRow(batch.incarnation)
+            row.last_used_index = index
+            self.changed_origins[batch.origin] = None
+            if len(self.rows) > self._limits.origins:
+                self._evict_oldest_origin(batch.origin)
+        elif batch.incarnation < row.incarnation:
+            return None
+        return row
+
+    def record_applied(self, row: OriginRow, batch: Batch, index: int) -> None:
+        """Record that `batch` was applied at log index `index`."""
+        row.last_sequence = batch.sequence
+        row.last_used_index = index
+        self.changed_origins[batch.origin] = None
+
+    def may_have_forgotten(self, session: int, index: int) -> bool:
+        """Return True if the Byzantine-mode client session `session` may have applied a batch after log index
+        `index` and then been evicted from this table, so that a duplicate would go undetected.
+        """
+        if session in self.rows or len(self.rows) < self._limits.origins:
+            return False
+        return all(
+            row.last_used_index > index for origin, row in self.rows.items() if origin >= FIRST_SESSION_ORIGIN
+        )
+
+    def _evict_oldest_origin(self, spared: int) -> None:
+        *_, origin = min(
+            (origin < FIRST_SESSION_ORIGIN, row.last_used_index, origin)
+            for origin, row in self.rows.items()
+            if origin != spared
+        )
+        del self.rows[origin]
+        self.changed_origins[origin] = None
+
+    # -- persistence
+
+    def begin_flush(self, format_1: bool = False) -> list[tuple[int, bytes | None]]:
+        """Return the encoded rows that changed since the last flush, with None for evicted rows.
+
+        With `format_1`, encode them as the first release reads them. Such rows are rewritten by the first
+        flush in a later format, because release 0da88543 cannot read them.
+        """
+        changed, self.changed_origins = self.changed_origins, {}
+        if format_1:
+            self._stored_as_format_1 |= changed
+        elif self._stored_as_format_1:
+            changed, self._stored_as_format_1 = changed | self._stored_as_format_1, {}
+        return [(origin, self._encode_row(origin, format_1)) for origin in changed]
+
+    def _encode_row(self, origin: int, format_1: bool = False) -> bytes | None:
+        row = self.rows.get(origin)
+        if row is None:
+            return None
+        if format_1:
+            return _encode((row.incarnation, row.last_sequence, row.last_used_index, {}))
+        record = (row.incarnation, row.last_sequence, row.last_used_index, row.rejected_batches)
+        return _encode(record if row.rejected_batches else record[:3])
+
+    def load(self, records: Iterator[tuple[int, bytes]]) -> None:
+        """Restore the table from stored (origin, encoded row) pairs."""
+        for origin, data in records:
+            record = _decode(data)
+            row = self.rows[origin] = OriginRow(record.incarnation)
+            row.last_sequence, row.last_used_index = record.last, record.used
+            if isinstance(record.refusals, int):
+                row.rejected_batches = record.refusals
+            else:
+                self._stored_as_format_1[origin] = None
+
+    def records(self) -> Iterator[tuple[int, bytes]]:
+        """Yield (origin, encoded row) for every origin, in ID order."""
+        for origin in sorted(self.rows):
+            encoded = self._encode_row(origin)
+            assert encoded is not None
+            yield origin, encoded

@@ -1,0 +1,782 @@
+"""The deterministic state machine of one replication group: committed entries in, replies out.
+
+The state at an index depends only on the log: its commands, their order and their timestamps. Caches,
+flushes, restarts and snapshots change where the state is stored, never its content.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from operator import itemgetter
+
+import msgspec
+
+from comity.formats.resp import OK
+from comity.formats.versions import (
+    FIRST,
+    SUPPORTED,
+    WITH_DATABASES,
+    WITH_ENGINES,
+    WITH_SHARDS,
+    WITH_TRANSACTIONS,
+)
+from comity.replica import Committed
+from comity.store.commands.two_phase import PREPARE
+from comity.store.engines import Engine, layout
+from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import StateError
+from comity.store.execution import (
+    ENVIRONMENT_ERRORS,
+    INTERNAL_ERROR,
+    POSTPONED,
+    execute_batch,
+    execute_nested,
+    keys_in,
+    read_all,
+)
+from comity.store.limits import KEY_OVERHEAD_BYTES, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
+from comity.store.machine.access_tracker import AccessTracker
+from comity.store.machine.batch_dedup import BatchDedupTable, OriginRow
+from comity.store.machine.digest import digest_of
+from comity.store.machine.lock_checks import touches_locked
+from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.machine.rewind import rewind
+from comity.store.payloads.batches import (
+    FROZEN,
+    INTERNAL_COMMAND_PREFIX,
+    LOCKED,
+    Answer,
+    Batch,
+    OrdinaryBatch,
+    decode_batch,
+    decode_ordinary_batch,
+    decode_ordinary_proposal,
+    decode_proposal,
+)
+from comity.store.persistence.flush import FlushJob
+from comity.store.persistence.meta import (
+    EMPTY,
+    Meta,
+    decode_buckets,
+    decode_meta,
+    encode_buckets,
+    encode_meta,
+)
+from comity.store.persistence.snapshots import SnapshotChunkData, SnapshotReceiver, SnapshotSender
+from comity.store.scripts.overlay import speculate
+from comity.store.sessions.client_sessions import SessionTable
+from comity.store.sessions.expired_sessions import ExpiredSessions
+from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
+from comity.store.state.context import CommandContext
+from comity.store.state.ordered_index import OrderedIndex
+from comity.store.state.probe_keys import count_probe_keys
+from comity.store.state.txn_table import TxnTable
+
+PREFETCH_THRESHOLD_MISSES = 8
+"""After a batch with more cache misses than this, the next batch prefetches its keys."""
+
+UNBOUNDED = 1 << 62
+"""A number that stands for no limit."""
+
+VALUE_COUNTER_BITS = 20
+"""A large collection's ID is the log index that created it, followed by a counter of this many bits."""
+
+_NEWEST_FORMAT = SUPPORTED.newest
+_name_of = itemgetter(0)
+
+
+class StateMachine:
+    """The replicated data of one group, stored in an engine that it shares with other groups.
+
+    `applied`, `applied_term` and `members` are the index, term and encoded membership as of the last entry,
+    and `stamp_ms` is the replicated clock, which the entries' timestamps advance. `flushed` is the last index
+    written to the engine, and `durable` the last one that survives a crash. `malformed` counts undecodable
+    entries and batches, which every replica skips.
+
+    Only batches from the (node, incarnation) in `answers_for` get replies; None means all batches.
+    Unexpected exceptions in commands are counted, and the last one is kept as text.
+    `ordered` enables the index of keys in byte order. `cluster_format` returns the active cluster format
+    version, which reads and scripts follow even if the group has logged nothing since the upgrade.
+    """
+
+    def __init__(
+        self,
+        group: int,
+        engine: Engine,
+        limits: StoreLimits | None = None,
+        answers_for: tuple[int, int] | None = None,
+        changes: ChangeFeed = UNWATCHED,
+        ordered: bool = False,
+        cluster_format: Callable[[], int] = lambda: FIRST,
+    ) -> None:
+        self._cluster_format = cluster_format
+        self.group = group
+        self.changes = changes
+        self.ordered = ordered
+        self.answers_for = answers_for
+        self.command_exception_count = 0
+        self.last_command_exception = ""
+        self.engine = engine
+        self.limits = limits or StoreLimits()
+        self._replicated_limits = self.limits.replicated
+        self._answer_bytes = self._replicated_limits.answer_bytes
+        self._sender = SnapshotSender(engine, group, self.limits.snapshot_views)
+        self._receiver = SnapshotReceiver(engine, group)
+        self._flush_job: FlushJob | None = None
+        self.last_entry_command_count = 0
+        """The number of commands that the last COMMAND entry executed."""
+        self._read_counter = 0
+        self.access_tracker: AccessTracker | None = None
+        """Records reads, if the keyspace evicts by LRU or LFU."""
+        self.blocked_keys: set[bytes] = set()
+        """Keys on which clients of this node are blocked. The node maintains this set."""
+        self.migration_cursors: list[MigrationCursor] = []
+        """The cursors of outgoing migrations, which are notified of flushes."""
+        self.format_1_until = 0
+        """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
+        self._load()
+        leftovers = self._unused_generation_ranges()
+        if leftovers:
+            engine.write((), leftovers)
+
+    def _load(self) -> None:
+        """Load the state from the engine, discarding all unflushed changes."""
+        data = self.engine.get(layout.meta_key(self.group))
+        meta = EMPTY if data is None else decode_meta(data, self.group)
+        prefix = layout.generation_prefix(self.group, meta.generation)
+        forgotten = ExpiredSessions(self.engine, prefix, self._replicated_limits, meta.forgotten)
+        clients = SessionTable(self._replicated_limits, forgotten)
+        clients.load(self._scan_family(prefix, layout.FAMILY_CLIENTS), meta.uses)
+        origins = BatchDedupTable(self._replicated_limits)
+        origins.load(
+            (int.from_bytes(node, "big"), row)
+            for node, row in self._scan_family(prefix, layout.FAMILY_ORIGINS)
+        )
+        context = CommandContext(self.engine, prefix, self.limits.cache_bytes, clients)
+        if data is None:
+            context.assume_empty_engine()
+        context.keys = meta.keys
+        context.expiry.count = meta.expires
+        if context.field_expiry.first() is not None:
+            context.field_expiry.count = (
+                UNBOUNDED  # The exact count is not stored; it only has to stay nonzero.
+            )
+        if self.ordered:
+            order = layout.family_prefix(prefix, layout.FAMILY_ORDER)
+            context.ordered_index = OrderedIndex(context.rows, self.engine.get(order))
+        context.now_ms = meta.stamp_ms
+        context.index = meta.applied
+        context.format = max(meta.version, WITH_ENGINES)
+        if meta.buckets:
+            context.last_deletion_by_bucket = decode_buckets(meta.buckets)
+        context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
+        context.weight = meta.weight if meta.weight >= 0 else context.estimate_total_weight(meta.keys)
+        context.frozen_version = meta.sealed
+        context.txns = TxnTable(meta.ledger)
+        context.speculate = speculate
+        context.execute, context.keys_in = execute_nested, keys_in
+        context.flush_all = self._flush_all
+        context.blocked_keys = self.blocked_keys
+        context.changes = self.changes
+        context.ready_keys = dict.fromkeys(self.blocked_keys)
+        self._generation = meta.generation
+        self._version = meta.version
+        self._has_stored_state = data is not None
+        # Whether the next flush must delete the stored keys, and whether all keys were deleted after the last
+        # flush began.
+        self._must_clear_stored_keys = self._emptied_since_flush_began = False
+        self._ranges_to_clear: list[tuple[bytes, bytes]] = []
+        self._last_batch_cache_misses = 0
+        self.applied = self.flushed = self.durable = meta.applied
+        self.applied_term = meta.term
+        self.members = meta.members
+        self.stamp_ms = meta.stamp_ms
+        self.malformed = meta.malformed
+        self._origins = origins
+        self._context = context
+
+    def _scan_family(self, prefix: bytes, family: int) -> Iterator[tuple[bytes, bytes]]:
+        start = layout.family_prefix(prefix, family)
+        for key, value in self.engine.scan(start, layout.prefix_end(start)):
+            yield key[len(start) :], value
+
+    def _unused_generation_ranges(self) -> list[tuple[bytes, bytes]]:
+        """Return the engine key ranges with leftover copies (generations) of this group's data, such as a
+        snapshot that was never installed.
+        """
+        spans = layout.other_generations(self.group, self._generation)
+        return [span for span in spans if next(iter(self.engine.scan(*span)), None) is not None]
+
+    def watch(self, changes: ChangeFeed) -> None:
+        """Report key changes to `changes` from now on."""
+        self.changes = self._context.changes = changes
+
+    # -- the log
+
+    def apply(self, index: int, term: int, payload: bytes) -> list[Answer]:
+        """Apply a COMMAND entry, and return the answers to the batches that `answers_for` selects.
+
+        Undecodable content is counted and skipped, identically on every replica. Any exception in a command
+        becomes its reply, because an entry that crashed one replica would crash them all, at every start.
+        Only environment errors (memory, disk) are raised.
+        """
+        self._advance_applied(index, term)
+        try:
+            proposal = decode_proposal(payload)
+        except msgspec.MsgspecError:
+            self.malformed += 1
+            return []
+        context = self._context
+        context.format = proposal.format
+        if proposal.string_bytes or context.limits is not self._replicated_limits:
+            limits = self._replicated_limits.with_string_bytes(proposal.string_bytes)
+            context.limits = context.clients.limits = limits
+        if proposal.rewind_ttl_ms is not None:
+            self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
+        if index <= self.format_1_until:
+            return self._apply_format_1(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+        return self._apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+
+    def apply_ordinary(
+        self, entries: Iterable[Committed], on_answer: Callable[[int, list[bytes]], None]
+    ) -> int:
+        """Do what `apply` does for the next entries, as long as they are ordinary: each has one batch, which
+        is the next of its origin and has no internal command. Nothing is applied while keys are locked or
+        watched.
+
+        `on_answer` gets the sequence number and the replies of each batch of this node. Return the bytes that
+        were applied and generated.
+        """
+        context, rows, size = self._context, self._origins.rows, 0
+        if (
+            context.txns.votes
+            or context.changes.enabled
+            or context.limits is not self._replicated_limits
+            or self.applied < self.format_1_until
+            or self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
+        ):
+            return 0
+        misses = context.misses
+        for entry in entries:
+            try:
+                proposal = decode_ordinary_proposal(payload := entry.payload)
+                batch = decode_ordinary_batch(proposal.batches[0])
+                row = rows[origin := batch.origin]
+            except (msgspec.MsgspecError, KeyError):
+                break
+            if (
+                entry.kind
+                or (index := entry.index) != self.applied + 1
+                or INTERNAL_COMMAND_PREFIX in payload
+                or batch.incarnation != row.incarnation
+                or batch.after > row.last_sequence
+                or batch.sequence <= row.last_sequence
+                or batch.version < context.frozen_version
+                or (row.rejected_batches and batch.refusals < row.rejected_batches)
+            ):
+                break
+            self.applied = context.index = row.last_used_index = index
+            misses = context.misses
+            self.applied_term = entry.term
+            row.last_sequence = batch.sequence
+            self._origins.changed_origins[origin] = None
+            context.format = proposal.format
+            context.reset_work_counters()
+            context.rows.last_collection_id = index << VALUE_COUNTER_BITS
+            if (stamp_ms := proposal.stamp_ms) > context.now_ms:
+                self.stamp_ms = context.now_ms = stamp_ms
+            if context.expiry.count:
+                context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
+            if context.field_expiry.count:
+                context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
+            if batch.protocol != context.protocol:
+                context.set_protocol(batch.protocol)
+            wanted = self.answers_for == (origin, batch.incarnation)
+            context.reply_budget = self._answer_bytes if wanted else 0
+            replies: list[bytes] = []
+            execute_batch(context, batch.commands, replies, self._on_command_failure)
+            size += len(payload) + context.generated_bytes
+            if context.is_budget_spent and len(replies) < len(batch.commands):
+                self._carry_over(row, batch, replies)
+            if wanted:
+                on_answer(batch.sequence, replies)
+        self._last_batch_cache_misses = context.misses - misses
+        if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
+            context.rotate()
+        return size
+
+    def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
+        context = self._context
+        context.index = index
+        context.rows.last_collection_id = index << VALUE_COUNTER_BITS
+        rewind(context, to_ms, short_ttl_ms)
+        self.stamp_ms = context.now_ms
+
+    def _apply_format_1(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
+        context = self._context
+        context.limits = context.clients.limits = self._replicated_limits.of_format_1()
+        try:
+            return self._apply_batches(index, stamp_ms, batches)
+        finally:
+            context.limits = context.clients.limits = self._replicated_limits
+
+    def _decode_batches(self, batches: Iterable[memoryview]) -> Iterator[Batch]:
+        for data in batches:
+            try:
+                yield decode_batch(data)
+            except msgspec.MsgspecError:
+                self.malformed += 1
+
+    def _apply_batches(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
+        context = self._context
+        context.index = index
+        context.reset_work_counters()
+        self.last_entry_command_count = 0
+        context.rows.last_collection_id = index << VALUE_COUNTER_BITS
+        if stamp_ms > context.now_ms:
+            self.stamp_ms = context.now_ms = stamp_ms
+        if context.expiry.count:
+            context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
+        if context.field_expiry.count:
+            context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
+        if self.changes.enabled:
+            self.changes.end_command(EXPIRED)
+        answers = []
+        for batch in batches:
+            answer = self._apply_batch(context, batch, index)
+            if answer is not None:
+                answers.append(answer)
+        if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
+            context.rotate()
+        return answers
+
+    def _advance_applied(self, index: int, term: int) -> None:
+        if index != self.applied + 1:
+            raise StateError(f"group {self.group}: entry {index} was to be applied after {self.applied}")
+        self.applied = index
+        self.applied_term = term
+
+    def _apply_batch(self, context: CommandContext, batch: Batch, index: int) -> Answer | None:
+        row = self._origins.admit(batch, index)
+        if row is None:
+            return None
+        wanted = self.answers_for == (batch.origin, batch.incarnation) or self.answers_for is None
+        if batch.sequence <= row.last_sequence:
+            return Answer(batch.origin, batch.incarnation, batch.sequence, None) if wanted else None
+        if row.last_sequence < batch.after:
+            return None
+        if batch.version < context.frozen_version:
+            replies = FROZEN
+        elif batch.refusals < row.rejected_batches:
+            replies = LOCKED
+        elif context.is_budget_spent:
+            replies = []
+            self._carry_over(row, batch, replies)
+        elif context.txns.votes and touches_locked(context.txns, batch, context.format):
+            row.rejected_batches += 1
+            replies = LOCKED
+        else:
+            commands, keys, misses = batch.commands, batch.keys, context.misses
+            count = len(commands) + len(keys)
+            self.last_entry_command_count += count
+            if self.changes.enabled:
+                self.changes.entry_command_count += count
+            if self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES:
+                context.prefetch(keys or [args[1] for args in commands if len(args) > 1])
+            replies = []
+            if keys:
+                context.put_all(keys, batch.values)
+                replies = [OK] * len(keys)
+            if commands:
+                if batch.protocol != context.protocol:
+                    context.set_protocol(batch.protocol)
+                context.reply_budget = self._answer_bytes if wanted else 0
+                if PREPARE in map(_name_of, filter(None, commands)):
+                    self._execute_with_prepares(context, commands, replies)
+                else:
+                    execute_batch(context, commands, replies, self._on_command_failure)
+                if len(replies) < count:
+                    self._carry_over(row, batch, replies)
+            # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
+            self._last_batch_cache_misses = context.misses - misses
+        self._origins.record_applied(row, batch, index)
+        return Answer(batch.origin, batch.incarnation, batch.sequence, replies) if wanted else None
+
+    def _carry_over(self, row: OriginRow, batch: Batch | OrdinaryBatch, replies: list[bytes]) -> None:
+        """Leave the commands of a batch that have no reply yet to a later log entry, because this one has
+        spent its budget. Their origin sends them again, so its batches in flight must not overtake them.
+        """
+        row.rejected_batches += 1
+
+    def _execute_with_prepares(
+        self, context: CommandContext, commands: list[list[bytes]], replies: list[bytes]
+    ) -> None:
+        """Execute a batch's prepares last, because its other commands were checked before these locks
+        existed. The replies keep the order of the commands.
+
+        If the budget ends before a prepare that is followed by an executed command, that prepare gets an
+        error, and its coordinator repeats it.
+        """
+        places = [at for at, args in enumerate(commands) if not args or args[0] != PREPARE]
+        execute_batch(context, [commands[at] for at in places], replies, self._on_command_failure)
+        if len(replies) < len(places):
+            commands = commands[: places[len(replies)]]
+        votes = [args for args in commands if args and args[0] == PREPARE]
+        voted: list[bytes] = []
+        execute_batch(context, votes, voted, self._on_command_failure)
+        for at, args in enumerate(commands):
+            if args and args[0] == PREPARE:
+                replies.insert(at, voted.pop(0) if voted else POSTPONED)
+
+    def _on_command_failure(self, args: list[bytes], error: Exception) -> bytes:
+        """Count an unexpected exception in a command and return its reply. Re-raise memory, disk and store
+        errors, which may occur on only one replica.
+        """
+        if isinstance(error, ENVIRONMENT_ERRORS):
+            raise error
+        self.command_exception_count += 1
+        self.last_command_exception = f"{args[0][:64]!r}: {error!r}"
+        return INTERNAL_ERROR
+
+    def advance(self, index: int, term: int, members: bytes | None = None) -> None:
+        """Apply a NOOP entry, or a MEMBERS entry with its encoded membership."""
+        self._advance_applied(index, term)
+        if members is not None:
+            self.members = members
+
+    def _flush_all(self) -> None:
+        """Delete all keys. Reads bypass the engine until the next flush has deleted the stored keys."""
+        self.invalidate_migrations()
+        self._must_clear_stored_keys = self._has_stored_state
+        self._emptied_since_flush_began = True
+        self.changes.all_keys_changed = self.changes.enabled
+        self.changes.flushes += 1
+        self._context.restart(MemoryEngine())
+        self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
+
+    def drain_ready_keys(self) -> Collection[bytes]:
+        """Return and clear the keys that clients are blocked on and that have changed since the previous
+        call.
+        """
+        arrived = self._context.ready_keys
+        if arrived:
+            self._context.ready_keys = {}
+        return arrived
+
+    # -- queries
+
+    @property
+    def context(self) -> CommandContext:
+        """The applied state, for reading and for speculative execution on an overlay."""
+        if self._context.format < _NEWEST_FORMAT:
+            self._adopt_cluster_format()
+        return self._context
+
+    def _adopt_cluster_format(self) -> None:
+        """Run commands in the active format until the next entry, which names its own. Call only between
+        entries.
+        """
+        if (active := self._cluster_format()) >= WITH_DATABASES:
+            self._context.format = max(self._context.format, active)
+
+    @property
+    def catalogue(self) -> tuple[int, bytes]:
+        """The (version, encoded content) of the keyspace catalogue. Only the metadata group has one."""
+        return self._context.catalogue_version, self._context.catalogue
+
+    @property
+    def frozen_version(self) -> int:
+        """The oldest catalogue version whose batches this group still accepts; see `Batch.version`."""
+        return self._context.frozen_version
+
+    @property
+    def generated_bytes(self) -> int:
+        """The bytes that the last entry or read generated; see `ReplicatedLimits.made_per_entry`."""
+        return self._context.generated_bytes
+
+    @property
+    def visited_bytes(self) -> int:
+        """The scan work of the last entry or read, expressed as the equivalent bytes of reply."""
+        return (self._context.scanned_count + self._context.read_counters[2]) * REPLY_BYTES_PER_SCANNED_KEY
+
+    def rejected_batch_count(self, origin: int) -> int:
+        """Return how many batches from `origin` were rejected for a locked key; see `Batch.refusals`."""
+        row = self._origins.rows.get(origin)
+        return 0 if row is None else row.rejected_batches
+
+    def last_sequence(self, origin: int, incarnation: int) -> int:
+        """Return the highest batch sequence applied from a node's incarnation, or 0 for none."""
+        row = self._origins.rows.get(origin)
+        return 0 if row is None or row.incarnation != incarnation else row.last_sequence
+
+    def read(
+        self,
+        commands: Sequence[list[bytes]],
+        protocol: int,
+        draw: int | None = None,
+        max_bytes: int | None = None,
+    ) -> list[bytes]:
+        """Execute read-only commands on the applied state, at the time `stamp_ms`, and return their replies.
+
+        Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the index
+        of the last COMMAND entry seed random choices; by default, each call uses a new `draw`.
+        """
+        context = self._context
+        if context.format < _NEWEST_FORMAT:
+            self._adopt_cluster_format()
+        context.set_protocol(protocol)
+        if draw is None:
+            self._read_counter = draw = self._read_counter + 1
+        context.reset_work_counters()
+        context.random_counter = draw << 32
+        context.reply_budget = self._replicated_limits.answer_bytes
+        many = self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
+        # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
+        self._last_batch_cache_misses = -context.misses
+        if many:
+            context.prefetch([args[1] for args in commands if len(args) > 1])
+        left = max_bytes if max_bytes is not None else sys.maxsize
+        answers = read_all(context, commands, left, self._on_command_failure)
+        if self.access_tracker is not None:
+            self.access_tracker.record_reads(commands, self.applied)
+        self._last_batch_cache_misses += context.misses
+        if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
+            context.rotate()
+        return answers
+
+    def versions(self, keys: Sequence[bytes]) -> list[tuple[int, int]]:
+        """Return the (version, last deletion) pair of each key, which WATCH passes to the logged form of
+        EXEC.
+        """
+        return [self._context.version(key) for key in keys]
+
+    def count_keys(self, prefix: bytes, position: int, limit: int) -> tuple[int, int]:
+        """Scan about `limit` keys from the hash `position`, and count those that start with `prefix`.
+
+        Return the count and the position at which to continue, which is 0 at the end.
+        """
+        found = 0
+        last = b""
+        for seen, (place, _) in enumerate(self._context.walk_unexpired(position)):
+            if seen >= limit and place[: layout.HASH_BYTES] != last:
+                return found, int.from_bytes(place[: layout.HASH_BYTES], "big")
+            last = place[: layout.HASH_BYTES]
+            found += place.startswith(prefix, layout.HASH_BYTES)
+        return found, 0
+
+    def next_expiry_ms(self) -> int | None:
+        """Return the earliest expiry time of any unreclaimed key or hash field, or None."""
+        context = self._context
+        if not (context.expiry.count or context.field_expiry.count):
+            return None
+        first = context.expiry.first() if context.expiry.count else None
+        field = context.field_expiry.first() if context.field_expiry.count else None
+        if first is None:
+            return None if field is None else field[0]
+        return first[0] if field is None else min(first[0], field[0])
+
+    # -- flushing
+
+    def dirty_bytes(self) -> int:
+        """Return the approximate bytes of unflushed data. The result is 0 only if there is nothing
+        to flush.
+        """
+        if self.applied == self.flushed:
+            return 0
+        context = self._context
+        rows = len(self._origins.changed_origins) + len(context.clients.changed_clients)
+        return 1 + context.bytes_to_flush() + rows * KEY_OVERHEAD_BYTES
+
+    def begin_flush(self, version: int = SUPPORTED.newest) -> FlushJob | None:
+        """Return a job that flushes in format `version` or later. A job that fails may be run again.
+
+        Return None if there is nothing to write or the previous flush has not ended.
+        """
+        if self._flush_job is not None or self.applied == self.flushed:
+            return None
+        context = self._context
+        for cursor in self.migration_cursors:
+            cursor.on_flush()
+        self._version = max(self._version, version, context.rows.format, self._needed_format())
+        added, removed = context.expiry.begin_flush()
+        traces, over = context.clients.expired.begin_flush()
+        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over], []
+        prefix = layout.generation_prefix(self.group, self._generation)
+        rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
+        if self._must_clear_stored_keys:
+            clears += [
+                layout.keys_range(prefix),
+                (rows, layout.prefix_end(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
+            ]
+        self._must_clear_stored_keys = self._emptied_since_flush_began = False
+        cells = context.begin_flush()
+        forgotten = context.rows.flushing_deleted_collections
+        clears += [layout.collection_rows_range(rows, value) for value in forgotten]
+        self._flush_job = FlushJob(
+            self.engine,
+            index=self.applied,
+            prefix=prefix,
+            cells=cells,
+            rows=(context.rows.flushing, forgotten),
+            fields=context.field_expiry.begin_flush(),
+            order=None if context.ordered_index is None else context.ordered_index.record(),
+            version=self._version,
+            added=added,
+            removed=removed,
+            clients=context.clients.begin_flush(),
+            origins=self._origins.begin_flush(self._version == FIRST and self.format_1_until > 0),
+            traces=traces,
+            meta_key=layout.meta_key(self.group),
+            meta=encode_meta(self._meta()),
+            clears=clears,
+            sender=self._sender,
+            stamp_ms=self.stamp_ms,
+        )
+        self._has_stored_state = True
+        return self._flush_job
+
+    def _needed_format(self) -> int:
+        """Return the oldest format that can represent the current state.
+
+        A node may apply entries that use a new format before it learns that the format is active.
+        """
+        if self._context.format > WITH_ENGINES:
+            return self._context.format
+        if self._context.txns.encode():
+            return WITH_TRANSACTIONS
+        return WITH_SHARDS if self._context.frozen_version else FIRST
+
+    def _meta(self) -> Meta:
+        context = self._context
+        return Meta(
+            version=self._version,
+            applied=self.applied,
+            term=self.applied_term,
+            members=self.members,
+            stamp_ms=self.stamp_ms,
+            generation=self._generation,
+            keys=context.keys,
+            expires=context.expiry.count,
+            uses=context.clients.lru_clock,
+            malformed=self.malformed,
+            buckets=encode_buckets(context.last_deletion_by_bucket),
+            catalogue=context.catalogue,
+            catalogue_version=context.catalogue_version,
+            forgotten=context.clients.expired.periods(),
+            weight=context.weight,
+            sealed=context.frozen_version,
+            ledger=context.txns.encode(),
+        )
+
+    def end_flush(self, job: FlushJob) -> None:
+        """Finish a flush whose job has run."""
+        if job is not self._flush_job or not job.written:
+            raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
+        self._flush_job = None
+        self.flushed = job.index
+        self._context.clients.expired.end_flush()
+        if not self._emptied_since_flush_began:
+            self._context.complete_flush(self.engine)
+
+    def synced(self) -> None:
+        """Mark the last completed flush as durable. Call after the engine was synced."""
+        self.durable = self.flushed
+
+    # -- snapshots
+
+    def snapshot_chunk(self, cursor: bytes, snapshot: int, max_bytes: int) -> SnapshotChunkData | None:
+        """Return a chunk of the last flushed state for another replica, or None if the transfer must restart.
+
+        For the first chunk, `cursor` is empty and `snapshot` is the minimum applied index. After that,
+        `snapshot` is the index of the snapshot being read. May run on any thread, but not concurrently with
+        another job of this state machine.
+        """
+        if self._flush_job is not None and not self._flush_job.written and not cursor:
+            return None
+        return self._sender.chunk(cursor, snapshot, max_bytes, self.stamp_ms)
+
+    def stage_chunk(
+        self, index: int, term: int, members: bytes, cursor: bytes, next_cursor: bytes, data: bytes
+    ) -> None:
+        """Stage a received snapshot chunk. May run on any thread, but not concurrently with another job."""
+        self._receiver.stage(index, term, members, cursor, next_cursor, data, self._generation)
+
+    def invalidate_migrations(self) -> None:
+        """Notify outgoing migrations that any key may have changed."""
+        for cursor in self.migration_cursors:
+            cursor.invalidate()
+
+    def install_staged(self, replaces: bool = False) -> None:
+        """Durably replace the state with the staged snapshot. May be retried after an `EngineError`.
+
+        May run on any thread, but no other job may run and no entry may be applied meanwhile. Reads use the
+        old state until the switch. A snapshot that is not ahead of the state is discarded, unless `replaces`
+        is set because the state belongs to a divergent history.
+        """
+        if self._flush_job is not None:
+            raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
+        meta = self._receiver.completed_meta()
+        if meta.applied <= self.applied and not replaces:
+            self._receiver.end()
+            return
+        # The next flush deletes the old generation, because reads use it until the switch.
+        clears = [
+            *self._ranges_to_clear,
+            layout.generation_range(self.group, self._generation, self._generation),
+        ]
+        self.engine.write([(layout.meta_key(self.group), encode_meta(meta))])
+        self.engine.sync()
+        self._sender.close()
+        self._load()
+        self._ranges_to_clear = clears
+        self._receiver.end()
+
+    # -- inspection
+
+    def digest(self) -> bytes:
+        """Return a 32-byte digest of the logical state, equal on replicas that applied the same entries.
+
+        This scans every key. The log position is not included.
+        """
+        return digest_of(self._context, self._origins, self.stamp_ms)
+
+    def stats(self) -> dict[str, int]:
+        """Return counters and sizes for status output and metrics."""
+        context = self._context
+        hidden = count_probe_keys(context.walk) if context.expiry.count else 0  # All probe keys have a TTL.
+        return {
+            "keys": context.keys - hidden,
+            "expires": context.expiry.count - hidden,
+            "expired": context.expired_key_count,
+            "evicted": context.evicted_key_count,
+            "dirty_keys": len(context.dirty) + len(context.flushing),
+            "dirty_bytes": self.dirty_bytes(),
+            "cached_keys": len(context.hot) + len(context.cold),
+            "cached_bytes": context.hot_bytes + context.cold_bytes,
+            "cache_misses": context.misses,
+            "clients": len(context.clients.rows),
+            "client_answer_bytes": context.clients.reply_bytes,
+            "forgotten_clients": len(context.clients.expired),
+            "origins": len(self._origins.rows),
+            "malformed": self.malformed,
+            "applied": self.applied,
+            "flushed": self.flushed,
+            "durable": self.durable,
+            "generation": self._generation,
+            "snapshot_views": len(self._sender),
+        }
+
+    def erase(self) -> None:
+        """Delete all of this group's data from the engine, after its keyspace was dropped."""
+        self._sender.close()
+        everything = layout.generation_range(self.group, layout.GENERATION_META, layout.GENERATION_LAST)
+        self.engine.write((), [everything])
+
+    def release_cache(self) -> None:
+        """Free all keys in memory, including unflushed ones. Call only after `erase`."""
+        self._context.restart(self.engine)
+
+    def close(self) -> None:
+        """Release this group's resources. The shared engine stays open."""
+        self._sender.close()

@@ -1,0 +1,189 @@
+"""Log payloads: batches of commands, and the proposals that carry them.
+
+A batch is encoded once, by the node whose clients sent the commands, and is forwarded as opaque bytes. The
+leader puts the batches of one event-loop turn into one proposal, which is one log entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import reduce
+from operator import iadd
+from typing import Annotated
+
+import msgspec
+
+from comity.formats.versions import SUPPORTED, WITH_DATABASES, WITH_ENGINES, WITH_ENTRY_FORMATS
+from comity.store.limits import MAX_STORED_BYTES
+
+Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+
+
+class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """An ordered batch of commands from the clients of one node."""
+
+    origin: Natural
+    """The ID of the proposing node."""
+    incarnation: Natural
+    """The incarnation of the proposing node, which increases with each restart."""
+    sequence: Natural
+    """The batch's sequence number, from 1 in each incarnation."""
+    after: Natural
+    """The sequence of the batch that must be applied before this one, or 0 for none."""
+    version: Natural
+    """The catalogue version that routed the commands. A group that was frozen for a migration (`COMITY.SEAL`)
+    rejects batches with an older version. Arbitrary in logs written by earlier releases.
+    """
+    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    """The RESP version of the replies."""
+    commands: list[list[bytes]]
+    """The commands, each a list of arguments with the name first. A batch of only plain `SET key value`
+    commands may use `keys` and `values` instead, and leave this empty.
+    """
+    keys: list[bytes] = []
+    values: list[bytes] = []
+    refusals: Natural = 0
+    """How many of the origin's batches the group had rejected for a locked key or left unfinished, as far as
+    the origin knew. Batches sent behind such a batch carry a stale count and are rejected, which preserves
+    each client's order.
+    """
+
+
+class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """The payload of one log entry: a timestamp and the command batches to apply."""
+
+    stamp_ms: Natural
+    """The leader's wall clock, unix milliseconds."""
+    batches: list[memoryview]
+    """Encoded `Batch`es, as views into the entry's payload."""
+    format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)] = WITH_ENGINES
+    """The cluster format version under whose rules the entry is applied. Entries logged before format 8 omit
+    it, and get the default.
+    """
+    rewind_ttl_ms: Natural | None = None
+    """If set, this entry moves the replicated clock back to `stamp_ms`, and keys with at most this many
+    milliseconds left keep their remaining TTL. Since cluster format 8.
+    """
+    string_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_STORED_BYTES)] = 0
+    """The leader's `proto-max-bulk-len`, or 0 if that is not set. Since cluster format 9."""
+
+
+class OrdinaryProposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A `Proposal` that has one batch, names its format, and omits the later fields."""
+
+    stamp_ms: Natural
+    batches: tuple[memoryview]
+    format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)]
+
+
+class OrdinaryBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
+    """A `Batch` that does not use the compact encoding of SETs."""
+
+    origin: Natural
+    incarnation: Natural
+    sequence: Natural
+    after: Natural
+    version: Natural
+    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
+    commands: Annotated[list[list[bytes]], msgspec.Meta(min_length=1)]
+    keys: tuple[()] = ()
+    values: tuple[()] = ()
+    refusals: Natural = 0
+
+
+class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The result of a batch: one reply per command.
+
+    `replies` is None for a duplicate, whose replies are not kept. If nothing was executed, it is the sentinel
+    `FROZEN` (the keys may have migrated) or `LOCKED` (a transaction locks a key). From format 10 on it may be
+    shorter than the batch: the log entry spent its budget, and the other commands were not executed.
+    """
+
+    origin: int
+    incarnation: int
+    sequence: int
+    replies: list[bytes] | None
+
+
+FROZEN: list[bytes] = []
+"""The `Answer.replies` of a batch that was routed by an outdated catalogue. Compare it by identity."""
+LOCKED: list[bytes] = []
+"""The `Answer.replies` of a batch that was rejected because of a locked key. Compare it by identity."""
+
+SET_SPELLINGS = frozenset({b"SET", b"set", b"Set"})
+"""Spellings of SET that take the fast path when the command has only a key and a value."""
+
+INTERNAL_COMMAND_PREFIX = b"COMITY."
+"""The start of the names of internal commands, which change the catalogue, locks or migrations."""
+
+MIN_COMPACT_COMMANDS = 4
+"""Batches with fewer commands do not use the compact encoding of plain SETs."""
+
+_encode = msgspec.msgpack.Encoder().encode
+
+_decode_batch = msgspec.msgpack.Decoder(Batch).decode
+
+decode_proposal = msgspec.msgpack.Decoder(Proposal).decode
+"""Decodes a `Proposal`. Raises `msgspec.MsgspecError` for malformed input."""
+
+decode_ordinary_proposal = msgspec.msgpack.Decoder(OrdinaryProposal).decode
+decode_ordinary_batch = msgspec.msgpack.Decoder(OrdinaryBatch).decode
+
+
+def decode_batch(data: bytes | memoryview) -> Batch:
+    """Decode a `Batch`. Raise `msgspec.MsgspecError` for malformed input."""
+    batch = _decode_batch(data)
+    if len(batch.keys) != len(batch.values):
+        raise msgspec.ValidationError("as many values as keys were expected")
+    return batch
+
+
+def batch_has_origin(data: bytes, node: int) -> bool:
+    """Return True if an encoded batch has `node` as its origin, without decoding the rest."""
+    return data.startswith(_encode(node), 1)  # Skip the one-byte array header.
+
+
+def encode_batch(
+    origin: int,
+    incarnation: int,
+    sequence: int,
+    after: int,
+    protocol: int,
+    commands: Sequence[Sequence[bytes]],
+    version: int = 0,
+    refusals: int = 0,
+) -> bytes:
+    """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
+    plain SETs.
+    """
+    if len(commands) < MIN_COMPACT_COMMANDS and not refusals:
+        return _encode((origin, incarnation, sequence, after, version, protocol, commands))
+    head = (origin, incarnation, sequence, after, version, protocol)
+    last = (refusals,) if refusals else ()
+    if len(commands) >= MIN_COMPACT_COMMANDS and set(map(len, commands)) == {3}:
+        words: list[bytes] = reduce(iadd, commands, [])  # `zip` would allocate an iterator for each command.
+        names = words[::3]
+        if names[0] in SET_SPELLINGS and (
+            names.count(names[0]) == len(names) or SET_SPELLINGS.issuperset(names)
+        ):
+            return _encode((*head, (), words[1::3], words[2::3], *last))
+    return _encode((*head, commands, (), (), *last) if last else (*head, commands))
+
+
+def encode_proposal(
+    stamp_ms: int,
+    batches: Sequence[bytes | memoryview],
+    cluster_format: int = SUPPORTED.newest,
+    string_bytes: int = 0,
+) -> bytes:
+    """Encode a `Proposal` as the payload of a log entry."""
+    if cluster_format < WITH_ENTRY_FORMATS:
+        return _encode((stamp_ms, batches))
+    if string_bytes and cluster_format >= WITH_DATABASES:
+        return _encode((stamp_ms, batches, cluster_format, None, string_bytes))
+    return _encode((stamp_ms, batches, cluster_format))
+
+
+def encode_rewind(stamp_ms: int, short_ttl_ms: int, cluster_format: int) -> bytes:
+    """Encode a `Proposal` that moves the replicated clock back to `stamp_ms`; see `machine.rewind`."""
+    return _encode((stamp_ms, (), cluster_format, short_ttl_ms))

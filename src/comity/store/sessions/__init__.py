@@ -1,0 +1,1 @@
+"""Client sessions, which make CLIENT ONCE requests execute exactly once."""

@@ -1,0 +1,110 @@
+"""A node-local feed of key changes, for client-side caching and keyspace notifications.
+
+The feed is not replicated state. Each node collects it while applying entries, and only if it has listeners.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.store.engines.layout import Cell
+from comity.store.state.probe_keys import is_probe_key
+
+Touched = dict[bytes, tuple[Cell, Cell]]
+"""Maps each written key to its old and new (value, log index, expiry time) record."""
+
+EXPIRED = [b"COMITY.EXPIRED"]
+"""The pseudo-command reported for deletions caused by expiry."""
+
+
+class ChangeFeed:
+    """Collects the key changes of each log entry, and notifies listeners once the entry is applied."""
+
+    __slots__ = (
+        "all_keys_changed",
+        "changes_by_command",
+        "current_command_changes",
+        "enabled",
+        "entry_command_count",
+        "evicted_keys",
+        "expired_keys",
+        "flushes",
+        "group",
+        "listeners",
+        "locked_keys",
+        "published_entry_count",
+    )
+
+    def __init__(self) -> None:
+        self.enabled = False
+        """Whether there are listeners. Changes are collected only while this is true."""
+        self.expired_keys = self.evicted_keys = self.flushes = 0
+        """The node's totals of expired keys, of evicted keys, and of times that a group was emptied by
+        FLUSHALL or FLUSHDB. They are kept even without listeners.
+        """
+        self.listeners: list[Callable[[], None]] = []
+        self.group = 0
+        """The group whose changes are being published."""
+        self.entry_command_count = 0
+        """The number of commands in the current entry, from all nodes, or 0 between entries."""
+        self.published_entry_count = 0
+        """The number of entries published so far."""
+        self.changes_by_command: list[tuple[list[bytes], Touched]] = []
+        """Each command of the current log entry that changed keys, with its changes, in order. Nested
+        commands are included.
+        """
+        self.locked_keys: list[bytes] = []
+        """Keys to invalidate in client caches without a local write: those that a cross-shard transaction
+        prepared in this entry will write (its client may get a reply first), and those changed in an external
+        backend.
+        """
+        self.all_keys_changed = False
+        """Whether any key may have changed, for example after a FLUSHALL or because changes may have been
+        missed.
+        """
+        self.current_command_changes: Touched = {}
+        """The keys written by the command that is executing."""
+
+    def listen(self, listener: Callable[[], None], wanted: bool) -> None:
+        """Add `listener` if `wanted` is true, and otherwise remove it."""
+        if wanted != (listener in self.listeners):
+            (self.listeners.append if wanted else self.listeners.remove)(listener)
+        self.enabled = bool(self.listeners)
+
+    def touch(self, key: bytes, before: Cell, now: Cell) -> None:
+        """Record a write to `key`: its new record, and the one it had before the command's first
+        write to it.
+        """
+        if is_probe_key(key):
+            return
+        first = self.current_command_changes.get(key)
+        self.current_command_changes[key] = (before if first is None else first[0], now)
+
+    def end_command(self, args: list[bytes]) -> None:
+        """Attribute the writes since the previous command to the command `args`."""
+        if self.current_command_changes:
+            self.changes_by_command.append((args, self.current_command_changes))
+            self.current_command_changes = {}
+
+    def publish(self, group: int = 0) -> None:
+        """Notify listeners of the changes by the current entry of `group`, and reset. Call after the entry's
+        replies were delivered.
+        """
+        if self.changes_by_command or self.locked_keys or self.all_keys_changed:
+            self.group = group
+            for listener in self.listeners:
+                listener()
+            self.changes_by_command, self.locked_keys = [], []
+            self.all_keys_changed = False
+        self.entry_command_count = 0
+        self.published_entry_count += 1
+
+    def invalidate_all(self) -> None:
+        """Notify listeners that any key may have changed."""
+        if self.enabled:
+            self.all_keys_changed = True
+            self.publish()
+
+
+UNWATCHED = ChangeFeed()
+"""A feed that never has listeners, for state machines whose changes are not published."""

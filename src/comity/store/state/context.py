@@ -1,0 +1,641 @@
+"""The execution context of commands: one group's keys, at the time and index of the entry being applied."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any
+
+from xxhash import xxh3_64_intdigest
+
+from comity.formats.versions import SUPPORTED, WITH_DATABASES, WITH_WHOLE_REQUESTS
+from comity.store.compat import replies
+from comity.store.engines import Engine
+from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, Cell
+from comity.store.errors import CommandError, LimitError
+from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_STRING_BYTES
+from comity.store.sessions.client_sessions import SessionTable
+from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
+from comity.store.state.ordered_index import OrderedIndex
+from comity.store.state.probe_keys import is_probe_key
+from comity.store.state.txn_table import TxnTable
+from comity.store.state.write_back_cache import WriteBackCache
+from comity.store.values.field_ttl import drop_expired, first_expiry_ms
+from comity.store.values.value import HASH, Kind, Value, new_value
+
+WATCH_BUCKETS = 1024
+"""WATCH tracks deletions per hash bucket. If a watched key is absent, deleting another key in its bucket
+aborts the transaction needlessly, about once in this many deletions.
+"""
+
+WRONG_TYPE = b"WRONGTYPE Operation against a key holding the wrong kind of value"
+
+TOO_LONG = b"ERR string exceeds maximum allowed size (proto-max-bulk-len)"
+
+
+ENTRY_OUTPUT_EXCEEDED = (
+    b"TRYAGAIN commands sent at once would make too much data of too little: nothing was done; send this one "
+    b"again, after the answers to those before it"
+)
+
+COMMAND_OUTPUT_EXCEEDED = b"ERR this would make more than %d bytes at once; do it in parts"
+
+TOO_MANY_VISITED = (
+    b"TRYAGAIN commands sent at once would look at too many keys or elements: nothing was done; send this "
+    b"one again, by itself"
+)
+
+NOT_ALLOWED_IN_ONCE = (
+    b"ERR what may differ between nodes is not remembered by CLIENT ONCE: send this by itself"
+)
+
+Counters = tuple[int, int, int]
+"""The work counters of a `CommandContext`: (random numbers drawn, bytes generated, keys and elements
+scanned).
+"""
+
+MAX_MULTI_PASS_KEYS = 128
+"""`overwrite_strings` makes several passes over the records. With more keys than this, the records leave the
+CPU's cache between passes, and one loop in Python is faster.
+"""
+
+_NOT_CACHED: Cell = (NotImplemented, 0, 0)
+"""The result of a cache lookup for a key that may exist in the engine. `ABSENT` says that it does not."""
+
+
+class CommandContext(WriteBackCache):
+    """The keys of a replication group, as command handlers read and write them.
+
+    Each key has a cell: a (value, log index of the last write, expiry time) tuple.
+
+    `now_ms` is the replicated clock, in Unix milliseconds, which log entries advance; a key that expires at
+    or before it does not exist. `index` is the log index being applied. `protocol` is the RESP version of
+    replies, and `null` and `null_array` are its null replies. `random_counter` separates the random choices
+    within one entry. The key count includes expired keys that are not reclaimed yet. `frozen_version` is the
+    oldest `Batch.version` accepted. `catalogue` is opaque here and is changed only by COMITY.CATALOGUE.
+    `execute` runs a nested command.
+
+    Two counters measure the work of an entry against its budgets (see `ReplicatedLimits`): the bytes
+    generated, and the keys and elements scanned. `reply_budget` is 0 on a replica that discards the replies.
+
+    Before format 10, `reply_budget` also counts down the bytes left for read replies, and reads are skipped
+    without it. As only some replicas execute them, they use their own copies of the two counters and of
+    `random_counter`, kept in `read_counters`. The exception is a read inside CLIENT ONCE, whose reply is
+    replicated state.
+    """
+
+    __slots__ = (
+        "blocked_keys",
+        "catalogue",
+        "catalogue_version",
+        "clients",
+        "evicted_key_count",
+        "execute",
+        "expired_key_count",
+        "expiry",
+        "field_expiry",
+        "flush_all",
+        "format",
+        "frozen_version",
+        "generated_bytes",
+        "has_fixed_format",
+        "index",
+        "inside_client_once",
+        "inside_effects",
+        "is_budget_spent",
+        "keys",
+        "keys_in",
+        "last_deletion_by_bucket",
+        "limits",
+        "now_ms",
+        "null",
+        "null_array",
+        "ordered_index",
+        "prefix",
+        "protocol",
+        "random_counter",
+        "read_counters",
+        "ready_keys",
+        "reply_budget",
+        "scanned_count",
+        "speculate",
+        "txns",
+    )
+
+    has_all_keys = True
+    """Whether this context holds all keys of a group, rather than a fetched subset."""
+
+    def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int, clients: SessionTable) -> None:
+        super().__init__(engine, prefix, cache_bytes)
+        self.prefix = prefix
+        self.clients = clients
+        self.expiry = ExpiryIndex(engine, prefix)
+        self.field_expiry = ExpiryIndex(engine, prefix, FAMILY_FIELDS)
+        """An index of hashes by the expiry time of their earliest field."""
+        self.last_deletion_by_bucket = [0] * WATCH_BUCKETS
+        """For each of the `WATCH_BUCKETS` hash buckets, the log index of the last deletion of a key in it."""
+        self.catalogue = b""
+        self.catalogue_version = 0
+        self.frozen_version = 0
+        self.txns = TxnTable()
+        """The locks and outcomes of cross-shard transactions."""
+        self.keys = 0
+        """The number of keys, including expired ones that are not reclaimed yet."""
+        self.now_ms = 0
+        self.index = 0
+        self.format = SUPPORTED.newest
+        """The cluster format version of the log entry being applied; see `Proposal.format`."""
+        self.has_fixed_format = False
+        """Whether `format` never advances, as in a Byzantine group."""
+        self.expired_key_count = self.evicted_key_count = 0
+        """The numbers of keys expired and evicted since this replica started."""
+        self.random_counter = 0
+        self.limits = clients.limits
+        self.rows.set_inline_limit(self.limits.node_entries)
+        self.reply_budget = self.limits.answer_bytes
+        """The bytes left for read replies."""
+        self.generated_bytes = 0
+        self.scanned_count = 0
+        self.read_counters: Counters = (0, 0, 0)
+        self.is_budget_spent = False
+        """Whether the log entry must end after the current request."""
+        self.inside_effects = False
+        """Whether the commands have already succeeded in a speculative run, possibly in an older format."""
+        self.inside_client_once = False
+        self.ordered_index: OrderedIndex | None = None
+        """The keys in byte order. Maintained only in range-partitioned keyspaces."""
+        self.blocked_keys: set[bytes] = set()
+        """Keys on which clients of this node are blocked."""
+        self.ready_keys: dict[bytes, None] = {}
+        """The keys on which clients are blocked and that have since changed, so that those clients should
+        retry.
+        """
+        self.protocol = 2
+        self.null = b"$-1\r\n"
+        self.null_array = b"*-1\r\n"
+        self.execute: Callable[[CommandContext, list[bytes]], bytes]
+        self.keys_in: Callable[[list[bytes], int], list[bytes]]
+        """Returns the keys of a command."""
+        self.flush_all: Callable[[], None]
+        self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
+        """Runs commands without applying them; see `scripts.overlay.speculate`."""
+
+    @property
+    def short_cursors(self) -> bool:
+        """Whether the SCAN family uses short cursors. CLIENT ONCE stores its replies, so a group with a fixed
+        format keeps the long ones there.
+        """
+        return self.format >= WITH_DATABASES or (self.has_fixed_format and not self.inside_client_once)
+
+    def set_protocol(self, protocol: int) -> None:
+        """Set the RESP version of subsequent replies."""
+        if protocol != self.protocol:
+            self.protocol = protocol
+            self.null = b"_\r\n" if protocol == 3 else b"$-1\r\n"
+            self.null_array = b"_\r\n" if protocol == 3 else b"*-1\r\n"
+
+    # -- reading
+
+    def cell(self, key: bytes) -> Cell | None:
+        """Return a key's (value, log index of the last write, expiry time), or None if it is missing or
+        expired.
+        """
+        cell = self.dirty.get(key) or self.load(key)
+        if cell[0] is None or (cell[2] and cell[2] <= self.now_ms):
+            return None
+        return cell
+
+    def string(self, key: bytes) -> Cell | None:
+        """Return a string key's (value, log index of the last write, expiry time), or None if it is missing.
+        Raise WRONGTYPE for other types.
+        """
+        cell = self.dirty.get(key) or self.load(key)
+        if cell[0] is None or (cell[2] and cell[2] <= self.now_ms):
+            return None
+        if cell[0].__class__ is not bytes:
+            raise CommandError(WRONG_TYPE)
+        return cell
+
+    def get(self, key: bytes) -> bytes | None:
+        """Return the string at a key, or None if it is missing. Raise WRONGTYPE for other types."""
+        cell = self.dirty.get(key) or self.load(key)
+        if 0 < cell[2] <= self.now_ms:
+            return None
+        data: bytes | None = cell[0]
+        if data is not None and data.__class__ is not bytes:
+            raise CommandError(WRONG_TYPE)
+        return data
+
+    def value(self, key: bytes, kind: Kind) -> Value | None:
+        """Return the collection at a key for reading, or None if it is missing. Raise WRONGTYPE for another
+        kind.
+        """
+        value: Value | None
+        value, _, expires_ms = self.dirty.get(key) or self.load(key)
+        if value is None or (expires_ms and expires_ms <= self.now_ms):
+            return None
+        if value.__class__ is not Value or value.kind is not kind:
+            raise CommandError(WRONG_TYPE)
+        return value
+
+    def walk_unexpired(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+        """Yield (key hash + key, record of the key) for each unexpired key, in hash order from the hash
+        `position`.
+        """
+        now_ms = self.now_ms
+        for place, cell in self.walk(position):
+            if not 0 < cell[2] <= now_ms:
+                yield place, cell
+
+    @property
+    def hides_probe_keys(self) -> bool:
+        """Whether replies leave out the keys of the consistency probe (see `probe_keys`). A reply that CLIENT
+        ONCE stores is replicated state, so before format 9 it must include them, as in older releases.
+        """
+        return not self.inside_client_once or self.format >= WITH_DATABASES
+
+    def charge_bytes(self, size: int) -> None:
+        """Count `size` generated bytes. Raise `CommandError` if the command must not run.
+
+        Call this before changing any state, so that a rejected command has no effect.
+        """
+        if size > self.limits.answer_bytes:
+            raise LimitError(COMMAND_OUTPUT_EXCEEDED % self.limits.answer_bytes)
+        if self.generated_bytes + size > self.limits.made_per_entry and (
+            self.generated_bytes or self.format >= WITH_WHOLE_REQUESTS
+        ):
+            self.on_budget_spent(ENTRY_OUTPUT_EXCEEDED)
+        self.generated_bytes += size
+
+    def charge_visits(self, count: int) -> None:
+        """Count `count` scanned keys or elements. Raise `CommandError` if the command must not run.
+
+        Call this before changing any state, so that a rejected command has no effect.
+        """
+        if self.scanned_count >= self.limits.visited_per_entry:
+            self.on_budget_spent(TOO_MANY_VISITED)
+        self.scanned_count += count
+
+    def on_budget_spent(self, error: bytes) -> None:
+        """End the log entry after the current request. Before format 10, reject the command with `error`."""
+        if self.format < WITH_WHOLE_REQUESTS:
+            raise CommandError(error)
+        self.is_budget_spent = True
+
+    def error_reply(self, error: CommandError) -> bytes:
+        """Return the reply to a command of a transaction or script that has raised `error`."""
+        return replies.error(error.text)
+
+    def add_finished_work(self, generated_bytes: int, scanned_count: int) -> None:
+        """Count work that has already been done. Since format 10."""
+        self.generated_bytes += generated_bytes
+        self.scanned_count += scanned_count
+        limits = self.limits
+        if self.generated_bytes > limits.made_per_entry or self.scanned_count >= limits.visited_per_entry:
+            self.on_budget_spent(TOO_MANY_VISITED)
+
+    def charge_local_visits(self, count: int) -> None:
+        """Count scanned keys like `charge_visits`, for a command whose reply may differ between replicas.
+        Raise `CommandError` inside CLIENT ONCE, which stores the reply as replicated state.
+        """
+        if self.inside_client_once:
+            raise CommandError(NOT_ALLOWED_IN_ONCE)
+        self.charge_visits(count)
+
+    def reset_work_counters(self) -> None:
+        """Reset the work counters at the start of a log entry or a run of reads."""
+        self.random_counter = self.generated_bytes = self.scanned_count = 0
+        self.read_counters = (1 << 40, 0, 0)
+        self.is_budget_spent = False
+
+    def random_word(self) -> int:
+        """Return a 64-bit pseudo-random number determined by the log index and `random_counter`."""
+        self.random_counter += 1
+        return xxh3_64_intdigest(b"%d %d" % (self.index, self.random_counter))
+
+    # -- writing
+
+    def put(self, key: bytes, data: Any, expires_ms: int = 0) -> None:
+        """Store a string or collection that expires at `expires_ms` (0 for never). A past time deletes the
+        key.
+        """
+        if expires_ms and expires_ms <= self.now_ms:
+            old = self._remove(key)
+            if data.__class__ is not bytes and data is not old[0]:
+                self.discard(data)
+            self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+            return
+        before, _, old_expires_ms = self.store(key, (data, self.index, expires_ms))
+        if self.ordered_index is not None and (before is None or old_expires_ms != expires_ms):
+            self.ordered_index.put(key, expires_ms)
+        if before is None:
+            self.keys += 1
+        elif before.__class__ is not bytes and before is not data:
+            self._free_value(key, before)
+            if before.kind.may_be_empty:
+                self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
+        if data.__class__ is not bytes and before is not data:
+            if data.kind is HASH and data.metadata:
+                self.field_expiry.add(data.metadata, key)
+            self.signal_ready(key)
+        if old_expires_ms != expires_ms:
+            if old_expires_ms:
+                self.expiry.remove(old_expires_ms, key)
+            if expires_ms:
+                self.expiry.add(expires_ms, key)
+
+    def put_string(self, key: bytes, data: bytes) -> None:
+        """Do what `put` does for a string without an expiry time, while no changes are reported. Replacing
+        such a string that was written since the last flush takes fewer steps.
+        """
+        before, _, expires_ms = self.dirty.get(key, ABSENT)
+        if before.__class__ is not bytes or expires_ms:
+            self.put(key, data)
+            return
+        self.dirty[key] = (data, self.index, 0)
+        if grown := len(data) - len(before):
+            self.dirty_bytes += grown
+            self.weight += grown
+
+    def replace_string(self, key: bytes, cell: Cell, data: bytes) -> None:
+        """Do what `put` does for a string that replaces the unexpired one in `cell`, and keeps its TTL."""
+        if key not in self.dirty or self.changes.enabled:
+            self.put(key, data, cell[2])
+            return
+        self.dirty[key] = (data, self.index, cell[2])
+        if grown := len(data) - len(cell[0]):
+            self.dirty_bytes += grown
+            self.weight += grown
+
+    def signal_ready(self, key: bytes) -> None:
+        """Mark a key as changed, so that clients blocked on it retry."""
+        if key in self.blocked_keys:
+            self.ready_keys[key] = None
+
+    def discard(self, value: Value) -> None:
+        """Free the B-tree nodes of a newly built collection that will not be stored."""
+        if value.rows.collection_id:
+            self.rows.delete_value(value.rows.collection_id)
+
+    def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """Store plain strings. Equivalent to calling `put` for each pair in order, but faster."""
+        if self.changes.enabled:
+            for key, data in zip(keys, values, strict=True):
+                self.put(key, data)
+                self.changes.end_command([b"SET", key, data])
+        elif len(keys) > MAX_MULTI_PASS_KEYS:
+            self._put_in_one_pass(keys, values)
+        else:
+            for key, data in self.overwrite_strings(dict(zip(keys, values, strict=True)), self.index):
+                self.put(key, data)
+
+    def _put_in_one_pass(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        dirty, flushing, hot, index = self.dirty, self.flushing, self.hot, self.index
+        grown = dirtied = 0
+        created: list[bytes] = []
+        uncached = _NOT_CACHED if self.highest_evicted_hash or self.cold else ABSENT
+        for key, data in zip(keys, values, strict=True):
+            cell = dirty.get(key)
+            old, _, expires_ms = cell or flushing.get(key) or hot.get(key, uncached)
+            if expires_ms or old.__class__ is not bytes:
+                if old is None and cell is None and self.ordered_index is None:
+                    created.append(key)
+                    dirty[key] = (data, index, 0)
+                    grown += len(data)
+                else:
+                    self.put(key, data)
+                continue
+            if cell is None:
+                dirtied += len(key) + len(old)
+            dirty[key] = (data, index, 0)
+            grown += len(data) - len(old)
+        if created:
+            self.created_keys.add_all(created)
+            self.keys += len(created)
+            self.weight += KEY_OVERHEAD_BYTES * len(created)
+            grown += sum(map(len, created))
+        self.dirty_bytes += dirtied + grown
+        self.weight += grown
+
+    def for_update(self, key: bytes, kind: Kind) -> Value:
+        """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing
+        it.
+        """
+        value: Value | None
+        value, _, expires_ms = self.dirty.get(key) or self.load(key)
+        if value is None:
+            return new_value(kind, self.rows)
+        if expires_ms and expires_ms <= self.now_ms:
+            self.delete(key)
+            return new_value(kind, self.rows)
+        if value.__class__ is not Value or value.kind is not kind:
+            raise CommandError(WRONG_TYPE)
+        if value.epoch != self.rows.epoch:
+            value = value.writable()
+        if value.metadata and kind is HASH and value.metadata <= self.now_ms:
+            drop_expired(value, self.now_ms, len(value.trees[2]))
+            self.save(key, value)
+            return self.for_update(key, kind)
+        return value
+
+    def save(self, key: bytes, value: Value) -> None:
+        """Store a collection obtained from `for_update`. An empty collection is deleted, unless it is a
+        stream.
+
+        Saving it again in the same log entry matters only if it has become empty, has field TTLs, or changes
+        are being reported.
+        """
+        before, index, expires_ms = old = self.dirty.get(key) or self.load(key)
+        root = value.trees[0].root
+        if not (root.values or root.keys or value.kind.may_be_empty):
+            self._free_value(key, value)
+            self._remove(key, forgets=False)
+            self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+            return
+        if value.kind is HASH and len(value.trees) > 1:
+            self._update_field_expiry_index(key, value, first_expiry_ms(value))
+        if before is not value:
+            self.store(key, (value, self.index, expires_ms))
+        elif index == self.index:
+            if self.changes.enabled:
+                self.changes.touch(key, old, old)
+            return  # Already saved by this entry. A later entry updates its weight.
+        elif key in self.dirty and not self.changes.enabled:
+            self.dirty[key] = (value, self.index, expires_ms)
+        else:
+            self.store(key, (value, self.index, expires_ms))
+        if before is None:
+            self.keys += 1
+            if self.ordered_index is not None:
+                self.ordered_index.put(key, 0)
+        size = value.recompute_sizes()
+        self.dirty_bytes += size - value.size
+        self.weight += value.weight - value.charged_weight
+        value.size, value.charged_weight = size, value.weight
+
+    def is_saved(self, key: bytes, value: Value) -> bool:
+        """Return whether the log entry being applied has stored `value` at `key`."""
+        stored, index, _ = self.dirty.get(key, ABSENT)
+        return stored is value and index == self.index
+
+    def _update_field_expiry_index(self, key: bytes, value: Value, first_ms: int) -> None:
+        """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
+        if first_ms != (value.metadata or 0):
+            if value.metadata:
+                self.field_expiry.remove(value.metadata, key)
+            if first_ms:
+                self.field_expiry.add(first_ms, key)
+            value.metadata = first_ms
+
+    def _free_value(self, key: bytes, value: Value) -> None:
+        """Free the B-tree nodes of a deleted collection, and remove it from the index of hash field expiry
+        times.
+        """
+        if value.rows.collection_id:
+            self.rows.delete_value(value.rows.collection_id)
+        if value.kind is HASH and value.metadata:
+            self.field_expiry.remove(value.metadata, key)
+
+    def detach(self, key: bytes) -> Cell:
+        """Remove a key and return its (value, log index, expiry time), without freeing the value's B-tree
+        nodes, so that RENAME can store it under another key.
+        """
+        cell = self._remove(key, forgets=False)
+        if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].metadata:
+            self.field_expiry.remove(cell[0].metadata, key)
+        self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+        return cell
+
+    def _remove(self, key: bytes, forgets: bool = True) -> Cell:
+        """Remove a key and return its old (value, log index, expiry time). With `forgets` false, a
+        collection's B-tree nodes are not freed.
+        """
+        old = self.dirty.get(key) or self.load(key)
+        data = old[0]
+        if data is not None:
+            if data.__class__ is not bytes:
+                if forgets:
+                    self._free_value(key, data)
+                if data.kind.may_be_empty:
+                    self.signal_ready(key)  # Wake clients blocked on the deleted stream.
+            self.keys -= 1
+            if self.ordered_index is not None:
+                self.ordered_index.remove(key)
+            if old[2]:
+                self.expiry.remove(old[2], key)
+            self.store(key, ABSENT)
+        return old
+
+    def delete(self, key: bytes) -> bool:
+        """Delete a key, and return True if it existed and had not expired."""
+        old = self._remove(key)
+        if old[0] is None:
+            return False
+        self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+        return not 0 < old[2] <= self.now_ms
+
+    def reclaim_expired_keys(self, limit: int) -> int:
+        """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number
+        deleted.
+        """
+        first = self.expiry.first()
+        if first is None or first[0] > self.now_ms:
+            return 0
+        if self.txns:
+            return self._reclaim_until_locked(limit)
+        count = 0
+        while count < limit and (
+            due := self.expiry.take_due(self.now_ms, min(limit - count, READ_AHEAD_ENTRIES))
+        ):
+            self._delete_expired([key for _, key in due])
+            count += len(due)
+        return count
+
+    def _delete_expired(self, keys: list[bytes]) -> None:
+        """Delete expired keys that have already been taken out of the expiry index."""
+        deletions, index, erase = self.last_deletion_by_bucket, self.index, self.erase
+        for key in keys:
+            data = erase(key)[0]
+            if data.__class__ is not bytes:
+                self._free_value(key, data)
+                if data.kind.may_be_empty:
+                    self.signal_ready(key)  # Wake clients blocked on the deleted stream.
+            deletions[xxh3_64_intdigest(key) % WATCH_BUCKETS] = index
+        if self.ordered_index is not None:
+            for key in keys:
+                self.ordered_index.remove(key)
+        self.keys -= len(keys)
+        client_keys = len(keys) - sum(map(is_probe_key, keys))
+        self.expired_key_count += client_keys
+        self.changes.expired_keys += client_keys
+
+    def _reclaim_until_locked(self, limit: int) -> int:
+        """Delete expired keys one at a time, up to `limit` or the first that a transaction has locked. Return
+        the number deleted.
+        """
+        for count in range(limit):
+            first = self.expiry.first()
+            if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
+                return count
+            self.delete(first[1])
+            if not is_probe_key(first[1]):
+                self.expired_key_count += 1
+                self.changes.expired_keys += 1
+        return limit
+
+    def reclaim_expired_fields(self, limit: int) -> None:
+        """Remove up to `limit` expired hash fields, earliest first, stopping at a locked key."""
+        while limit > 0:
+            first = self.field_expiry.first()
+            if first is None or first[0] > self.now_ms or self.txns.blocks(first[1:], writes=True):
+                return
+            value = (self.dirty.get(first[1]) or self.load(first[1]))[0].writable()
+            limit -= drop_expired(value, self.now_ms, limit)
+            self.save(first[1], value)
+
+    def restart(self, engine: Engine) -> None:
+        """Drop all keys and continue on `engine`, which must be empty."""
+        super().restart(engine)
+        self.expiry = ExpiryIndex(engine, self.prefix)
+        self.field_expiry = ExpiryIndex(engine, self.prefix, FAMILY_FIELDS)
+        self.keys = 0
+        if self.ordered_index is not None:
+            self.ordered_index = OrderedIndex(self.rows)
+        self.last_deletion_by_bucket = [self.index] * WATCH_BUCKETS
+
+    def complete_flush(self, engine: Engine) -> None:
+        """Finish a flush, and read from `engine` from now on. It must hold exactly the flushed state."""
+        self.engine = self.expiry.engine = self.field_expiry.engine = self.rows.engine = engine
+        self.end_flush()
+        self.expiry.end_flush()
+        self.field_expiry.end_flush()
+
+    # -- watching
+
+    def version(self, key: bytes) -> tuple[int, int]:
+        """Return the (version, last deletion) pair that WATCH compares.
+
+        The version is 0 for a missing key. The last deletion is the log index of the latest one in the key's
+        bucket.
+        """
+        cell = self.dirty.get(key) or self.load(key)
+        deleted = self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS]
+        if cell[0] is None:
+            return 0, deleted
+        if 0 < cell[2] <= self.now_ms:
+            return 0, max(deleted, cell[1])
+        return cell[1], deleted
+
+    def unchanged(self, key: bytes, version: int, deleted: int) -> bool:
+        """Return True if a key has not changed since WATCH saw it with this `version` and last deletion
+        index.
+        """
+        if version:
+            cell = self.dirty.get(key) or self.load(key)
+            return bool(cell[1] == version and cell[0] is not None and not 0 < cell[2] <= self.now_ms)
+        return self.version(key) == (0, deleted)
+
+
+def check_length(size: int, limit: int = MAX_STRING_BYTES) -> None:
+    """Raise `CommandError` if a string of `size` bytes would exceed `limit`."""
+    if size > limit:
+        raise CommandError(TOO_LONG)

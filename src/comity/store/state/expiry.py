@@ -1,0 +1,188 @@
+"""The expiry index: all keys with a TTL in (expires_ms, key) order, without holding them all in memory.
+
+The engine holds the index as of the last flush. Memory holds the entries added since then (with a heap to
+find the earliest), the entries removed, and the same two sets for a flush in progress.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable
+from heapq import heapify, heappop, heappush
+from itertools import filterfalse, islice
+
+from comity.store.engines import Engine, layout
+
+Entry = tuple[int, bytes]
+"""(expiry time in Unix milliseconds, key)."""
+
+READ_AHEAD_ENTRIES = 256
+"""The number of entries that one scan reads from the engine."""
+
+
+class ExpiryIndex:
+    """An ordered index of (expires_ms, key) entries, with at most one per key. `count` is their number."""
+
+    __slots__ = (
+        "_family",
+        "_flushing_heap",
+        "_heap",
+        "_read_ahead_at_end",
+        "_read_ahead_entries",
+        "_read_ahead_position",
+        "_read_ahead_start",
+        "added",
+        "count",
+        "engine",
+        "flushing_added",
+        "flushing_removed",
+        "removed",
+    )
+
+    def __init__(self, engine: Engine, prefix: bytes, family: int = layout.FAMILY_EXPIRY) -> None:
+        self.engine = engine
+        self._family = layout.family_prefix(prefix, family)
+        self.count = 0
+        self.added: dict[Entry, None] = {}
+        self.removed: dict[Entry, None] = {}
+        self.flushing_added: dict[Entry, None] = {}
+        self.flushing_removed: dict[Entry, None] = {}
+        # The heaps may hold stale entries, which are skipped when they reach the top.
+        self._heap: list[Entry] = []
+        self._flushing_heap: list[Entry] = []
+        # Entries read ahead from the engine. All stored entries before `_read_ahead_start` have been removed.
+        self._read_ahead_entries: list[Entry] = []
+        self._read_ahead_position = 0
+        self._read_ahead_at_end = False
+        self._read_ahead_start: Entry = (0, b"")
+
+    def add(self, expires_ms: int, key: bytes) -> None:
+        """Add an entry for a key that has none."""
+        self.count += 1
+        entry = (expires_ms, key)
+        if entry not in self.removed:
+            self.added[entry] = None
+            heappush(self._heap, entry)
+            return
+        del self.removed[entry]
+        if entry in self.flushing_added:
+            heappush(self._flushing_heap, entry)
+        if entry <= self._read_ahead_start:
+            self._reset_read_ahead(entry)
+
+    def remove(self, expires_ms: int, key: bytes) -> None:
+        """Remove an entry, which must exist."""
+        self.count -= 1
+        entry = (expires_ms, key)
+        if entry in self.added:
+            del self.added[entry]
+        else:
+            self.removed[entry] = None
+
+    def first(self) -> Entry | None:
+        """Return the entry that expires first, or None if the index is empty."""
+        heap = self._heap
+        while heap and heap[0] not in self.added:
+            heappop(heap)
+        first = heap[0] if heap else None
+        if self.flushing_added:
+            heap = self._flushing_heap
+            while heap and heap[0] in self.removed:
+                heappop(heap)
+            if heap and (first is None or heap[0] < first):
+                first = heap[0]
+        below = self._first_stored_entry()
+        return below if first is None or (below is not None and below < first) else first
+
+    def take_due(self, now_ms: int, limit: int) -> list[Entry]:
+        """Remove and return up to `limit` of the earliest entries that expire by `now_ms`, in order.
+
+        A call stops at the end of what was read ahead from the engine. Only an empty result means that no
+        entry is due.
+        """
+        self._first_stored_entry()
+        ahead, position = self._read_ahead_entries, self._read_ahead_position
+        stored = ahead[position : position + limit]
+        end = (now_ms + 1, b"")
+        if stored:  # Stored entries beyond these may precede those in the heaps.
+            end = min(end, (stored[-1][0], stored[-1][1] + b"\0"))
+        added, removed = self.added, self.removed
+        recent = _pop_before(self._heap, end, limit, added.__contains__)
+        flushing = _pop_before(self._flushing_heap, end, limit, lambda entry: entry not in removed)
+        kept = filterfalse(self.flushing_removed.__contains__, stored[: bisect_left(stored, end)])
+        due = sorted({**recent, **flushing, **dict.fromkeys(filterfalse(removed.__contains__, kept))})
+        for entry in due[limit:]:
+            if entry in recent:
+                heappush(self._heap, entry)
+            elif entry in flushing:
+                heappush(self._flushing_heap, entry)
+        del due[limit:]
+        for entry in due:
+            if entry in added:
+                del added[entry]
+            else:
+                removed[entry] = None
+        self.count -= len(due)
+        if due and (passed := bisect_left(stored, due[-1])):
+            self._read_ahead_position += passed - 1
+            self._read_ahead_start = stored[passed - 1]
+        return due
+
+    def _first_stored_entry(self) -> Entry | None:
+        while True:
+            while self._read_ahead_position < len(self._read_ahead_entries):
+                entry = self._read_ahead_entries[self._read_ahead_position]
+                self._read_ahead_start = entry
+                if entry not in self.removed and entry not in self.flushing_removed:
+                    return entry
+                self._read_ahead_position += 1
+            if self._read_ahead_at_end:
+                return None
+            self._read_ahead()
+
+    def _read_ahead(self) -> None:
+        past = self._read_ahead_entries[-1] if self._read_ahead_entries else None
+        start = layout.expiry_key(self._family, *(past or self._read_ahead_start))
+        records = islice(self.engine.scan(start, layout.prefix_end(self._family)), READ_AHEAD_ENTRIES)
+        found = layout.decode_expiry_keys(self._family, dict(records))
+        self._read_ahead_entries = found[1:] if found[:1] == [past] else found
+        self._read_ahead_position = 0
+        self._read_ahead_at_end = len(found) < READ_AHEAD_ENTRIES
+
+    def _reset_read_ahead(self, floor: Entry) -> None:
+        self._read_ahead_start = min(floor, self._read_ahead_start)
+        self._read_ahead_entries = []
+        self._read_ahead_position = 0
+        self._read_ahead_at_end = False
+
+    def begin_flush(self) -> tuple[dict[Entry, None], dict[Entry, None]]:
+        """Return the entries (added, removed) since the last flush. They stay unchanged until `end_flush`."""
+        self.flushing_added, self.added = self.added, {}
+        self.flushing_removed, self.removed = self.removed, {}
+        self._flushing_heap = list(self.flushing_added)
+        heapify(self._flushing_heap)
+        self._heap = []
+        return self.flushing_added, self.flushing_removed
+
+    def end_flush(self) -> None:
+        """Release the entries that the completed flush has written."""
+        first = min(self.flushing_added, default=self._read_ahead_start)
+        changed = bool(self.flushing_added or self.flushing_removed)
+        self.flushing_added = {}
+        self.flushing_removed = {}
+        self._flushing_heap = []
+        if changed:
+            # The read-ahead buffer may hold entries whose removal is no longer recorded in memory.
+            self._reset_read_ahead(first)
+
+
+def _pop_before(
+    heap: list[Entry], end: Entry, limit: int, is_current: Callable[[Entry], bool]
+) -> dict[Entry, None]:
+    """Pop up to `limit` distinct entries that sort before `end`, discarding stale ones."""
+    found: dict[Entry, None] = {}
+    while heap and heap[0] < end and len(found) < limit:
+        entry = heappop(heap)
+        if is_current(entry):
+            found[entry] = None
+    return found

@@ -1,0 +1,408 @@
+"""A write-back cache of decoded cells (key records) in front of the storage engine.
+
+Lookups try dirty, flushing, hot, cold and then the engine. Dirty holds the changes since the last flush began
+and is never evicted. Flushed cells become hot. Hot and cold are two generations of a size-bounded cache: when
+hot is full it replaces cold, which evicts the cells unused for a whole generation. A dirty cell shadows any
+stale copy in hot or cold, so a write updates only one dict.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections import defaultdict
+from collections.abc import Iterator, Sequence
+from heapq import merge
+from itertools import chain, compress, filterfalse, islice, repeat
+from operator import add, itemgetter, not_
+from typing import Any
+
+from xxhash import xxh3_64_digest
+
+from comity.store.engines import Engine, layout
+from comity.store.engines.layout import ABSENT, Cell
+from comity.store.limits import KEY_OVERHEAD_BYTES
+from comity.store.state.change_feed import UNWATCHED
+from comity.store.state.key_filter import KeyFilter
+from comity.store.values.records import decode_cell
+from comity.store.values.rows import Rows
+
+LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
+"""A record from the engine has an int object of its own for its log index. Written records share one."""
+
+ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
+
+_value_of, _expiry_of = itemgetter(0), itemgetter(2)
+
+
+class CreatedKeys:
+    """Keys created since a flush, which scans must merge with the engine's keys.
+
+    They are bucketed by the first byte of their hash and sorted lazily, one bucket at a time, because sorting
+    them all at once would stall the event loop.
+    """
+
+    __slots__ = ("_buckets",)
+
+    def __init__(self) -> None:
+        self._buckets: defaultdict[int, list[bytes]] = defaultdict(list)
+
+    def add(self, key: bytes) -> None:
+        """Record a newly created key. Duplicates are allowed."""
+        place = xxh3_64_digest(key) + key
+        self._buckets[place[0]].append(place)
+
+    def add_all(self, keys: Sequence[bytes]) -> None:
+        """Do what `add` does for each key."""
+        buckets = self._buckets
+        for place in map(add, map(xxh3_64_digest, keys), keys):
+            buckets[place[0]].append(place)
+
+    def hashed_keys(self) -> Iterator[bytes]:
+        """Yield xxh3_64(key) || key in no particular order, possibly with duplicates."""
+        return chain.from_iterable(self._buckets.values())
+
+    def highest_hash(self) -> bytes:
+        """Return the highest hash of a key, or b"" if there is no key."""
+        buckets = self._buckets
+        return max(buckets[max(buckets)])[: layout.HASH_BYTES] if buckets else b""
+
+    def hashed_keys_from(self, start: bytes) -> Iterator[bytes]:
+        """Yield xxh3_64(key) || key in order from `start`, possibly with duplicates."""
+        for number in range(start[0], 256):
+            part = self._buckets.get(number)
+            if part is not None:
+                part.sort()
+                yield from part[bisect_left(part, start) :]
+
+
+class WriteBackCache:
+    """A write-back cache of one group's cells: the decoded (value, log index, expiry time) record of each
+    key.
+    """
+
+    __slots__ = (
+        "cache_bytes",
+        "changes",
+        "cold",
+        "cold_bytes",
+        "created_keys",
+        "dirty",
+        "dirty_bytes",
+        "engine",
+        "family",
+        "flushing",
+        "flushing_bytes",
+        "flushing_created",
+        "highest_evicted_hash",
+        "highest_stored_hash",
+        "hot",
+        "hot_bytes",
+        "misses",
+        "rows",
+        "stored_keys",
+        "weight",
+    )
+
+    def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
+        self.engine = engine
+        self.family = layout.family_prefix(prefix, layout.FAMILY_CELLS)
+        """The prefix of the engine keys of this group's key records."""
+        self.cache_bytes = cache_bytes
+        self.changes = UNWATCHED
+        """The feed to which writes are reported while it has listeners."""
+        self.rows = Rows(engine, prefix, cache_bytes)
+        """The cache of the B-tree nodes of large collections."""
+        self.hot: dict[bytes, Cell] = {}
+        self.hot_bytes = 0
+        self.cold: dict[bytes, Cell] = {}
+        self.cold_bytes = 0
+        self.dirty: dict[bytes, Cell] = {}
+        self.dirty_bytes = 0
+        self.flushing: dict[bytes, Cell] = {}
+        self.flushing_bytes = 0
+        self.created_keys = CreatedKeys()
+        self.flushing_created = CreatedKeys()
+        """The keys that were created before the current flush began, and that it is writing."""
+        self.highest_stored_hash = ABOVE_ALL_HASHES
+        """An upper bound on the hashes of the keys that are in the engine or being flushed."""
+        self.highest_evicted_hash = ABOVE_ALL_HASHES
+        """An upper bound on the hashes of the keys that are only in the engine, or b"" if there are none. An
+        uncached key with a higher hash does not exist. That spares the lookups of new keys while a new group
+        fits into its cache, and during a migration, which copies the keys in hash order.
+        """
+        self.stored_keys: KeyFilter | None = None
+        """A filter of the keys that are in the engine or being flushed, if they are all known."""
+        self.misses = 0
+        """The number of key lookups that the cache could not answer."""
+        self.weight = 0
+        """The approximate memory that all keys would take, whether cached or not."""
+
+    def assume_empty_engine(self) -> None:
+        """Declare that the engine holds no key of this group. Call this before the first write."""
+        self.highest_stored_hash = self.highest_evicted_hash = b""
+        self.stored_keys = KeyFilter()
+
+    # -- one key
+
+    def load(self, key: bytes) -> Cell:
+        """Return and cache the record of a key that has not been written since the last flush began. A
+        missing key gives `ABSENT`.
+        """
+        cell = self.flushing.get(key) or self.hot.get(key)
+        if cell is None:
+            if not (self.highest_evicted_hash or self.cold):
+                return ABSENT
+            cell = self._read_through(key)
+            self._add_to_hot_cache(key, cell)
+        return cell
+
+    def _read_through(self, key: bytes) -> Cell:
+        """Return a key's record from the cold cache or else the engine, without caching it."""
+        cell = self.cold.get(key)
+        if cell is None:
+            if not self.highest_evicted_hash:
+                return ABSENT
+            self.misses += 1
+            if self.stored_keys is not None and not self.stored_keys.may_contain(xxh3_64_digest(key)):
+                return ABSENT
+            value = self.engine.get(layout.cell_key(self.family, key))
+            cell = ABSENT if value is None else decode_cell(value, self.rows)
+        return cell
+
+    def _add_to_hot_cache(self, key: bytes, cell: Cell) -> None:
+        if 2 * self.hot_bytes > self.cache_bytes:
+            self.rotate()
+        self.hot[key] = cell
+        self.hot_bytes += len(key) + len(cell[0] or b"") + LOADED_KEY_OVERHEAD_BYTES
+
+    def prefetch(self, keys: Sequence[bytes]) -> None:
+        """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
+        if not self.highest_evicted_hash:
+            return
+        wanted = list(filterfalse(self.dirty.__contains__, dict.fromkeys(keys)))
+        for cache in filter(None, (self.hot, self.cold, self.flushing)):
+            wanted = list(filterfalse(cache.__contains__, wanted))
+        if len(wanted) < 2:
+            return
+        self.misses += len(wanted)
+        hashes = list(map(xxh3_64_digest, wanted))
+        candidates = wanted if any(map(self.highest_evicted_hash.__ge__, hashes)) else []
+        if candidates and self.stored_keys is not None:
+            candidates = self.stored_keys.candidates(wanted, hashes)
+        found = self.engine.get_many(list(layout.cell_keys(self.family, candidates))) if candidates else []
+        size = sum(map(len, wanted)) + KEY_OVERHEAD_BYTES * len(wanted)
+        if not any(found) and 2 * (self.hot_bytes + size) <= self.cache_bytes:  # All keys are new.
+            self.hot.update(dict.fromkeys(wanted, ABSENT))
+            self.hot_bytes += size
+            return
+        records = dict(zip(candidates, found, strict=True))
+        for key in wanted:
+            record = records.get(key)
+            self._add_to_hot_cache(key, ABSENT if record is None else decode_cell(record, self.rows))
+
+    def store(self, key: bytes, cell: Cell) -> Cell:
+        """Write a key's (value, log index, expiry time) record, and return the previous one."""
+        dirty = self.dirty.get(key)
+        old = dirty or self.flushing.get(key) or self.hot.get(key) or self._read_through(key)
+        data = cell[0]
+        before = old[0]
+        # The sizes are those of the records. The weights are those of `weight_of`, less the key's own.
+        if data.__class__ is bytes:
+            size = weight = len(data)
+        elif data is None:
+            size, weight = 0, -KEY_OVERHEAD_BYTES - len(key)
+        else:
+            size, weight = data.size, data.charged_weight
+        if before.__class__ is bytes:
+            old_size = old_weight = len(before)
+        elif before is None:
+            old_size, old_weight = 0, -KEY_OVERHEAD_BYTES - len(key)
+            self.created_keys.add(key)
+        else:
+            old_size, old_weight = before.size, before.charged_weight
+        self.dirty_bytes += size - old_size if dirty else size + len(key)
+        self.weight += weight - old_weight
+        self.dirty[key] = cell
+        if self.changes.enabled:
+            self.changes.touch(key, old, cell)
+        return old
+
+    def erase(self, key: bytes) -> Cell:
+        """Do what `store(key, ABSENT)` does for a key that exists, faster for a string."""
+        old = self.dirty.get(key)
+        cell = old or self.load(key)
+        if cell[0].__class__ is not bytes or self.changes.enabled:
+            return self.store(key, ABSENT)
+        self.dirty_bytes += len(key) if old is None else -len(cell[0])
+        self.weight -= KEY_OVERHEAD_BYTES + len(key) + len(cell[0])
+        self.dirty[key] = ABSENT
+        return cell
+
+    def overwrite_strings(self, strings: dict[bytes, bytes], index: int) -> list[tuple[bytes, bytes]]:
+        """Store those of `strings` that replace a dirty, flushing or hot string without an expiry time, all
+        at once and without reporting changes. `index` is the log index of the write. Remove the other pairs
+        from `strings`, and return them in order.
+        """
+        # Each lookup in a large dict misses the CPU's caches, so only clean keys are looked up again.
+        dirty = self.dirty
+        cells: list[Any] = list(map(dirty.get, strings))
+        clean: list[bytes] = []
+        clean_cells: list[Cell] = []
+        if not all(cells):
+            clean = list(compress(strings, map(not_, cells)))
+            clean_cells = list(map(self.flushing.get, clean, map(self.hot.get, clean, repeat(ABSENT))))
+            cells = [*filter(None, cells), *clean_cells]
+        old = list(map(_value_of, cells))
+        if any(map(_expiry_of, cells)) or set(map(type, old)) != {bytes}:
+            return self._overwrite_some_strings(strings, index, dict(zip(clean, clean_cells, strict=True)))
+        grown = sum(map(len, strings.values())) - sum(map(len, old))
+        self.dirty_bytes += grown
+        if clean:
+            self.dirty_bytes += sum(map(len, clean)) + sum(map(len, old[-len(clean) :]))
+        self.weight += grown
+        dirty.update(zip(strings, zip(strings.values(), repeat(index), repeat(0)), strict=True))
+        return []
+
+    def _overwrite_some_strings(
+        self, strings: dict[bytes, bytes], index: int, clean: dict[bytes, Cell]
+    ) -> list[tuple[bytes, bytes]]:
+        """Do what `overwrite_strings` does if some pairs are left over. `clean` has the records of the keys
+        that are not dirty.
+        """
+        cells: Any = map(clean.get, strings, map(self.dirty.get, strings))
+        others = [
+            item
+            for item, cell in zip(strings.items(), cells, strict=True)
+            if cell[0].__class__ is not bytes or cell[2]
+        ]
+        if len(others) == len(strings):
+            strings.clear()
+            return others
+        for key, _ in others:
+            del strings[key]
+        self.overwrite_strings(strings, index)
+        return others
+
+    def rotate(self) -> None:
+        """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the
+        previous call.
+        """
+        if self.cold:
+            self.highest_evicted_hash = self.highest_stored_hash
+        self.cold, self.cold_bytes = self.hot, self.hot_bytes
+        # The size of each generation includes half of the filter, or less if the cache has shrunk.
+        filter_bytes = 0 if self.stored_keys is None else self.stored_keys.size_bytes
+        self.hot, self.hot_bytes = {}, min(filter_bytes, self.cache_bytes // 4) // 2
+        if self.rows.hot_bytes or self.rows.cold:
+            self.rows.rotate()
+
+    def bytes_to_flush(self) -> int:
+        """Return the approximate memory used by writes since the last flush began."""
+        return self.dirty_bytes + self.rows.dirty_bytes + len(self.dirty) * KEY_OVERHEAD_BYTES
+
+    # -- all keys, in the order of xxh3_64(key), then key
+
+    def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:
+        """Yield (key hash + key, record of the key) for all keys from the hash `position` on, including
+        expired ones.
+
+        No key may be written during the iteration.
+        """
+        start = position.to_bytes(8, "big")
+        above = self._unflushed_hashed_keys(start)
+        place = next(above, None)
+        family = self.family
+        skip = len(family)
+        has_unflushed = bool(self.dirty or self.flushing)
+        for engine_key, value in self.engine.scan(family + start, layout.prefix_end(family)):
+            below = engine_key[skip:]
+            while place is not None and place < below:
+                cell = self._unflushed_cell(place[8:])
+                if cell is not None and cell[0] is not None:
+                    yield place, cell
+                place = next(above, None)
+            if place == below:
+                place = next(above, None)
+            cell = self._unflushed_cell(below[8:]) if has_unflushed else None
+            if cell is None:
+                cell = decode_cell(value, self.rows)
+            if cell[0] is not None:
+                yield below, cell
+        while place is not None:
+            cell = self._unflushed_cell(place[8:])
+            if cell is not None and cell[0] is not None:
+                yield place, cell
+            place = next(above, None)
+
+    def _unflushed_cell(self, key: bytes) -> Cell | None:
+        return self.dirty.get(key) or self.flushing.get(key)
+
+    def _unflushed_hashed_keys(self, start: bytes) -> Iterator[bytes]:
+        """Yield xxh3_64(key) || key once for each key that may not be in the engine yet, in order."""
+        previous = b""
+        for place in merge(
+            self.created_keys.hashed_keys_from(start), self.flushing_created.hashed_keys_from(start)
+        ):
+            if place != previous:
+                yield place
+                previous = place
+
+    def estimate_total_weight(self, keys: int) -> int:
+        """Estimate the total memory size of a group with `keys` keys, from a sample of its first 1000."""
+        found = [weight_of(place[layout.HASH_BYTES :], cell[0]) for place, cell in islice(self.walk(), 1000)]
+        return keys * sum(found) // len(found) if found else 0
+
+    # -- flushing
+
+    def begin_flush(self) -> dict[bytes, Cell]:
+        """Return the key records changed since the last flush, for a new one. The returned dict is not
+        modified again.
+        """
+        self.flushing, self.dirty = self.dirty, {}
+        self.flushing_bytes = self.dirty_bytes + len(self.flushing) * KEY_OVERHEAD_BYTES
+        self.dirty_bytes = 0
+        self.rows.begin_flush()
+        self.highest_stored_hash = max(self.highest_stored_hash, self.created_keys.highest_hash())
+        if self.stored_keys is not None:
+            self.stored_keys.add_all(self.created_keys.hashed_keys(), self.cache_bytes)
+            if self.stored_keys.is_full:
+                self.stored_keys = None
+        self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
+        return self.flushing
+
+    def end_flush(self) -> None:
+        """Move the key records that a flush has written into the read cache. If they are too large for it,
+        empty the cache instead.
+        """
+        self.rows.end_flush()
+        size = self.flushing_bytes
+        if 2 * (self.hot_bytes + size) > self.cache_bytes:
+            self.rotate()
+        if 2 * size > self.cache_bytes:
+            # Too large to cache. Also drop the stale copies that these cells were shadowing.
+            self.cold, self.cold_bytes = {}, 0
+            self.highest_evicted_hash = self.highest_stored_hash
+        else:
+            self.hot.update(self.flushing)
+            self.hot_bytes += size
+        self.flushing, self.flushing_bytes = {}, 0
+        self.flushing_created = CreatedKeys()
+
+    def restart(self, engine: Engine) -> None:
+        """Drop all cached and unflushed keys, and read from `engine`, which has no keys, from now on."""
+        self.engine = engine
+        self.rows.restart(engine)
+        self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}
+        self.hot_bytes = self.cold_bytes = self.dirty_bytes = self.flushing_bytes = 0
+        self.created_keys, self.flushing_created = CreatedKeys(), CreatedKeys()
+        self.weight = 0
+        if self.stored_keys is not None:
+            self.stored_keys = KeyFilter()
+
+
+def weight_of(key: bytes, data: Any) -> int:
+    """Return the approximate memory size of a key with the value `data`."""
+    if data is None:
+        return 0
+    size: int = len(data) if data.__class__ is bytes else data.charged_weight
+    return KEY_OVERHEAD_BYTES + len(key) + size

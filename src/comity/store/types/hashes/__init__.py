@@ -1,0 +1,1 @@
+"""Hashes, whose fields may each have a TTL."""

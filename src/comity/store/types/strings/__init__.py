@@ -1,0 +1,1 @@
+"""Strings, and the bitmaps and HyperLogLogs that are stored in them."""

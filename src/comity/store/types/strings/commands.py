@@ -1,0 +1,478 @@
+"""String commands: GET, SET, the counters and their variants."""
+
+from __future__ import annotations
+
+from comity.formats.resp import OK
+from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_DATABASES
+from comity.store.command import (
+    ALL_KEYS,
+    ALL_SUCCEEDED_TIP,
+    CREATE_ACCESS,
+    KEY_VALUE_PAIRS,
+    METADATA_ACCESS,
+    MULTI_SHARD_TIP,
+    ONE_KEY,
+    OVERWRITE_ACCESS,
+    READ_ACCESS,
+    READ_UPDATE_ACCESS,
+    SLOW_ON_LARGE_VALUE,
+    UPDATE_ACCESS,
+    command,
+)
+from comity.store.compat import long_double
+from comity.store.compat.arguments import (
+    INTEGER_MAX,
+    INTEGER_MIN,
+    NOT_A_FLOAT,
+    arity_error,
+    expiry_error,
+    integer,
+    recurring_integer,
+    syntax_error,
+)
+from comity.store.compat.replies import EMPTY, ONE, ZERO, bulk
+from comity.store.errors import CommandError, LimitError
+from comity.store.limits import COPY_COST_DIVISOR
+from comity.store.state.context import CommandContext, check_length
+from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds
+
+ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
+OVERFLOW = b"ERR increment or decrement would overflow"
+
+
+def get(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """GET: return the value of a key."""
+    data = ctx.get(args[1])
+    return ctx.null if data is None else bulk(data)
+
+
+def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SET: set the value of a key, with an optional condition and time to live."""
+    if len(args) == 3:
+        ctx.put(args[1], args[2])
+        return OK
+    if len(args) == 5 and (option := args[3].upper()) in EXPIRY_OPTIONS:
+        ctx.put(args[1], args[2], expiry_time(ctx, b"set", option, args[4]))
+        return OK
+    return _set_with_options(ctx, args)
+
+
+def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
+    condition = compared = b""
+    wants_old = False
+    expiry: tuple[bytes, bytes] | None = None
+    keeps = False
+    position = 3
+    while position < len(args):
+        option = args[position].upper()
+        if option in (b"NX", b"XX") and condition in (b"", option):
+            condition = option
+        elif option in COMPARISONS and condition in (b"", option) and ctx.format >= WITH_DATABASES:
+            position += 1
+            if position == len(args):
+                raise syntax_error()
+            condition, compared = option, args[position]
+        elif option == b"GET":
+            wants_old = True
+        elif option == b"KEEPTTL" and expiry is None:
+            keeps = True
+        elif option in EXPIRY_OPTIONS and not keeps and position + 1 < len(args):
+            if expiry is not None and expiry[0] != option:
+                raise syntax_error()
+            position += 1
+            expiry = option, args[position]
+        else:
+            raise syntax_error()
+        position += 1
+    expires_ms = 0 if expiry is None else expiry_time(ctx, b"set", *expiry)
+    key = args[1]
+    if not condition and not wants_old and not keeps:
+        ctx.put(key, args[2], expires_ms)
+        return OK
+    cell = ctx.cell(key)
+    if wants_old:
+        ctx.string(key)
+    old = None if cell is None or not wants_old else cell[0]
+    if old is not None:
+        ctx.charge_bytes(len(old))
+    reply = (ctx.null if old is None else bulk(old)) if wants_old else OK
+    if (condition == b"NX" and cell is not None) or (condition == b"XX" and cell is None):
+        return reply if wants_old else ctx.null
+    if condition in COMPARISONS and not compare(ctx, condition, compared, ctx.get(key)):
+        return reply if wants_old else ctx.null
+    if keeps and cell is not None:
+        expires_ms = cell[2]
+    ctx.put(key, args[2], expires_ms)
+    return reply
+
+
+def compare(ctx: CommandContext, name: bytes, argument: bytes, data: bytes | None) -> bool:
+    """Evaluate a condition such as IFEQ, and count the work of reading the string."""
+    ctx.charge_bytes(len(data or b"") // COPY_COST_DIVISOR)
+    return comparison_holds(name, argument, data)
+
+
+def expiry_time(ctx: CommandContext, name: bytes, option: bytes, text: bytes) -> int:
+    """Convert an EX, PX, EXAT or PXAT option and its argument to an expiry time in Unix milliseconds."""
+    time = recurring_integer(text)
+    if time <= 0:
+        raise expiry_error(name)
+    if option == b"EX":
+        time = 1000 * time + ctx.now_ms
+    elif option == b"PX":
+        time += ctx.now_ms
+    elif option == b"EXAT":
+        time *= 1000
+    if time > INTEGER_MAX:
+        raise expiry_error(name)
+    return time
+
+
+def setnx(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SETNX: set a key to a value if the key does not exist."""
+    if ctx.cell(args[1]) is not None:
+        return ZERO
+    ctx.put(args[1], args[2])
+    return ONE
+
+
+def setex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SETEX: set a value and its time to live in seconds."""
+    ctx.put(args[1], args[3], expiry_time(ctx, b"setex", b"EX", args[2]))
+    return OK
+
+
+def psetex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """PSETEX: set a value and its time to live in milliseconds."""
+    ctx.put(args[1], args[3], expiry_time(ctx, b"psetex", b"PX", args[2]))
+    return OK
+
+
+def getset(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """GETSET: set the value of a key and return the old value."""
+    reply = _old_value_reply(ctx, args[1])
+    ctx.put(args[1], args[2])
+    return reply
+
+
+def _old_value_reply(ctx: CommandContext, key: bytes) -> bytes:
+    """Return a key's value as a reply, and count its size towards the log entry's output limit. Call before
+    the write, because it may raise.
+    """
+    data = ctx.get(key)
+    if data is None:
+        return ctx.null
+    ctx.charge_bytes(len(data))
+    return bulk(data)
+
+
+def getdel(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """GETDEL: return the value of a key and delete the key."""
+    reply = _old_value_reply(ctx, args[1])
+    ctx.delete(args[1])
+    return reply
+
+
+def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """GETEX: return the value of a key and change its expiration time."""
+    persists = False
+    expiry: tuple[bytes, bytes] | None = None
+    position = 2
+    while position < len(args):
+        option = args[position].upper()
+        if option == b"PERSIST" and expiry is None:
+            persists = True
+        elif option in EXPIRY_OPTIONS and not persists and position + 1 < len(args):
+            if expiry is not None and expiry[0] != option:
+                raise syntax_error()
+            position += 1
+            expiry = option, args[position]
+        else:
+            raise syntax_error()
+        position += 1
+    key = args[1]
+    cell = ctx.string(key)
+    if cell is None:
+        return ctx.null
+    data = cell[0] or b""
+    ctx.charge_bytes(len(data))
+    if expiry is not None:
+        ctx.put(key, data, expiry_time(ctx, b"getex", *expiry))
+    elif persists and cell[2]:
+        ctx.put(key, data)
+    return bulk(data)
+
+
+def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """MGET: return the values of several keys."""
+    ctx.prefetch(args[1:])
+    room = ctx.limits.answer_bytes
+    parts = [b"*%d\r\n" % (len(args) - 1)]
+    for key in args[1:]:
+        cell = ctx.cell(key)
+        data = None if cell is None else cell[0]
+        if data.__class__ is not bytes:
+            parts.append(ctx.null)
+            continue
+        room -= len(data)
+        if room < 0:
+            raise LimitError(ANSWER_TOO_LONG % ctx.limits.answer_bytes)
+        parts += (b"$%d\r\n" % len(data), data, b"\r\n")
+    return b"".join(parts)
+
+
+def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """MSET: set several keys atomically."""
+    if len(args) % 2 == 0:
+        raise arity_error(args[0])
+    ctx.prefetch(args[1::2])
+    for position in range(1, len(args), 2):
+        ctx.put(args[position], args[position + 1])
+    return OK
+
+
+def msetnx(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """MSETNX: set several keys atomically if none of them exists."""
+    if len(args) % 2 == 0:
+        raise arity_error(args[0])
+    keys = args[1::2]
+    ctx.prefetch(keys)
+    if any(ctx.cell(key) is not None for key in keys):
+        return ZERO
+    mset(ctx, args)
+    return ONE
+
+
+def append(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """APPEND: append to a string."""
+    cell = ctx.string(args[1])
+    if cell is None:
+        ctx.put(args[1], args[2])
+        return number(len(args[2]))
+    data = cell[0] or b""
+    check_length(len(data) + len(args[2]), ctx.limits.string_bytes)
+    ctx.charge_bytes(len(data) // COPY_COST_DIVISOR)
+    data += args[2]
+    ctx.put(args[1], data, cell[2])
+    return number(len(data))
+
+
+def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """STRLEN: return the length of a value in bytes."""
+    return number(len(ctx.get(args[1]) or b""))
+
+
+def getrange(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """GETRANGE and SUBSTR: return a substring."""
+    start, end = integer(args[2]), integer(args[3])
+    data = ctx.get(args[1])
+    if not data or (start < 0 and end < 0 and start > end):
+        return EMPTY
+    size = len(data)
+    if start < 0:
+        start = max(size + start, 0)
+    if end < 0:
+        end = max(size + end, 0)
+    return bulk(data[start : end + 1])
+
+
+def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SETRANGE: overwrite part of a string."""
+    offset, part = integer(args[2]), args[3]
+    if offset < 0:
+        raise CommandError(b"ERR offset is out of range")
+    cell = ctx.string(args[1])
+    data = b"" if cell is None else cell[0] or b""
+    if not part:
+        return number(len(data))
+    check_length(offset + len(part), ctx.limits.string_bytes)
+    ctx.charge_bytes(max(offset - len(data), len(data) // COPY_COST_DIVISOR))
+    # One join, with zeros that are only read, so that a long value is allocated once.
+    data = b"".join((data[:offset], bytes(max(0, offset - len(data))), part, data[offset + len(part) :]))
+    ctx.put(args[1], data, 0 if cell is None else cell[2])
+    return number(len(data))
+
+
+def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
+    """Add `amount`, which is in range, to the integer at `key`. Keep the TTL, and reply with the sum."""
+    cell = ctx.string(key)
+    if cell is None:
+        text = b"%d" % amount
+        ctx.put(key, text)
+    else:
+        total = integer(cell[0]) + amount
+        if not INTEGER_MIN <= total <= INTEGER_MAX:
+            raise CommandError(OVERFLOW)
+        text = b"%d" % total
+        ctx.replace_string(key, cell, text)
+    return b":%b\r\n" % text
+
+
+def incr(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """INCR: increment an integer by one."""
+    return _add(ctx, args[1], 1)
+
+
+def decr(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """DECR: decrement an integer by one."""
+    return _add(ctx, args[1], -1)
+
+
+def incrby(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """INCRBY: increment an integer."""
+    return _add(ctx, args[1], integer(args[2]))
+
+
+def decrby(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """DECRBY: decrement an integer."""
+    amount = integer(args[2])
+    if amount == INTEGER_MIN:
+        raise CommandError(b"ERR decrement would overflow")
+    return _add(ctx, args[1], -amount)
+
+
+def incrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """INCRBYFLOAT: increment a floating-point number."""
+    cell = ctx.string(args[1])
+    text = add_decimals(cell[0] if cell else b"0", args[2], NOT_A_FLOAT)
+    ctx.put(args[1], text, cell[2] if cell else 0)
+    return bulk(text)
+
+
+def add_decimals(number: bytes, amount: bytes, error_text: bytes) -> bytes:
+    """Add two decimal strings in extended precision. Raise `error_text` if `number` is not a valid float."""
+    # Parse both before checking for infinity, because Redis reports an invalid number first.
+    try:
+        right = _decimal(amount)
+    except ValueError:
+        raise CommandError(NOT_A_FLOAT) from None
+    try:
+        left = _decimal(number)
+    except ValueError:
+        raise CommandError(error_text) from None
+    try:
+        if left is None or right is None:
+            raise long_double.Infinite
+        return long_double.format_long_double(long_double.add(left, right))
+    except long_double.Infinite:
+        raise CommandError(b"ERR increment would produce NaN or Infinity") from None
+
+
+def check_finite(text: bytes) -> None:
+    """Raise `CommandError` unless `text` is a finite decimal number."""
+    try:
+        if _decimal(text) is None:
+            raise CommandError(b"ERR value is NaN or Infinity")
+    except ValueError:
+        raise CommandError(NOT_A_FLOAT) from None
+
+
+def _decimal(text: bytes) -> long_double.Value | None:
+    """Parse a decimal number, or return None if it is infinite. Raises `ValueError`."""
+    try:
+        return long_double.parse(text)
+    except long_double.Infinite:
+        return None
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "GET key", 2, "readonly fast basic", get, "string", "1.0.0", "Return the value of a key",
+        key=ONE_KEY, access=READ_ACCESS,
+    ),
+    command(
+        "SET key value [NX|XX|IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest] [GET] "
+        "[EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
+        -3, "write denyoom basic", set_, "string", "1.0.0",
+        "Set the value of a key, with an optional condition and time to live",
+        key=ONE_KEY, access=("RW access update variable_flags",),
+    ),
+    command(
+        "SETNX key value", 3, "write denyoom fast", setnx, "string", "1.0.0",
+        "Set a key to a value if the key does not exist", key=ONE_KEY, access=CREATE_ACCESS,
+    ),
+    command(
+        "SETEX key seconds value", 4, "write denyoom", setex, "string", "2.0.0",
+        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
+    ),
+    command(
+        "PSETEX key milliseconds value", 4, "write denyoom", psetex, "string", "2.6.0",
+        "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
+    ),
+    command(
+        "GETSET key value", 3, "write denyoom fast", getset, "string", "1.0.0",
+        "Set the value of a key and return the old value", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+    ),
+    command(
+        "GETDEL key", 2, "write fast removes", getdel, "string", "6.2.0",
+        "Return the value of a key and delete the key", key=ONE_KEY, access=("RW access delete",),
+    ),
+    command(
+        "GETEX key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
+        -2, "write fast", getex, "string", "6.2.0",
+        "Return the value of a key and change its expiration time", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        slow_on=SLOW_ON_LARGE_VALUE + ", when the time to live changes",
+    ),
+    command(
+        "MGET key...", -2, "readonly fast per_key", mget, "string", "1.0.0",
+        "Return the values of several keys", key=ALL_KEYS, access=READ_ACCESS,
+        complexity="O(N) in the number of keys", tips=MULTI_SHARD_TIP,
+    ),
+    command(
+        "MSET {key value}...", -3, "write denyoom per_key", mset, "string", "1.0.1",
+        "Set several keys atomically", key=KEY_VALUE_PAIRS, access=OVERWRITE_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {ALL_SUCCEEDED_TIP}",
+    ),
+    command(
+        "MSETNX {key value}...", -3, "write denyoom", msetnx, "string", "1.0.1",
+        "Set several keys atomically if none of them exists", key=KEY_VALUE_PAIRS, access=CREATE_ACCESS,
+        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} response_policy:agg_min",
+    ),
+    command(
+        "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0",
+        "Append to a string", key=ONE_KEY, access=("RW insert",),
+        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE,
+    ),
+    command(
+        "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0",
+        "Return the length of a value in bytes", key=ONE_KEY, access=METADATA_ACCESS,
+    ),
+    command(
+        "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0",
+        "Return a substring", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in the length of the part",
+    ),
+    command(
+        "SUBSTR key start end", 4, "readonly", getrange, "string", "1.0.0",
+        "Deprecated alias of GETRANGE", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in the length of the part",
+    ),
+    command(
+        "SETRANGE key offset value", 4, "write denyoom", setrange, "string", "2.2.0",
+        "Overwrite part of a string", key=ONE_KEY, access=UPDATE_ACCESS,
+        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE,
+    ),
+    command(
+        "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0",
+        "Increment an integer by one", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+    ),
+    command(
+        "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0",
+        "Decrement an integer by one", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+    ),
+    command(
+        "INCRBY key increment", 3, "write denyoom fast", incrby, "string", "1.0.0",
+        "Increment an integer", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+    ),
+    command(
+        "DECRBY key decrement", 3, "write denyoom fast", decrby, "string", "1.0.0",
+        "Decrement an integer", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+    ),
+    command(
+        "INCRBYFLOAT key increment", 3, "write denyoom fast", incrbyfloat, "string", "2.6.0",
+        "Increment a floating-point number", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+    ),
+)
+# fmt: on
