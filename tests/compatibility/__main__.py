@@ -1,8 +1,8 @@
 """Run Valkey's tests against three nodes, and write docs/reference/compatibility.md.
 
     git clone https://github.com/valkey-io/valkey
-    python -m tests.compatibility valkey                    # needs tclsh and valkey-server
-    python -m tests.compatibility valkey --only scan sort   # keeps the results of the other units
+    make compatibility VALKEY=valkey                           # needs tclsh and valkey-server
+    make compatibility VALKEY=valkey ARGS="--only scan sort"   # keeps the results of the other units
 
 The tests and their output (comity-logs/) stay in the Valkey clone. Each unit gets a new cluster.
 """

@@ -1,4 +1,7 @@
-"""The documented reasons for Valkey test failures, keyed by patterns of test names."""
+"""The documented reasons for Valkey test failures, keyed by patterns of test names.
+
+`make compatibility` accepts any failure that matches a pattern, so a pattern must not match a passing test.
+"""
 
 from __future__ import annotations
 
@@ -16,28 +19,29 @@ SKIPPED = (
 
 REASONS = (
     ("ziplist of various encodings", ORDER),
-    ("encoding|raw to int|integer-encoded|SET and ZSET", NAMES),
+    ("should update encoding from raw to int|SETRANGE against integer-encoded|APPEND modifies the", NAMES),
+    ("List listpack -> quicklist encoding|SINTER with same integer elements|acts on SET and ZSET", NAMES),
     ("hll-sparse-max-bytes", "`hll-sparse-max-bytes` has no effect; it is always 3,000"),
     ("cache invalidation", "The cardinality is not cached in the value, so reads never modify it"),
     ("very long nested loops", "Patterns are limited to 4,096 bytes"),
     ("crossing pole", "Without `ASC` or `DESC`, members are returned in a different order"),
     ("BYBOX one must exist", "The error also names `BYPOLYGON`, as in Valkey 9.1"),
-    ("dirty", "`rdb_changes_since_last_save` is always 0, because every write is durable"),
+    ("increase dirty", "`rdb_changes_since_last_save` is always 0, because every write is durable"),
     ("non-subscribed", "The test expects a `NOSUB` error, which Valkey 9.1 does not send either"),
     ("CLIENT KILL with illegal", "A non-numeric client ID is a syntax error, as in Valkey 9.1"),
-    ("CONFIG [GS]ET", "The test uses settings that comity does not have"),
+    ("CONFIG [GS]ET (.*multiple|rollback|hidden)", "The test uses settings that comity does not have"),
     ("client input output|Consistent eval error", "Commands called by a script are not counted"),
     ("Circular BRPOPLPUSH", "A blocked client is served after the reply to the waking command"),
     ("CLUSTER RESET", "`CLUSTER RESET` does not exist, so the error says unknown instead of not allowed"),
     ("MULTI with SHUTDOWN", "`SHUTDOWN` does not exist, so the error says unknown instead of not allowed"),
     ("Nested MULTI", "As in Redis, a nested `MULTI` is an error that does not abort the transaction"),
-    ("legacy .Redis", "A stream restored from a Redis 6.2 dump has no `entries-read` for its groups"),
+    ("legacy .Redis <= v6", "A stream restored from a Redis 6.2 dump has no `entries-read` for its groups"),
     ("leak in the Lua", "`used_memory_lua` includes the Lua modules, so it exceeds the test's 100 kB"),
     ("does not touch non affected", "A flush also aborts transactions that watch a missing key"),
-    ("with LIMIT", "`stream-node-max-entries` has no effect; it is always 100"),
+    ("with LIMIT consec|XTRIM with LIMIT", "`stream-node-max-entries` has no effect; it is always 100"),
     ("set LRU", "Idle time is tracked for groups of keys, not for each key"),
     ("set LFU", "`OBJECT FREQ` always returns an error"),
-    ("good replicas", "`min-replicas-to-write` does not apply: a majority stores every acknowledged write"),
+    ("good replicas$", "`min-replicas-to-write` does not apply: a majority stores every acknowledged write"),
     ("SCRIPT SHOW", "`SCRIPT SHOW` is not supported"),
     ("DEBUG sub|odd commands", "`DEBUG` and `MIGRATE` are not supported"),
     ("when AUTH is required", "Existing connections stay authenticated"),

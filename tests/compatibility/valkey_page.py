@@ -11,7 +11,8 @@ HEAD = """# Valkey test suite results
 
 This page lists the results of Valkey's command tests against a three-node comity cluster.
 {passed:,} of {total:,} tests pass ({share:.1%}), and the runner skips another {skipped}.
-`python -m tests.compatibility VALKEY_CLONE` runs them and writes this page.
+`make compatibility VALKEY=path` runs them from a checkout and writes this page.
+It exits with an error if a test fails for a reason that `tests/compatibility/reasons.py` does not list.
 `tests/compatibility/valkey_results.json` has the counts of each unit and the names of the failing tests.
 
 The runner calls `./runtest --host --port` with the tags
