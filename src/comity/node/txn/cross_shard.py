@@ -165,8 +165,8 @@ class CrossShardExecutor(Commands):
         in Redis, it does not matter whether it would write. Otherwise the commit checks the groups that grow.
         """
         keys = self._keys_of_command(connection, info, args)
-        if isinstance(keys, bytes) or len(keys) < 2:  # The target database does not exist yet.
-            return None
+        if isinstance(keys, bytes) or (info.may_name_database and len(keys) < 2):
+            return None  # The target database does not exist yet.
         errors = [self.router.tables[database].route_key(key).oom_rejection() for database, key in keys]
         return errors[0] if all(errors) else None
 

@@ -159,3 +159,13 @@ def test_consumer_groups_can_be_removed_but_not_created_at_maxmemory():
     assert cluster.call(1, ("XGROUP", "DESTROY", "x", "a")) == b":1\r\n"
     assert cluster.call(1, ("MULTI",), ("XGROUP", "DESTROY", "x", "b"), ("EXEC",)).endswith(b"*1\r\n:1\r\n")
     assert cluster.call(1, ("EVAL", "return redis.call('XGROUP', 'DESTROY', 'x', 'c')", 0)) == b":1\r\n"
+
+
+def test_sort_with_patterns_in_other_shards_is_rejected_at_maxmemory():
+    db = Deployment("raft", 1)
+    db.change("ALTER default SHARDS 2")
+    db("CONFIG SET maxmemory 1")
+    db.cluster.run(500)
+    sort = ("SORT", "q", "BY", "nosort", "GET", "h*->a")
+    assert db.cluster.call(1, sort).startswith(b"-OOM")
+    assert b"-EXECABORT" in db.cluster.call(1, ("MULTI",), sort, ("EXEC",))
