@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.formats.versions import FIRST, WITH_DATABASES
+from comity.formats.versions import FIRST, WITH_BACKUP_BUNDLES
 from comity.node.runtime.backup_messages import Group, Position, Values
 from comity.replica import Committed
 from comity.store.persistence.snapshots import SnapshotChunkData
@@ -212,7 +212,7 @@ class Packer:
         """Whether the backup may have bundles and idle periods. Until the upgrade is finalized it has
         neither, so that the previous release can read and continue it after a rollback.
         """
-        return self.format >= WITH_DATABASES
+        return self.format >= WITH_BACKUP_BUNDLES
 
     def add(self, piece: AnyPiece, size: int) -> None:
         """Add a record of about `size` bytes, and finish the pack if it is full."""

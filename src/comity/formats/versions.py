@@ -21,8 +21,9 @@ advances when an upgrade is finalized (`comity.node.control.cluster_version`). T
 WAL segment and in the meta record of a state or snapshot, and peers exchange their supported range in the
 handshake. So messages and most records need no version of their own. Log entries have one from format 8 on.
 
-A new format gets a line above and the next number in `SUPPORTED`. Fields may be appended to a message or
-record without a new format, provided that nodes that do not know them can ignore them.
+A new format gets a line above and the next number in `SUPPORTED`. Each behaviour that it changes gets its own
+`WITH_` constant. Fields may be appended to a message or record without a new format, provided that nodes that
+do not know them can ignore them.
 """
 
 from __future__ import annotations
@@ -44,7 +45,32 @@ WITH_TRANSACTIONS = 5
 WITH_SETTINGS_HISTORY = 6
 WITH_ENGINES = 7
 WITH_ENTRY_FORMATS = 8
+
 WITH_DATABASES = 9
+WITH_BACKUP_BUNDLES = 9
+WITH_CORRECTED_PARSING = 9
+WITH_EXPORTS = 9
+WITH_GEO_POLYGONS = 9
+WITH_GROUP_LOCKS = 9
+WITH_HIDDEN_PROBE_KEYS = 9
+WITH_INTERNAL_ARITY_ERRORS = 9
+WITH_LARGE_REQUESTS = 9
+WITH_LEADERLESS_FLUSHES = 9
+WITH_LONG_SCRIPTS = 9
+WITH_MISSING_KEY_READS = 9
+WITH_NEWER_ACL_RULES = 9
+WITH_NONNEGATIVE_IDLE_TIMES = 9
+WITH_PARSED_STREAM_KEYS = 9
+WITH_PEER_CLIENT_LISTS = 9
+WITH_REDIS_8_COMMANDS = 9
+WITH_REDIS_8_RDB_TYPES = 9
+WITH_RUN_FORMATS = 9
+WITH_SCRIPT_CLOCKS = 9
+WITH_SENTINEL_PORTS = 9
+WITH_SHORT_CURSORS = 9
+WITH_SPARSE_HYPERLOGLOGS = 9
+WITH_SUBSCRIBER_COUNTS = 9
+
 WITH_WHOLE_REQUESTS = 10
 WITH_REPLICA_COUNTS = 10
 WITH_CHARTER_FORMATS = 10

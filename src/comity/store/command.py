@@ -6,7 +6,13 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import wraps
 
-from comity.formats.versions import FIRST, REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_DATABASES, WITH_SHARDS
+from comity.formats.versions import (
+    FIRST,
+    REQUIRES_FINALIZE,
+    WITH_COLLECTIONS,
+    WITH_REDIS_8_COMMANDS,
+    WITH_SHARDS,
+)
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 
@@ -119,7 +125,7 @@ class Command:
     def format(self) -> int:
         """The first cluster format in which all nodes support this command; see `comity.formats.versions`."""
         if "format_9" in self.flags:
-            return WITH_DATABASES
+            return WITH_REDIS_8_COMMANDS
         if "shards" in self.flags:
             return WITH_SHARDS
         return (
@@ -200,7 +206,7 @@ def _from_format_9(apply: Apply) -> Apply:
 
     @wraps(apply)
     def checked(ctx: CommandContext, args: list[bytes]) -> bytes:
-        if ctx.format >= WITH_DATABASES:
+        if ctx.format >= WITH_REDIS_8_COMMANDS:
             return apply(ctx, args)
         reason = "is not supported in a Byzantine cluster" if ctx.has_fixed_format else REQUIRES_FINALIZE
         raise CommandError(b"ERR '%b' %b" % (args[0].lower(), reason.encode()))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from types import MappingProxyType
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import SUPPORTED, WITH_PARSED_STREAM_KEYS
 from comity.store.command import Command
 from comity.store.commands import (
     access,
@@ -163,7 +163,7 @@ def nested_command(args: list[bytes]) -> list[bytes]:
     return []
 
 
-def keys_of(entry: Command, args: list[bytes], cluster_format: int = WITH_DATABASES) -> list[bytes]:
+def keys_of(entry: Command, args: list[bytes], cluster_format: int = SUPPORTED.newest) -> list[bytes]:
     """Return the keys among a command's arguments. Pass a log entry's format if its outcome depends on them:
     before format 9, a consumer or group named `streams` was taken for the keyword.
     """
@@ -180,7 +180,7 @@ def keys_of(entry: Command, args: list[bytes], cluster_format: int = WITH_DATABA
         ]
     if "streams" in entry.flags:
         at = streams_position(args) + 1
-        if cluster_format < WITH_DATABASES:
+        if cluster_format < WITH_PARSED_STREAM_KEYS:
             at = next((at for at, word in enumerate(args) if word.upper() == b"STREAMS"), len(args)) + 1
         return args[at : at + (len(args) - at) // 2]
     if "stores" in entry.flags:

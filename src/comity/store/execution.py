@@ -7,7 +7,7 @@ from functools import cache
 from operator import itemgetter
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_INTERNAL_ARITY_ERRORS, WITH_WHOLE_REQUESTS
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
     INTERNAL,
@@ -217,7 +217,7 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     if entry is None:
         return unknown_command(args)
     if not entry[1] <= len(args) <= entry[2]:
-        if ctx.format < WITH_DATABASES and find(args[0]) is None:
+        if ctx.format < WITH_INTERNAL_ARITY_ERRORS and find(args[0]) is None:
             # Older releases abandon the enclosing command here, and their entries must replay the same way.
             raise ValueError("an internal command has the wrong number of arguments")
         return _wrong_arity(args)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_PEER_CLIENT_LISTS
 from comity.node.clients.connection import Connection
 from comity.node.commands.client_filters import ClientFields, ClientFilter, parse_filter
 from comity.node.commands.client_queries import ClientQueries, Result
@@ -154,7 +154,7 @@ class ClientCommands(Commands):
         """Return the reachable peers within the connection's scope that can have matching clients."""
         if connection.has_node_scope:
             return []
-        return [peer for peer in self.peers.linked_with_format(WITH_DATABASES) if chosen.covers(peer)]
+        return [peer for peer in self.peers.linked_with_format(WITH_PEER_CLIENT_LISTS) if chosen.covers(peer)]
 
     def _execute_for_peer(self, args: list[bytes]) -> Result:
         return self._execute(args, _parse(args), None)

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_EXPORTS
 from comity.node.commands.backup import BackupCommands
 from comity.node.commands.backup_session import REPLY_LATER
 from comity.node.runtime import backup_messages, messages
@@ -70,7 +70,7 @@ class Exports:
         context = self.context
         if self.launcher is None:
             raise CommandError(b"ERR this node cannot start an export process; use `comity export`")
-        if context.format < WITH_DATABASES:
+        if context.format < WITH_EXPORTS:
             raise CommandError(FORMAT_TOO_OLD[1:-2])
         number = context.next_request_id()
         process = self.launcher.launch(partial(self._on_message, number))

@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_SUBSCRIBER_COUNTS
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.peers import Peers
@@ -78,7 +78,7 @@ class SubscriptionFeed:
         if not changed:
             return
         now_ns, awaited = self.context.now_ns, {}
-        for peer in self.peers.linked_with_format(WITH_DATABASES):
+        for peer in self.peers.linked_with_format(WITH_SUBSCRIBER_COUNTS):
             stream = self._send(peer, changed)
             if not stream.is_late and peer not in self.peers.silent:
                 awaited[peer] = stream.sent
@@ -127,7 +127,7 @@ class SubscriptionFeed:
     def on_link_up(self, peer: int) -> None:
         """Send all counts to a peer that may have restarted or missed updates."""
         in_use = peer in self._streams or any(self.subscribers.values())
-        if in_use and peer in self.peers.linked_with_format(WITH_DATABASES):
+        if in_use and peer in self.peers.linked_with_format(WITH_SUBSCRIBER_COUNTS):
             self._send(peer, (), replaces=True)
 
     def on_link_down(self, peer: int) -> None:
@@ -153,7 +153,7 @@ class SubscriptionFeed:
             # Without subscribers the refreshes end. At a peer that missed this one, the counts expire.
             in_use = any(self.subscribers.values())
             self._refresh_ns = self.context.now_ns + REFRESH_INTERVAL_NS if in_use else NEVER
-            for peer in self.peers.linked_with_format(WITH_DATABASES):
+            for peer in self.peers.linked_with_format(WITH_SUBSCRIBER_COUNTS):
                 self._send(peer, ())
         self._timer.set(self._refresh_ns)
         self._release_confirmations()

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from comity.formats import resp
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_DATABASES
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_NEWER_ACL_RULES
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
 from comity.keyspaces.creation import Edit
 from comity.node.auth.acl import DEFAULT_USER_NAME
@@ -228,7 +228,7 @@ class UserCommands(Commands):
 
         That requires the users in `present` to have the given rules, and those in `deleted` to be gone.
         """
-        if self.context.format < WITH_DATABASES:
+        if self.context.format < WITH_NEWER_ACL_RULES:
             # The first change also stores the users of the startup configuration.
             current = self.updates.control.catalogue
             changed = [rules for name, rules in wanted(current).items() if current.users.get(name) != rules]

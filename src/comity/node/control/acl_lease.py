@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.formats.versions import FIRST, WITH_DATABASES
+from comity.formats.versions import FIRST, WITH_NEWER_ACL_RULES
 from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import MetadataGroup
@@ -94,7 +94,7 @@ class AclLease:
         if not (self.metadata.ready and self.metadata.is_leader):
             return
         initial_users = self.metadata.initial_users
-        if self.context.format >= WITH_DATABASES or not (
+        if self.context.format >= WITH_NEWER_ACL_RULES or not (
             rule := rule_needing_format_9(initial_users.values())
         ):
             self.metadata.propose(with_users(self.metadata.catalogue, initial_users), lambda _: None)

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES
+from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES, WITH_LEADERLESS_FLUSHES
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.admission import account_dequeued_bytes, is_client_once
@@ -174,7 +174,7 @@ class Databases(Commands):
         return (
             table.exists
             and connection.proxied_group == NO_GROUP
-            and self.context.format >= WITH_DATABASES
+            and self.context.format >= WITH_LEADERLESS_FLUSHES
             and any(map(_lacks_log, table.default_owner.groups))
         )
 

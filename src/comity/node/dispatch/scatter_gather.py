@@ -21,7 +21,7 @@ import msgspec
 from xxhash import xxh3_64_intdigest
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import LEVELS, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
@@ -271,7 +271,7 @@ class ScatterGather(GroupHandle):
         parts, args = [], request.commands[0]
         if request.info.name == "scan":
             with suppress(CommandError):  # Each group reports an invalid cursor.
-                cursor = parse_cursor(args[1], self.context.format >= WITH_DATABASES)
+                cursor = parse_cursor(args[1], self.context.format >= WITH_SHORT_CURSORS)
                 args = [args[0], position_argument(cursor.position), *args[2:]]
         for group in remaining_groups(self.router, request):
             part = self.sub_request(request, group, [args], [])
@@ -467,7 +467,7 @@ def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
         and _owns(router, group, _bulk_payload(item))
     ]
     requested = parse_cursor(
-        fan_out.request.commands[0][1], fan_out.parts[0].group.context.format >= WITH_DATABASES
+        fan_out.request.commands[0][1], fan_out.parts[0].group.context.format >= WITH_SHORT_CURSORS
     )
     return resp.array([resp.bulk(requested.encode_next(cursor)), resp.array(found)])
 

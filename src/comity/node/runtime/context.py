@@ -6,7 +6,7 @@ from collections.abc import Callable
 from hashlib import blake2b
 from typing import TypeVar, cast
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_LARGE_REQUESTS
 from comity.node.runtime import messages
 from comity.node.runtime.backup_buffer import BackupBuffers
 from comity.node.runtime.config import HostConfig
@@ -152,7 +152,7 @@ class NodeContext:
         return self.wall_ms - self.clock_correction_ms
 
     def _announce_extension(self, extension_ns: int) -> None:
-        if self.format >= WITH_DATABASES:
+        if self.format >= WITH_LARGE_REQUESTS:
             body = messages.encode(messages.LargeRequest(extension_ns))
             for peer in sorted(self.connected_peers):
                 self.send(peer, 0, messages.KIND_LARGE_REQUEST, body)

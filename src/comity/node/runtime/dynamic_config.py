@@ -13,7 +13,14 @@ from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from comity.formats.keyspace_names import is_database_keyspace
-from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
+from comity.formats.versions import (
+    WITH_COLLECTIONS,
+    WITH_DATABASES,
+    WITH_EXPORTS,
+    WITH_LARGE_REQUESTS,
+    WITH_LONG_SCRIPTS,
+    WITH_SETTINGS_HISTORY,
+)
 from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.parsing.fields import parse_field
 from comity.parsing.scalars import InvalidValueError, parse_boolean, parse_size
@@ -217,7 +224,7 @@ SETTINGS = {
         "valkey",
         one_of("valkey", "redis"),
         "The server for which SYNC, SAVE and BGSAVE encode hash field TTLs: `valkey` or `redis`.",
-        since=WITH_DATABASES,
+        since=WITH_EXPORTS,
     ),
     "flushall-keyspaces": Setting(
         "no",
@@ -232,20 +239,20 @@ SETTINGS = {
         "0",
         parse_request_size,
         "Maximum size of a value, from 1mb to 512mb; 0 means 100mb.",
-        since=WITH_DATABASES,
+        since=WITH_LARGE_REQUESTS,
     ),
     "client-query-buffer-limit": Setting(
         "0",
         parse_request_size,
         "Maximum size of a request and of a transaction, from 1mb to 512mb; 0 means `bounds.request_bytes` "
         "and `bounds.transaction_bytes`, or enough for a value of `proto-max-bulk-len`.",
-        since=WITH_DATABASES,
+        since=WITH_LARGE_REQUESTS,
     ),
     "comity-transaction-commands": Setting(
         "0",
         integer_parser(0, 10_000_000),
         "Maximum commands in a transaction; 0 means `bounds.transaction_commands`.",
-        since=WITH_DATABASES,
+        since=WITH_LARGE_REQUESTS,
     ),
     "slowlog-log-slower-than": Setting(
         "100000",
@@ -456,7 +463,7 @@ def setting_of(name: str) -> Setting:
 def required_format(name: str, text: str | None) -> int:
     """Return the cluster format version that is needed to store a canonical value, or None, in a setting."""
     if name == "comity-script-milliseconds" and int(text or 0) > MAX_SCRIPT_MS_BEFORE_FORMAT_9:
-        return WITH_DATABASES
+        return WITH_LONG_SCRIPTS
     return setting_of(name).since
 
 

@@ -14,7 +14,7 @@ from itertools import starmap
 from typing import cast
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_DATABASES, WITH_GROUP_LOCKS
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
@@ -346,7 +346,7 @@ class MultiExec(Commands):
             return self._too_large_error()
         watch_databases = [router.database_of(number) for number, _ in watches]
         whole_groups = groups_of_keyless_commands(router, commands, databases, resolved, watch_databases)
-        if whole_groups is None or (whole_groups and self.context.format < WITH_DATABASES):
+        if whole_groups is None or (whole_groups and self.context.format < WITH_GROUP_LOCKS):
             return ALL_KEYS_UNSUPPORTED
         if connection.tracking is not None:
             connection.tracking.script_reads.update(key for _, args in commands for key in keys_read(args))

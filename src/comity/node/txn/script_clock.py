@@ -8,7 +8,7 @@ difference.
 
 from __future__ import annotations
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_SCRIPT_CLOCKS
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
 from comity.store.scripts.overlay import Overlay
@@ -28,7 +28,7 @@ class ScriptClock:
     def new_overlay(self, group: LogReplicaBase) -> Overlay:
         """Return an overlay above a replica's state, at the estimated time."""
         overlay = Overlay(group.machine.context)
-        if self._context.format >= WITH_DATABASES:
+        if self._context.format >= WITH_SCRIPT_CLOCKS:
             overlay.now_ms = max(overlay.now_ms, self._context.wall_ms - self._lead_ms.get(group.number, 0))
         return overlay
 

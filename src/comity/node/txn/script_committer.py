@@ -16,7 +16,7 @@ from functools import partial
 from itertools import chain
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
+from comity.formats.versions import WITH_MISSING_KEY_READS, WITH_VALIDATED_LISTINGS
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, REROUTED, ClientRequest, Connection
 from comity.node.dispatch.blocking import BlockedClients
@@ -497,7 +497,7 @@ class ScriptCommitter(Commands):
         """
         watches = [watch for item in conflict_set.items.values() for watch in item.watches]
         reads = [overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)]
-        if overlay.format >= WITH_DATABASES:
+        if overlay.format >= WITH_MISSING_KEY_READS:
             reads = [*map(ignoring_deletions, reads)]
         return [*watches, *reads, *(overlay.listings or ())]
 

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
+from comity.formats.versions import WITH_GROUP_LOCKS, WITH_VALIDATED_LISTINGS
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.databases import Databases
@@ -101,7 +101,7 @@ def flush_on_one_group(
     router = databases.router
     database = router.database_of(group.number)
     groups = groups_of_flush(router, database, name)
-    if group.number not in groups or databases.context.format < WITH_DATABASES:
+    if group.number not in groups or databases.context.format < WITH_GROUP_LOCKS:
         return FLUSHALL_UNSUPPORTED if name == b"FLUSHALL" and router.flushall_exceeds(database) else None
     if len(groups) == 1:
         return None

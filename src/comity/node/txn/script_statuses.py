@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_LONG_SCRIPTS
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
@@ -110,7 +110,7 @@ class ScriptStatuses:
             self._on_changed(number)
 
     def _announce(self, number: int, status: ScriptStatus) -> None:
-        if self.context.format >= WITH_DATABASES:
+        if self.context.format >= WITH_LONG_SCRIPTS:
             payload = messages.encode(status)
             for peer in sorted(self.peers.up):
                 self.context.send(peer, number, messages.KIND_SCRIPT_STATUS, payload)

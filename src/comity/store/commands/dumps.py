@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_LARGE_REQUESTS, WITH_REDIS_8_RDB_TYPES, WITH_WHOLE_REQUESTS
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import bulk
@@ -48,7 +48,7 @@ BAD_FORMAT = b"ERR Bad data format"
 
 
 def _max_dump_bytes(ctx: CommandContext) -> int:
-    if ctx.format < WITH_DATABASES:
+    if ctx.format < WITH_LARGE_REQUESTS:
         return MAX_DUMP_BYTES
     return max(MAX_DUMP_BYTES, ctx.limits.string_bytes + HEADER_BYTES)
 
@@ -66,7 +66,7 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
     ctx.charge_visits(0 if counts_payload else len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
     is_stream = cell[0].__class__ is Value and cell[0].kind is STREAM
-    flavor = FLAVOR if ctx.format >= WITH_DATABASES else None
+    flavor = FLAVOR if ctx.format >= WITH_REDIS_8_RDB_TYPES else None
     data = dumping.encode_stream(cell[0]) if is_stream else encode_value(cell[0], ctx.now_ms, flavor)
     if counts_payload:
         ctx.add_finished_work(0, len(data) // CHECKSUM_BYTES_PER_VISIT)
@@ -79,7 +79,7 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _decode(ctx: CommandContext, data: bytes, flavor: Flavor) -> bytes | Value | None:
     """Decode a payload without its footer. Return None for a hash whose fields have all expired."""
-    if ctx.format < WITH_DATABASES and data[0] not in TYPES_BEFORE_FORMAT_9:
+    if ctx.format < WITH_REDIS_8_RDB_TYPES and data[0] not in TYPES_BEFORE_FORMAT_9:
         raise CommandError(BAD_FORMAT)
     if revision := stream_revision(data[0], flavor):
         return dumping.decode_stream(ctx, data, revision)
@@ -150,7 +150,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
         expires_ms += ctx.now_ms
     version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
     limit = _max_dump_bytes(ctx) + FOOTER_BYTES
-    if len(data) > limit and ctx.format >= WITH_DATABASES:
+    if len(data) > limit and ctx.format >= WITH_LARGE_REQUESTS:
         raise CommandError(TOO_LONG)
     if not FOOTER_BYTES < len(data) <= limit or version > MAX_VERSION:
         raise CommandError(BAD_FOOTER)

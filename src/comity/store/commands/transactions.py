@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, array, bulk
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS, WITH_WHOLE_REQUESTS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.transaction_bound import limit_rejection
 from comity.store.compat.arguments import INTEGER_MAX, arity_error, integer
@@ -69,7 +69,7 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _exec_within_budgets(ctx: CommandContext, commands: list[list[bytes] | bytes]) -> bytes:
     """Execute a transaction that was logged before format 10. The entry's budgets may reject its commands."""
     left, limits = ctx.reply_budget, ctx.limits
-    if ctx.format >= WITH_DATABASES:
+    if ctx.format >= WITH_LARGE_REQUESTS:
         ctx.limits = limits.for_transaction(len(commands))
     answers = []
     try:

@@ -10,7 +10,12 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import (
+    WITH_ENTRY_FORMATS,
+    WITH_GROUP_LOCKS,
+    WITH_RUN_FORMATS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.command import command
 from comity.store.commands.migration import MOVED
 from comity.store.commands.once_parts import earlier_replies, record_replies
@@ -151,7 +156,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(MALFORMED) from None
     name, participants = _decode_txn_and_participants(args)
     txns = ctx.txns
-    if ctx.format >= WITH_DATABASES:
+    if ctx.format >= WITH_RUN_FORMATS:
         watches = [watch for watch in watches if watch[2] != NEEDS_FORMAT_9]
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
@@ -186,7 +191,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             (reply for reply in tried.replies if reply[:9] == WORK_LIMIT_PREFIX), b""
         )
         no_vote = error and CLIENT_ERROR + error[1:]
-        whole = _whole_group_commands(commands) if ctx.format >= WITH_DATABASES else frozenset()
+        whole = _whole_group_commands(commands) if ctx.format >= WITH_GROUP_LOCKS else frozenset()
         flushes = not whole.isdisjoint(FLUSH_COMMANDS)
         if whole:
             (tried.writes if flushes else reads).add(WHOLE_GROUP)
@@ -203,7 +208,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
     if once:
         effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
-    if ctx.format >= WITH_DATABASES:
+    if ctx.format >= WITH_RUN_FORMATS:
         effects = [[RUN_FORMAT, b"%d" % ctx.format], *effects]
     txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
     if ctx.changes.enabled:

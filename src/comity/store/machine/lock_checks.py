@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import SUPPORTED
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
 from comity.store.commands.eviction import NAME as EVICT
 from comity.store.commands.excerpts import FETCH
@@ -31,12 +31,12 @@ def touches_locked(txns: TxnTable, batch: Batch, cluster_format: int) -> bool:
     return any(is_blocked(txns, args, cluster_format) for args in batch.commands)
 
 
-def is_blocked(txns: TxnTable, args: list[bytes], cluster_format: int = WITH_DATABASES) -> bool:
+def is_blocked(txns: TxnTable, args: list[bytes], cluster_format: int = SUPPORTED.newest) -> bool:
     """Return True if a command conflicts with a transaction's locks."""
     return any(txns.blocks(keys, writes) for keys, writes in key_accesses(args, cluster_format))
 
 
-def key_accesses(args: list[bytes], cluster_format: int = WITH_DATABASES) -> Iterator[KeyAccess]:
+def key_accesses(args: list[bytes], cluster_format: int = SUPPORTED.newest) -> Iterator[KeyAccess]:
     """Yield the key accesses of a command and of the commands nested in it."""
     name = args[0].upper() if args else b""
     if name == b"EXEC":

@@ -16,8 +16,8 @@ from comity.formats.resp import OK
 from comity.formats.versions import (
     FIRST,
     SUPPORTED,
-    WITH_DATABASES,
     WITH_ENGINES,
+    WITH_RUN_FORMATS,
     WITH_SHARDS,
     WITH_TRANSACTIONS,
 )
@@ -477,7 +477,7 @@ class StateMachine:
         """Run commands in the active format until the next entry, which names its own. Call only between
         entries.
         """
-        if (active := self._cluster_format()) >= WITH_DATABASES:
+        if (active := self._cluster_format()) >= WITH_RUN_FORMATS:
             self._context.format = max(self._context.format, active)
 
     @property

@@ -13,7 +13,7 @@ from typing import Annotated
 
 import msgspec
 
-from comity.formats.versions import SUPPORTED, WITH_DATABASES, WITH_ENGINES, WITH_ENTRY_FORMATS
+from comity.formats.versions import SUPPORTED, WITH_ENGINES, WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS
 from comity.store.limits import MAX_STORED_BYTES
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -179,7 +179,7 @@ def encode_proposal(
     """Encode a `Proposal` as the payload of a log entry."""
     if cluster_format < WITH_ENTRY_FORMATS:
         return _encode((stamp_ms, batches))
-    if string_bytes and cluster_format >= WITH_DATABASES:
+    if string_bytes and cluster_format >= WITH_LARGE_REQUESTS:
         return _encode((stamp_ms, batches, cluster_format, None, string_bytes))
     return _encode((stamp_ms, batches, cluster_format))
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from typing import NamedTuple
 
 from comity.formats.resp import OK, integer
-from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS
+from comity.formats.versions import WITH_GROUP_LOCKS, WITH_VALIDATED_LISTINGS
 from comity.store.command import Command
 from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
@@ -169,7 +169,7 @@ class DatabaseOverlay(Overlay):
 
     def _is_flush(self, args: list[bytes]) -> bool:
         """Return whether a command is a flush that two-phase commit can isolate in this cluster format."""
-        return args[0].upper() in FLUSH_COMMANDS and self.format >= WITH_DATABASES
+        return args[0].upper() in FLUSH_COMMANDS and self.format >= WITH_GROUP_LOCKS
 
     def _flush(self, args: list[bytes]) -> bytes:
         """Execute FLUSHDB or FLUSHALL, and return its reply.

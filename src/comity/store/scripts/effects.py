@@ -11,7 +11,13 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES, WITH_VALIDATED_LISTINGS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import (
+    WITH_LONG_SCRIPTS,
+    WITH_RUN_FORMATS,
+    WITH_SCRIPT_CLOCKS,
+    WITH_VALIDATED_LISTINGS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
@@ -72,7 +78,7 @@ def with_format_check(reads: list[Read], cluster_format: int, ignores_maxmemory:
     """Return the reads of a run in `cluster_format`, extended so that they fail validation in an older log
     entry. A leader that has not yet learned of the upgrade would apply the run's writes differently.
     """
-    if cluster_format < WITH_DATABASES:
+    if cluster_format < WITH_RUN_FORMATS:
         return reads
     key = reads[0][0] if reads else b""  # A further key would be locked too.
     return [*reads, (key, IGNORES_MAXMEMORY if ignores_maxmemory else 0, NEEDS_FORMAT_9)]
@@ -112,7 +118,7 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR malformed effects") from None
     tried_ms = min(run_ms, ctx.now_ms)
     ctx.prefetch([read[0] for read in reads])
-    if ctx.format >= WITH_DATABASES:
+    if ctx.format >= WITH_SCRIPT_CLOCKS:
         # A run that was ahead of the log's time may have seen keys expire too early.
         current = run_ms <= ctx.now_ms and are_current(ctx, reads, tried_ms)
     else:
@@ -135,7 +141,7 @@ def execute_as_of(
     ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
     limits, entry_format = ctx.limits, ctx.format
     ctx.format, ctx.inside_effects = max(entry_format, min_format), True
-    if ctx.format >= WITH_DATABASES:
+    if ctx.format >= WITH_LONG_SCRIPTS:
         ctx.limits = limits.for_checked_writes()
     try:
         if len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled:

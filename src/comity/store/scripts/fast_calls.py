@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import Apply, Command
 from comity.store.command_table import SINGLE_KEY_COMMANDS, TABLE
 from comity.store.compat import replies
@@ -109,7 +109,7 @@ def with_fast_path(
     writes to `call`. `is_long` says whether the script runs in slices.
     """
     commands = _LONG_SCRIPT_COMMANDS if is_long else _COMMANDS
-    if overlay.format < WITH_DATABASES:
+    if overlay.format < WITH_REDIS_8_COMMANDS:
         commands = _COMMANDS_BEFORE_FORMAT_9
     if overlay.limits.answer_bytes < MAX_REPLY_BYTES:
         commands = {}

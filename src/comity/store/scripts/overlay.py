@@ -15,7 +15,7 @@ import msgspec
 from xxhash import xxh3_64_digest
 
 from comity.formats.resp import OK
-from comity.formats.versions import WITH_DATABASES, WITH_WHOLE_REQUESTS
+from comity.formats.versions import WITH_LARGE_REQUESTS, WITH_LONG_SCRIPTS, WITH_WHOLE_REQUESTS
 from comity.store.command import Command
 from comity.store.command_table import INTERNAL, arity_fits, find, keys_of
 from comity.store.commands.keys import scan_options
@@ -176,7 +176,7 @@ class Overlay(CommandContext):
         """Prepare for another request, which sees the writes of the earlier ones but has its own limits."""
         self.touched_keys.clear()
         self.effects, self.written_bytes, self.script_flushed_all = [], 0, False
-        if self.format >= WITH_DATABASES:
+        if self.format >= WITH_LONG_SCRIPTS:
             self.hard_limits = HardLimits(self.generated_bytes, self.scanned_count, self.rows.dirty_bytes)
 
     def on_budget_spent(self, error: bytes) -> None:
@@ -185,7 +185,7 @@ class Overlay(CommandContext):
         Before format 9, the replicas apply its writes under these budgets, so they are the hard limits.
         """
         self.is_budget_spent = True
-        if self.format >= WITH_DATABASES:
+        if self.format >= WITH_LONG_SCRIPTS:
             error = self.hard_limits.work_error(self, self.touched_keys)
         if error:
             raise LimitError(error)
@@ -418,7 +418,7 @@ def speculate(
     if is_whole:
         overlay.random_counter = below.random_counter  # A trial must draw what the real run will draw.
     else:
-        if below.format >= WITH_DATABASES:
+        if below.format >= WITH_LARGE_REQUESTS:
             overlay.limits = overlay.limits.for_transaction(len(commands))
         overlay.generated_bytes, overlay.scanned_count = below.generated_bytes, below.scanned_count
     replies = [

@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 
 from comity.formats.resp import array
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import SUPPORTED, WITH_CORRECTED_PARSING
 from comity.store.command import Command, command
 from comity.store.compat.arguments import INTEGER_MAX, integer
 from comity.store.compat.replies import bulk
@@ -26,8 +26,8 @@ _HEXADECIMAL = re.compile(rb"[+-]?0x[0-9a-f]{1,64}", re.IGNORECASE)
 NEGATIVE_TIMEOUT = b"ERR timeout is negative"
 
 
-def _parse_timeout_seconds(text: bytes, cluster_format: int = WITH_DATABASES) -> float:
-    is_hexadecimal = cluster_format >= WITH_DATABASES and _HEXADECIMAL.fullmatch(text)
+def _parse_timeout_seconds(text: bytes, cluster_format: int) -> float:
+    is_hexadecimal = cluster_format >= WITH_CORRECTED_PARSING and _HEXADECIMAL.fullmatch(text)
     seconds = float(int(text, 16)) if is_hexadecimal else parse_double(text, INVALID_TIMEOUT)
     if seconds < 0:
         raise CommandError(NEGATIVE_TIMEOUT)
@@ -53,7 +53,8 @@ def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
     Raise `CommandError` for an invalid timeout.
     """
     if "streams" not in entry.flags:
-        return 1000 * _parse_timeout_seconds(args[entry.timeout_at]) if entry.timeout_at else None
+        at = entry.timeout_at
+        return 1000 * _parse_timeout_seconds(args[at], SUPPORTED.newest) if at else None
     text = option_value(args, b"BLOCK")
     return None if text is None else parse_timeout_ms(text)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED
@@ -42,7 +42,7 @@ class ExternalScan:
         self.rows_left = {"dbsize": MAX_EXACT_COUNT, "randomkey": 10}.get(self.name, HASH_SPACE_SIZE)
         """The number of rows that may still be examined."""
         self.type_name = b""
-        self.cursor = Cursor(0, context.format >= WITH_DATABASES)
+        self.cursor = Cursor(0, context.format >= WITH_SHORT_CURSORS)
         self.encoded_keys: list[bytes] = []
         self.matched_keys = self.reply_bytes = self.start_hash = self.last_bucket = 0
 

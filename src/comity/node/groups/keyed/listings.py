@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_SHORT_CURSORS
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import ClientRequest
 from comity.node.groups.keyed.interface import KeyedReplica
@@ -64,7 +64,7 @@ class Listings:
             group.clients.answer(connection, OVERLOADED)
             return
         try:
-            walk = KeyWalk(request, self.context.next_request_id(), self.context.format >= WITH_DATABASES)
+            walk = KeyWalk(request, self.context.next_request_id(), self.context.format >= WITH_SHORT_CURSORS)
         except CommandError as error:
             group.clients.answer(connection, replies.error(error.text))
             return

@@ -8,7 +8,7 @@ from operator import itemgetter
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_CORRECTED_PARSING
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -191,7 +191,7 @@ def number_in_field(ctx: CommandContext, data: bytes | None) -> bytes:
     """Return the text that an increment starts from. Before format 9, an empty value counted as 0, and it
     still does when the writes of a speculative run are committed.
     """
-    if data is None or (not data and (ctx.format < WITH_DATABASES or ctx.inside_effects)):
+    if data is None or (not data and (ctx.format < WITH_CORRECTED_PARSING or ctx.inside_effects)):
         return b"0"
     return data
 

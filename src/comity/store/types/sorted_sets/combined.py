@@ -7,7 +7,7 @@ from functools import reduce
 from itertools import zip_longest
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_ENTRY_FORMATS, WITH_REDIS_8_COMMANDS
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
@@ -143,7 +143,7 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
             if options[place].upper() not in _AGGREGATES:
                 raise syntax_error()
             aggregate = _AGGREGATES[options[place].upper()]
-            if aggregate is _count and ctx.format < WITH_DATABASES:
+            if aggregate is _count and ctx.format < WITH_REDIS_8_COMMANDS:
                 raise syntax_error()
             place += 1
         elif name == b"WITHSCORES" and at == 1:

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import FIRST, WITH_DATABASES
+from comity.formats.versions import WITH_GEO_POLYGONS
 from comity.store.command import ONE_KEY, READ_ACCESS, TWO_KEYS, command
 from comity.store.compat.arguments import INTEGER_MIN, integer, integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
@@ -276,8 +276,8 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
 class _Options:
     """The parsed options of a geospatial search."""
 
-    def __init__(self, order: Tree | None, members: Tree | None, cluster_format: int = FIRST) -> None:
-        self.allows_polygon = cluster_format >= WITH_DATABASES
+    def __init__(self, order: Tree | None, members: Tree | None, cluster_format: int) -> None:
+        self.allows_polygon = cluster_format >= WITH_GEO_POLYGONS
         self.polygon: Polygon | None = None
         self.order, self.members = order, members
         self.center: tuple[float, float] | None = None
@@ -439,7 +439,7 @@ def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
     trees = sorted_set(ctx, args[1])
-    options = _Options(None, None) if trees is None else _Options(trees[1], trees[0])
+    options = _Options(None, None) if trees is None else _Options(trees[1], trees[0], ctx.format)
     at = 3 if by_member else 4
     if len(args) < at + 2:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_REDIS_8_COMMANDS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import (
     INTEGER_MIN,
@@ -113,7 +113,7 @@ def room_before_trim(max_length: int, length: int, added: int) -> int:
 
 
 def _is_policy(ctx: CommandContext, word: bytes) -> bool:
-    return word.upper() in POLICIES and ctx.format >= WITH_DATABASES
+    return word.upper() in POLICIES and ctx.format >= WITH_REDIS_8_COMMANDS
 
 
 def _excess_entries(tree: Tree, trim: _Trim, added: int, *, whole_nodes: bool = True) -> int:
@@ -390,7 +390,7 @@ def parse_read_arguments(ctx: CommandContext, args: list[bytes], at: int) -> Rea
             at += 1
         elif option == b"NOACK" and name == b"xreadgroup":
             no_ack = True
-        elif option == b"CLAIM" and at < len(args) and ctx.format >= WITH_DATABASES:
+        elif option == b"CLAIM" and at < len(args) and ctx.format >= WITH_REDIS_8_COMMANDS:
             min_idle_ms = _parse_min_idle_ms(name, args[at])
             at += 1
         elif option == b"BLOCK" and at < len(args):

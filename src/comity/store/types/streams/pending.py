@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_ENTRY_FORMATS, WITH_NONNEGATIVE_IDLE_TIMES
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ZERO, bulk
@@ -40,7 +40,7 @@ MAX_COUNT = ((1 << 63) - 1) // 16
 def _idle_ms(ctx: CommandContext, delivered_ms: int) -> int:
     """Return the time since a delivery. A restored one is in the future if its server's clock was ahead."""
     idle_ms = ctx.now_ms - delivered_ms
-    return max(idle_ms, 0) if ctx.format >= WITH_DATABASES else idle_ms
+    return max(idle_ms, 0) if ctx.format >= WITH_NONNEGATIVE_IDLE_TIMES else idle_ms
 
 
 def xack(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_CORRECTED_PARSING, WITH_REDIS_8_COMMANDS
 from comity.store.command import ONE_KEY, READ_ACCESS, READ_UPDATE_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
@@ -112,7 +112,7 @@ def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
         integer(args[2])
         raise CommandError(b"ERR The bit argument must be 1 or 0.")
     wanted = args[2] == b"1"
-    if len(args) > 5 and ctx.format >= WITH_DATABASES:
+    if len(args) > 5 and ctx.format >= WITH_CORRECTED_PARSING:
         _parse_bit_range([args[3], b"0", *args[5:]], 0, 0)  # An invalid unit is reported before the end.
     if len(args) > 3:
         _parse_bit_range(args, 3, 0)
@@ -164,8 +164,8 @@ def _combine(name: bytes, operands: Iterator[int], size: int) -> int:
 def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITOP: perform a bitwise operation on strings, and store the result."""
     name = args[1].upper()
-    from_format_9 = ctx.format >= WITH_DATABASES and (name == b"ONE" or name in _FIRST_AND_REST_OPERATIONS)
-    if name != b"NOT" and name not in _OPERATIONS and not from_format_9:
+    is_newer = name == b"ONE" or name in _FIRST_AND_REST_OPERATIONS
+    if name != b"NOT" and name not in _OPERATIONS and not (is_newer and ctx.format >= WITH_REDIS_8_COMMANDS):
         raise syntax_error()
     if name in _FIRST_AND_REST_OPERATIONS and len(args) < 5:
         raise CommandError(b"ERR BITOP %b must be called with at least two source keys." % name)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import (
     ALL_KEYS,
     ALL_SUCCEEDED_TIP,
@@ -68,7 +68,7 @@ def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
         option = args[position].upper()
         if option in (b"NX", b"XX") and condition in (b"", option):
             condition = option
-        elif option in COMPARISONS and condition in (b"", option) and ctx.format >= WITH_DATABASES:
+        elif option in COMPARISONS and condition in (b"", option) and ctx.format >= WITH_REDIS_8_COMMANDS:
             position += 1
             if position == len(args):
                 raise syntax_error()

@@ -15,7 +15,7 @@ from itertools import chain, compress
 
 from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_DATABASES
+from comity.formats.versions import WITH_SPARSE_HYPERLOGLOGS
 from comity.store.command import ALL_KEYS, INSERT_ACCESS, ONE_KEY, command
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
@@ -159,7 +159,7 @@ def pfadd(ctx: CommandContext, args: list[bytes]) -> bytes:
     if data is not None and data[4] == DENSE:
         return _add_to_dense(ctx, args[1], data, args[2:])
     changed = data is None
-    if ctx.format >= WITH_DATABASES:
+    if ctx.format >= WITH_SPARSE_HYPERLOGLOGS:
         updated = _update_sparse(data, map(register_and_rank, args[2:]))
         if updated is not None:
             _save(ctx, args[1], updated)
@@ -238,7 +238,7 @@ def pfmerge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """PFMERGE: store the union of HyperLogLogs."""
     registers = _merged_registers(ctx, args[1:])
     sources = [_get_hll(ctx, key) for key in args[1:]]
-    if ctx.format < WITH_DATABASES or any(data and data[4] == DENSE for data in sources):
+    if ctx.format < WITH_SPARSE_HYPERLOGLOGS or any(data and data[4] == DENSE for data in sources):
         _save(ctx, args[1], _encode_dense(registers))
     else:
         ranks = zip(compress(range(REGISTERS), registers), filter(None, registers), strict=True)
