@@ -439,7 +439,8 @@ def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
     trees = sorted_set(ctx, args[1])
-    options = _Options(None, None) if trees is None else _Options(trees[1], trees[0], ctx.format)
+    members, order = trees or (None, None)
+    options = _Options(order, members, ctx.format)
     at = 3 if by_member else 4
     if len(args) < at + 2:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
