@@ -18,9 +18,9 @@ def main() -> None:
         print(json.dumps(totals))
         return
     for name, by_file in results.items():
-        print(f"{name:<16}{totals[name]:>8,}")
+        print(f"{name:<30}{totals[name]:>8,}")
         for file, count in Counter(by_file).most_common(options.files):
-            print(f"{count:>24,.0f}  {file.rpartition('/comity/')[2]}")
+            print(f"{count:>38,.0f}  {file.rpartition('/comity/')[2]}")
 
 
 if __name__ == "__main__":

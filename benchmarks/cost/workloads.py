@@ -16,49 +16,95 @@ from comity.server.node import Node
 NODES = (1, 2, 3)
 VALUE = b"v" * 256
 KEYS = 256
-ELEMENTS = 1000  # Of a collection, before it is measured.
+COLLECTIONS = 4  # Of each type.
+ELEMENTS = 1000  # Of each type, before it is measured.
 SETTLE_S = 3.0
 CATCH_UP_S = 0.06  # Longer than followers postpone applying an entry.
 TIMEOUT_S = 60.0  # Of virtual time.
 
 
+JOB_SCRIPT = b"""local id = redis.call('INCR', KEYS[1])
+redis.call('HSET', 'app:job:' .. id, 'name', 'n', 'data', 'd')
+redis.call('LPUSH', KEYS[2], id)
+redis.call('XADD', KEYS[3], 'MAXLEN', '~', 1000, '*', 'id', id)
+return id"""
+RESTRICTED_USER = b"ACL SETUSER app on >secret ~app:* +@all -@admin -@dangerous".split()
+
+Commands = Callable[[int], Sequence[bytes]]
+"""Returns a command, given its number."""
+
+
 class Workload(NamedTuple):
     """In each round, every client sends one command and waits for the reply."""
 
-    command: bytes
-    clients: int
-    rounds: int
+    commands: Commands
+    clients: int = 64
+    rounds: int = 4
     # Between the starts of two rounds. It fixes the share of periodic work, such as heartbeats.
-    interval_s: float
-    # For a write on one collection: its arguments after the key, given the number of the command.
-    arguments: Callable[[int], Sequence[bytes]] | None = None
+    interval_s: float = 0.01
+    # The commands that create the data beforehand, if not the workload's own, and their number.
+    fill: Commands | None = None
+    fill_count: int = ELEMENTS
+    is_restricted: bool = False
 
 
-def _on_collection(command: bytes, arguments: Callable[[int], Sequence[bytes]]) -> Workload:
-    """Return a workload in which 64 clients write to one key. It has few rounds, to save test time."""
-    return Workload(command, clients=64, rounds=5, interval_s=0.01, arguments=arguments)
+def _set(number: int) -> Sequence[bytes]:
+    return b"SET", b"key%04d" % (number % KEYS), VALUE
+
+
+def _get(number: int) -> Sequence[bytes]:
+    return b"GET", b"key%04d" % (number % KEYS)
+
+
+def _set_with_ttl(number: int) -> Sequence[bytes]:
+    return b"SET", b"ttl%04d" % (number % KEYS), VALUE, b"EX", b"3600"
+
+
+def _on_collections(name: bytes, prefix: bytes, arguments: Commands) -> Commands:
+    return lambda number: (name, b"%b%d" % (prefix, number % COLLECTIONS), *arguments(number))
 
 
 def _element(number: int) -> bytes:
     return b"element%d" % (number % ELEMENTS)
 
 
-_PUSH = _on_collection(b"LPUSH", lambda _: [VALUE])
+_lpush = _on_collections(b"LPUSH", b"list", lambda _: [VALUE])
+_rpop = _on_collections(b"RPOP", b"list", lambda _: [])
+_hset = _on_collections(b"HSET", b"hash", lambda number: [_element(number), b"%0256d" % number])
+_sadd = _on_collections(b"SADD", b"set", lambda number: [b"%d" % number])
+_xadd = _on_collections(b"XADD", b"stream", lambda _: [b"*", b"field", b"value"])
+_zadd = _on_collections(b"ZADD", b"zset", lambda number: [b"%d" % (number**2 % 9973), _element(number)])
+_MIX = (_set, _set_with_ttl, _lpush, _rpop, _hset, _sadd, _xadd, _zadd)
 
-# Each workload on strings spans 0.4 s, a multiple of the nodes' report interval, at a rate close to that of
-# real nodes.
+
+def _mixed(number: int) -> Sequence[bytes]:
+    return _MIX[number % len(_MIX)](number // len(_MIX))
+
+
+def _add_job(number: int) -> Sequence[bytes]:
+    keys = [b"app:%b%d" % (name, number % COLLECTIONS) for name in (b"id", b"waiting", b"events")]
+    return b"EVAL", JOB_SCRIPT, b"3", *keys
+
+
+# Each workload of SET or GET spans 0.4 s, a multiple of the nodes' report interval, at a rate close to that
+# of real nodes. The others have few rounds, to save test time.
 WORKLOADS = {
-    "set_1_client": Workload(b"SET", clients=1, rounds=200, interval_s=0.002),
-    "get_1_client": Workload(b"GET", clients=1, rounds=400, interval_s=0.001),
-    "set_64_clients": Workload(b"SET", clients=64, rounds=40, interval_s=0.01),
-    "get_64_clients": Workload(b"GET", clients=64, rounds=80, interval_s=0.005),
-    "lpush_64_clients": _PUSH,
-    "rpop_64_clients": _on_collection(b"RPOP", lambda _: []),
-    "hset_64_clients": _on_collection(b"HSET", lambda number: [_element(number), b"%0256d" % number]),
-    "sadd_64_clients": _on_collection(b"SADD", lambda number: [b"%d" % number]),
-    "xadd_64_clients": _on_collection(b"XADD", lambda _: [b"*", b"field", b"value"]),
-    "zadd_64_clients": _on_collection(b"ZADD", lambda number: [b"%d" % (number**2 % 9973), _element(number)]),
+    "set_1_client": Workload(_set, clients=1, rounds=200, interval_s=0.002, fill_count=KEYS),
+    "get_1_client": Workload(_get, clients=1, rounds=400, interval_s=0.001, fill=_set, fill_count=KEYS),
+    "set_64_clients": Workload(_set, rounds=40),
+    "get_64_clients": Workload(_get, rounds=80, interval_s=0.005, fill=_set),
+    "lpush_64_clients": Workload(_lpush),
+    "rpop_64_clients": Workload(_rpop, fill=_lpush),
+    "hset_64_clients": Workload(_hset),
+    "sadd_64_clients": Workload(_sadd),
+    "xadd_64_clients": Workload(_xadd),
+    "zadd_64_clients": Workload(_zadd),
+    "set_with_ttl_64_clients": Workload(_set_with_ttl),
+    "mixed_64_clients": Workload(_mixed),
+    "script_64_clients": Workload(_add_job, rounds=2, fill_count=128),
+    "restricted_script_64_clients": Workload(_add_job, rounds=2, fill_count=128, is_restricted=True),
 }
+WARM_UP_ROUNDS = 10
 
 
 class Client(asyncio.Protocol):
@@ -100,14 +146,7 @@ async def _measure(directory: Path) -> dict[str, dict[str, float]]:
                 (await loop.create_connection(Client, "127.0.0.1", leader.redis_port))[1]
                 for _ in range(workload.clients)
             ]
-            # The warm-up writes every key or element, and leaves caches and batching in their steady state.
-            if workload.arguments is None:
-                await _run(workload._replace(command=b"SET", rounds=KEYS // workload.clients), clients)
-                await _run(workload._replace(rounds=10), clients)
-            else:
-                await clients[0].send(b"DEL", b"collection")
-                fill = _PUSH if workload.command == b"RPOP" else workload
-                await _run(fill._replace(rounds=ELEMENTS // workload.clients + 1), clients, first_round=100)
+            await _prepare(workload, clients)
             counts = await _count(workload, clients)
             results[name] = {file: n / (workload.rounds * workload.clients) for file, n in counts.items()}
             for client in clients:
@@ -138,27 +177,32 @@ async def _count(workload: Workload, clients: list[Client]) -> Counter[str]:
     return counts
 
 
-def _command(workload: Workload, number: int) -> Sequence[bytes]:
-    if workload.arguments is not None:
-        return [workload.command, b"collection", *workload.arguments(number)]
-    return [workload.command, b"key%04d" % (number % KEYS), *([VALUE] if workload.command == b"SET" else [])]
+async def _prepare(workload: Workload, clients: list[Client]) -> None:
+    """Write every key or element, and leave caches and batching in their steady state."""
+    if workload.is_restricted:
+        await _expect_success(clients[0].send(*RESTRICTED_USER))
+        for client in clients:
+            await _expect_success(client.send(b"AUTH", b"app", b"secret"))
+    rounds = -(-workload.fill_count // workload.clients)
+    await _run(workload._replace(commands=workload.fill or workload.commands, rounds=rounds), clients, 100)
+    if workload.rounds > WARM_UP_ROUNDS:
+        await _run(workload._replace(rounds=WARM_UP_ROUNDS), clients)
+    else:
+        await asyncio.sleep(CATCH_UP_S)
 
 
-def _is_expected(command: bytes, reply: bytes) -> bool:
-    if command in (b"GET", b"RPOP"):
-        return reply == b"$%d\r\n%s\r\n" % (len(VALUE), VALUE)
-    return reply == b"+OK\r\n" if command == b"SET" else reply[:1] in (b":", b"$")
+async def _expect_success(reply: asyncio.Future[bytes]) -> None:
+    if (await reply).startswith((b"-", b"$-1")):
+        raise RuntimeError(f"unexpected reply: {reply.result()!r}")
 
 
 async def _run(workload: Workload, clients: list[Client], first_round: int = 0) -> None:
     loop = asyncio.get_running_loop()
     start_s = loop.time()
     for round_number in range(workload.rounds):
-        first = (first_round + round_number) * len(clients)
-        replies = [client.send(*_command(workload, number)) for number, client in enumerate(clients, first)]
-        for reply in replies:
-            if not _is_expected(workload.command, await reply):
-                raise RuntimeError(f"unexpected reply to {workload.command.decode()}: {reply.result()!r}")
+        numbered = enumerate(clients, (first_round + round_number) * len(clients))
+        for reply in [client.send(*workload.commands(number)) for number, client in numbered]:
+            await _expect_success(reply)
         await asyncio.sleep(start_s + (round_number + 1) * workload.interval_s - loop.time())
-    if workload.arguments is not None:  # Unapplied entries would distort the count of this short run.
+    if workload.rounds < WARM_UP_ROUNDS:  # Unapplied entries would distort the count of a short run.
         await asyncio.sleep(CATCH_UP_S)

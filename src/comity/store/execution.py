@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from functools import cache
-from operator import itemgetter
 
-from comity.formats.resp import OK
 from comity.formats.versions import WITH_INTERNAL_ARITY_ERRORS, WITH_WHOLE_REQUESTS
 from comity.store.command import Apply, Command, node_only
 from comity.store.command_table import (
@@ -23,12 +20,9 @@ from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.commands.two_phase import KEEP
 from comity.store.compat import replies
-from comity.store.engines.layout import ABSENT
 from comity.store.errors import CommandError, StoreError
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES, REPLY_BYTES_PER_SCANNED_KEY
-from comity.store.runs import MIN_RUN_COMMANDS, run_handler
 from comity.store.state.context import CommandContext
-from comity.store.types.strings.commands import get, set_
 
 _EMPTY_COMMAND = b"-ERR empty command\r\n"
 _CANNOT_NEST = b"-ERR '%b' cannot be inside another command\r\n"
@@ -40,8 +34,6 @@ READ_REPLY_TOO_LARGE = (
 POSTPONED = b"-TRYAGAIN earlier commands have used up this log entry: nothing was done; try again\r\n"
 """The reply to a command past the end of a budget, if the node cannot carry it over to a later entry."""
 _UNBOUNDED = 1 << 62
-_GET = frozenset({b"GET", b"get"})
-_name_of = itemgetter(0)
 
 INTERNAL_ERROR = (
     b"-ERR this command failed in a way nobody expected, and may have been carried out in part\r\n"
@@ -87,12 +79,6 @@ _NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {
     ARRIVE,
     DEPART,
 }
-_NESTABLE_WRITES = {
-    name: entry
-    for name, entry in LOG_DISPATCH.items()
-    if entry[3] and name.upper() not in _NON_NESTABLE_COMMANDS
-}
-"""Write commands that may be nested in EXEC or CLIENT ONCE."""
 
 
 def execute_batch(
@@ -102,23 +88,9 @@ def execute_batch(
     spends the log entry's budget.
     """
     is_watched = ctx.changes.enabled
-    if len(commands) >= MIN_RUN_COMMANDS and not is_watched:
-        commands = _execute_run(ctx, commands, answers, failed)
-        if ctx.is_budget_spent:
-            return
     for args in commands:
         try:
-            apply = _HANDLERS_BY_LENGTH[args[0]][len(args)]
-        except LookupError:
-            apply = execute
-        if apply is _set_without_options and not is_watched:
-            ctx.put_string(args[1], args[2])
-            answers.append(OK)
-            continue
-        try:
-            answer = apply(ctx, args)
-        except CommandError as error:
-            answer = replies.error(error.text)
+            answer = execute(ctx, args)
         except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all
             answer = failed(args, error)
         ctx.reply_budget -= len(answer)
@@ -129,36 +101,12 @@ def execute_batch(
             return
 
 
-def _execute_run(
-    ctx: CommandContext, commands: Sequence[list[bytes]], answers: list[bytes], failed: FailureHandler
-) -> Sequence[list[bytes]]:
-    """Execute the commands that a run handler takes (see `comity.store.runs`), and return the rest."""
-    handler = run_handler(commands)
-    if handler is None:
-        return commands
-    done: list[bytes] = []
-    try:
-        for group in handler(ctx, commands[0][1], commands):
-            done += group  # An exception leaves the earlier replies in the list.
-            if ctx.is_budget_spent:  # A replica that reports changes has no runs, and stops here too.
-                break
-    except CommandError as error:
-        done.append(replies.error(error.text))
-    except Exception as error:  # noqa: BLE001 - an entry that stopped one replica would stop all
-        done.append(failed(commands[len(done)], error))
-    ctx.reply_budget -= sum(map(len, done))
-    answers += done
-    return commands[len(done) :]
-
-
 def read_all(
     ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
 ) -> list[bytes]:
     """Execute read commands and return their replies. Stop early once the reply bytes, plus a byte equivalent
     for each key scanned, reach the limit `left`.
     """
-    if len(commands) > 1 and set(map(len, commands)) == {2} and _GET.issuperset(map(_name_of, commands)):
-        return _get_all(ctx, commands, left, failed)
     answers: list[bytes] = []
     append = answers.append
     entry_of = READ_DISPATCH.get
@@ -180,31 +128,6 @@ def read_all(
     return answers
 
 
-def _get_all(
-    ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
-) -> list[bytes]:
-    """Do what `read_all` does if all commands are well-formed GETs. Cached strings need no handler call."""
-    answers = []
-    dirty, flushing, hot = ctx.dirty, ctx.flushing, ctx.hot
-    for name, key in commands:
-        data, _, expires_ms = dirty.get(key) or flushing.get(key) or hot.get(key, ABSENT)
-        if data.__class__ is bytes and (not expires_ms or expires_ms > ctx.now_ms):
-            answer = b"$%d\r\n%b\r\n" % (len(data), data)
-        else:
-            try:
-                answer = get(ctx, [name, key])
-            except CommandError as error:
-                answer = replies.error(error.text)
-            except Exception as error:  # noqa: BLE001 - one client's read is no reason to stop
-                answer = failed([name, key], error)
-            hot = ctx.hot  # Loading a key may start a new generation of the cache.
-        answers.append(answer)
-        left -= len(answer)
-        if left <= 0:
-            break
-    return answers
-
-
 def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute one command and return its reply, which may be an error.
 
@@ -222,7 +145,10 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise ValueError("an internal command has the wrong number of arguments")
         return _wrong_arity(args)
     if entry[3]:
-        return _call_handler(ctx, entry[0], args)
+        try:
+            return entry[0](ctx, args)
+        except CommandError as error:
+            return ctx.error_reply(error)
     if ctx.format >= WITH_WHOLE_REQUESTS:
         answer = _call_handler(ctx, entry[0], args)
         if len(answer) >= MIN_COUNTED_REPLY_BYTES:
@@ -240,28 +166,6 @@ def execute(ctx: CommandContext, args: list[bytes]) -> bytes:
     return answer
 
 
-def _set_without_options(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """Execute `SET key value`. `execute_batch` recognizes this handler, and usually takes a shorter way."""
-    return set_(ctx, args)
-
-
-@cache
-def _handlers_by_length(apply: Apply, min_args: int, max_args: int, writes: bool) -> tuple[Apply, ...]:
-    handlers = [
-        apply if writes and min_args <= count <= max_args else execute for count in range(_TABULATED_LENGTHS)
-    ]
-    if apply is set_:
-        handlers[3] = _set_without_options
-    return tuple(handlers)
-
-
-_TABULATED_LENGTHS = 24
-_HANDLERS_BY_LENGTH = {name: _handlers_by_length(*entry) for name, entry in LOG_DISPATCH.items()}
-"""The function that executes a logged command, by its name and then by its number of arguments. A well-formed
-write goes straight to its handler. `execute` takes all other commands, and those that the table lacks.
-"""
-
-
 def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes:
     try:
         return apply(ctx, args)
@@ -271,16 +175,9 @@ def _call_handler(ctx: CommandContext, apply: Apply, args: list[bytes]) -> bytes
 
 def execute_nested(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Execute a command nested in another. Reject EXEC, CLIENT and most internal commands."""
-    entry = _NESTABLE_WRITES.get(args[0]) if args else None
-    if entry is not None and entry[1] <= len(args) <= entry[2]:
-        try:
-            answer = entry[0](ctx, args)
-        except CommandError as error:
-            answer = ctx.error_reply(error)
-    elif args and args[0].upper() in _NON_NESTABLE_COMMANDS:
+    if args and args[0].upper() in _NON_NESTABLE_COMMANDS:
         return _CANNOT_NEST % args[0].lower()
-    else:
-        answer = execute(ctx, args)
+    answer = execute(ctx, args)
     if ctx.changes.enabled:
         ctx.changes.end_command(args)
     return answer

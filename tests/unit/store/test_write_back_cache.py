@@ -14,8 +14,10 @@ from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import StateError
+from comity.store.execution import INTERNAL_ERROR
 from comity.store.limits import StoreLimits
 from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import MIN_COMPACT_COMMANDS
 from comity.store.persistence.meta import decode_buckets, decode_meta, encode_buckets, encode_meta
 from comity.store.state.write_back_cache import ABOVE_ALL_HASHES
 
@@ -99,11 +101,12 @@ def test_entries_must_come_in_order() -> None:
             machine.apply(index, 1, b"")
 
 
-def test_broken_invariant_during_command_stops_the_replica() -> None:
+def test_broken_invariant_fails_a_handler_and_stops_the_replica_outside_one() -> None:
     replica = Replica(Log())
     replica.machine._context.hot = None  # type: ignore[assignment]
+    assert replica.run(words("SET k v")) == [INTERNAL_ERROR]
     with pytest.raises(AttributeError):
-        replica.run(words("SET k v"))
+        replica.run(*[words("SET k v")] * MIN_COMPACT_COMMANDS)
 
 
 def test_unknown_or_unreadable_state_format_is_rejected() -> None:

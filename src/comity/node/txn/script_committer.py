@@ -43,8 +43,7 @@ from comity.store.scripts.effects import Read, encode_effects, ignoring_deletion
 from comity.store.scripts.lua import (
     ScriptError,
 )
-from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS
-from comity.store.scripts.net_writes import net_writes
+from comity.store.scripts.net_writes import MIN_MERGED_COMMANDS, net_writes
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 
 LEADERLESS_UNSUPPORTED = (

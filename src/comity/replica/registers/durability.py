@@ -22,12 +22,10 @@ class DurabilityTracker:
     to disk. All puts of one event-loop iteration (a turn) form one write.
     """
 
-    __slots__ = ("_bulk_put", "cells", "dirty", "report", "synced", "written")
+    __slots__ = ("cells", "dirty", "report", "synced", "written")
 
     def __init__(self, cells: Cells, report: Report) -> None:
         self.cells = cells
-        self._bulk_put: Callable[[dict[bytes, bytes]], None] | None = getattr(cells, "put_all", None)
-        """The storage's method for many puts at once. The node's has one, but `Cells` does not require it."""
         self.report = report
         self.dirty = False
         """Whether a key was stored or deleted in the current event-loop iteration."""
@@ -55,13 +53,9 @@ class DurabilityTracker:
         self.dirty = True
 
     def put_all(self, values: dict[bytes, bytes]) -> None:
-        """Do what `put` does for each of `values`."""
-        if self._bulk_put is None:
-            for key, value in values.items():
-                self.put(key, value)
-        elif values:
-            self._bulk_put(values)
-            self.dirty = True
+        """Store each of `values` as part of the current event-loop iteration's write."""
+        for key, value in values.items():
+            self.put(key, value)
 
     @property
     def turn(self) -> int:

@@ -38,11 +38,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.scatter_gather.MAX_CONCURRENT_PARTS": (1,),
     "node.dispatch.batched_flush.BATCH_KEYS": (1,),
     "node.fast_path.leader.MAX_DELAYED_BYTES": (100,),
-    "store.runs.MIN_RUN_COMMANDS": (2,),
     "store.payloads.batches.MIN_COMPACT_COMMANDS": (2,),
-    "store.state.context.MAX_MULTI_PASS_KEYS": (2,),
-    "store.scripts.merged_pushes.MIN_MERGED_COMMANDS": (2,),
-    "store.scripts.merged_pushes.MIN_MERGED_PUSHES": (2,),
+    "store.scripts.net_writes.MIN_MERGED_COMMANDS": (2,),
     # Trees and caches
     "ReplicatedLimits.node_entries": (8, 128),
     "StoreLimits.cache_bytes": (1000,),

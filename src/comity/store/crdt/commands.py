@@ -355,10 +355,6 @@ class CrdtContext:
             self.made_deadline = True
         write(self.key_change, before, data, expires_ms)
 
-    def replace_string(self, key: bytes, cell: Cell, data: bytes) -> None:
-        """Do what `put` does, and keep the TTL in `cell`."""
-        self.put(key, data, cell[2])
-
     def delete(self, key: bytes) -> bool:
         """Remove all observed writes, and return True if the key existed."""
         existed = self.cell(key) is not None

@@ -30,8 +30,6 @@ the data.
 """
 MAX_BACKUP_TRACKING_BYTES = 32 << 20
 """The memory limit of `KeyedStore.keys_since_backup`."""
-MIN_BULK_PUTS = 4
-"""The number of values from which storing them at once is faster than one by one."""
 CLIENT = b"k"
 """The prefix that distinguishes client keys from the protocol's own keys."""
 
@@ -113,31 +111,8 @@ class KeyedStore:
             if self._backup_tracking_bytes > MAX_BACKUP_TRACKING_BYTES:
                 self.keys_since_backup = None
         self._turn_writes[key] = value
-        if value is None:
-            self._put(key, value)
-            return
-        self._turn_bytes += len(value)
-        cells = self._cells
-        old = cells.dirty.get(key, ABSENT)[0]
-        if old is not None:
-            # What `WriteBackCache.store` does for a dirty string. Nothing watches this cache's changes.
-            grown = len(value) - len(old)
-            cells.dirty_bytes += grown
-            cells.weight += grown
-            cells.dirty[key] = (value, self.applied + 1, 0)
-        elif cells.store(key, (value, self.applied + 1, 0))[0] is None:
-            self._key_count += 1
-
-    def put_all(self, values: dict[bytes, bytes]) -> None:
-        """Do what `put` does for each of `values`."""
-        if len(values) < MIN_BULK_PUTS or self.written_keys is not None or self.keys_since_backup is not None:
-            for key, value in values.items():
-                self.put(key, value)
-            return
-        self._turn_writes.update(values)
-        self._turn_bytes += sum(map(len, values.values()))
-        for key, value in self._cells.overwrite_strings(values.copy(), self.applied + 1):
-            self._put(key, value)
+        self._turn_bytes += len(value or b"")
+        self._put(key, value)
 
     @property
     def full(self) -> bool:

@@ -22,8 +22,6 @@ from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.scripts.listings import LISTING, is_listing_current
-from comity.store.scripts.merged_appends import execute_merging_appends
-from comity.store.scripts.merged_pushes import MIN_MERGED_COMMANDS, has_pushes, merge_pushes
 from comity.store.state.context import CommandContext
 
 Read = tuple[bytes, int, int]
@@ -144,12 +142,9 @@ def execute_as_of(
     if ctx.format >= WITH_LONG_SCRIPTS:
         ctx.limits = limits.for_checked_writes()
     try:
-        if len(commands) >= MIN_MERGED_COMMANDS and not ctx.changes.enabled:
-            execute_merging_appends(ctx, merge_pushes(commands) if has_pushes(commands) else commands)
-        else:
-            for each in commands:
-                ctx.reply_budget = 1
-                ctx.execute(ctx, each)
+        for each in commands:
+            ctx.reply_budget = 1
+            ctx.execute(ctx, each)
     finally:
         ctx.limits, ctx.format, ctx.inside_effects = limits, entry_format, False
     ctx.now_ms, ctx.reply_budget = now_ms, left

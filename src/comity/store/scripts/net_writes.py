@@ -17,6 +17,9 @@ from comity.store.scripts.overlay import Draft
 
 Commands = list[list[bytes]]
 
+MIN_MERGED_COMMANDS = 32
+"""Shorter lists of commands are not worth merging."""
+
 _name_of = itemgetter(0)
 
 

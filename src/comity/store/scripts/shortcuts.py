@@ -21,9 +21,9 @@ from xxhash import xxh3_64_intdigest
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
 from comity.store.scripts import list_shortcuts
 from comity.store.scripts.lua import EMPTY_ARRAY, MAX_DIRECT_ELEMENTS, OK_STATUS, Reply
-from comity.store.scripts.merged_appends import approximate_excess
 from comity.store.scripts.overlay import MAX_SHORTCUT_BYTES, UNCHANGED, Draft
 from comity.store.types.elements import HASH_BYTES, MAX_DIGITS, member_key
+from comity.store.types.streams.entries import NODE_ENTRIES
 from comity.store.types.streams.state import MAX_ID_PART, metadata_of
 from comity.store.values.tree import Tree
 from comity.store.values.value import HASH, SET, SORTED_SET, STREAM, Kind, Value
@@ -206,6 +206,14 @@ def _zrangebyscore(draft: Draft, args: list[bytes]) -> Reply | None:
 
 
 # -- streams
+
+
+def approximate_excess(length: int, added: int, max_length: int) -> int:
+    """Return how many entries `MAXLEN ~ max_length` removes from a stream that has had `added` entries in
+    total. `max_length` must be positive.
+    """
+    excess = length - max_length - (added - max_length) % NODE_ENTRIES
+    return excess if excess > 0 else 0  # noqa: FURB136 - `max` is slower
 
 
 class _Stream(msgspec.Struct):

@@ -12,7 +12,7 @@ from comity.store.compat import replies
 from comity.store.engines import Engine
 from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, Cell
 from comity.store.errors import CommandError, LimitError
-from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_STRING_BYTES
+from comity.store.limits import MAX_STRING_BYTES
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.state.ordered_index import OrderedIndex
@@ -52,14 +52,6 @@ Counters = tuple[int, int, int]
 """The work counters of a `CommandContext`: (random numbers drawn, bytes generated, keys and elements
 scanned).
 """
-
-MAX_MULTI_PASS_KEYS = 128
-"""`overwrite_strings` makes several passes over the records. With more keys than this, the records leave the
-CPU's cache between passes, and one loop in Python is faster.
-"""
-
-_NOT_CACHED: Cell = (NotImplemented, 0, 0)
-"""The result of a cache lookup for a key that may exist in the engine. `ABSENT` says that it does not."""
 
 
 class CommandContext(WriteBackCache):
@@ -343,29 +335,6 @@ class CommandContext(WriteBackCache):
             if expires_ms:
                 self.expiry.add(expires_ms, key)
 
-    def put_string(self, key: bytes, data: bytes) -> None:
-        """Do what `put` does for a string without an expiry time, while no changes are reported. Replacing
-        such a string that was written since the last flush takes fewer steps.
-        """
-        before, _, expires_ms = self.dirty.get(key, ABSENT)
-        if before.__class__ is not bytes or expires_ms:
-            self.put(key, data)
-            return
-        self.dirty[key] = (data, self.index, 0)
-        if grown := len(data) - len(before):
-            self.dirty_bytes += grown
-            self.weight += grown
-
-    def replace_string(self, key: bytes, cell: Cell, data: bytes) -> None:
-        """Do what `put` does for a string that replaces the unexpired one in `cell`, and keeps its TTL."""
-        if key not in self.dirty or self.changes.enabled:
-            self.put(key, data, cell[2])
-            return
-        self.dirty[key] = (data, self.index, cell[2])
-        if grown := len(data) - len(cell[0]):
-            self.dirty_bytes += grown
-            self.weight += grown
-
     def signal_ready(self, key: bytes) -> None:
         """Mark a key as changed, so that clients blocked on it retry."""
         if key in self.blocked_keys:
@@ -377,44 +346,12 @@ class CommandContext(WriteBackCache):
             self.rows.delete_value(value.rows.collection_id)
 
     def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Store plain strings. Equivalent to calling `put` for each pair in order, but faster."""
-        if self.changes.enabled:
-            for key, data in zip(keys, values, strict=True):
-                self.put(key, data)
-                self.changes.end_command([b"SET", key, data])
-        elif len(keys) > MAX_MULTI_PASS_KEYS:
-            self._put_in_one_pass(keys, values)
-        else:
-            for key, data in self.overwrite_strings(dict(zip(keys, values, strict=True)), self.index):
-                self.put(key, data)
-
-    def _put_in_one_pass(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        dirty, flushing, hot, index = self.dirty, self.flushing, self.hot, self.index
-        grown = dirtied = 0
-        created: list[bytes] = []
-        uncached = _NOT_CACHED if self.highest_evicted_hash or self.cold else ABSENT
+        """Execute `SET key value` for each pair, in order."""
+        put, is_watched = self.put, self.changes.enabled
         for key, data in zip(keys, values, strict=True):
-            cell = dirty.get(key)
-            old, _, expires_ms = cell or flushing.get(key) or hot.get(key, uncached)
-            if expires_ms or old.__class__ is not bytes:
-                if old is None and cell is None and self.ordered_index is None:
-                    created.append(key)
-                    dirty[key] = (data, index, 0)
-                    grown += len(data)
-                else:
-                    self.put(key, data)
-                continue
-            if cell is None:
-                dirtied += len(key) + len(old)
-            dirty[key] = (data, index, 0)
-            grown += len(data) - len(old)
-        if created:
-            self.created_keys.add_all(created)
-            self.keys += len(created)
-            self.weight += KEY_OVERHEAD_BYTES * len(created)
-            grown += sum(map(len, created))
-        self.dirty_bytes += dirtied + grown
-        self.weight += grown
+            put(key, data)
+            if is_watched:
+                self.changes.end_command([b"SET", key, data])
 
     def for_update(self, key: bytes, kind: Kind) -> Value:
         """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing
@@ -471,11 +408,6 @@ class CommandContext(WriteBackCache):
         self.dirty_bytes += size - value.size
         self.weight += value.weight - value.charged_weight
         value.size, value.charged_weight = size, value.weight
-
-    def is_saved(self, key: bytes, value: Value) -> bool:
-        """Return whether the log entry being applied has stored `value` at `key`."""
-        stored, index, _ = self.dirty.get(key, ABSENT)
-        return stored is value and index == self.index
 
     def _update_field_expiry_index(self, key: bytes, value: Value, first_ms: int) -> None:
         """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
@@ -552,9 +484,9 @@ class CommandContext(WriteBackCache):
 
     def _delete_expired(self, keys: list[bytes]) -> None:
         """Delete expired keys that have already been taken out of the expiry index."""
-        deletions, index, erase = self.last_deletion_by_bucket, self.index, self.erase
+        deletions, index = self.last_deletion_by_bucket, self.index
         for key in keys:
-            data = erase(key)[0]
+            data = self.store(key, ABSENT)[0]
             if data.__class__ is not bytes:
                 self._free_value(key, data)
                 if data.kind.may_be_empty:

@@ -12,8 +12,7 @@ from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from heapq import merge
-from itertools import chain, compress, filterfalse, islice, repeat
-from operator import add, itemgetter, not_
+from itertools import chain, filterfalse, islice
 from typing import Any
 
 from xxhash import xxh3_64_digest
@@ -30,8 +29,6 @@ LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
 """A record from the engine has an int object of its own for its log index. Written records share one."""
 
 ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
-
-_value_of, _expiry_of = itemgetter(0), itemgetter(2)
 
 
 class CreatedKeys:
@@ -50,12 +47,6 @@ class CreatedKeys:
         """Record a newly created key. Duplicates are allowed."""
         place = xxh3_64_digest(key) + key
         self._buckets[place[0]].append(place)
-
-    def add_all(self, keys: Sequence[bytes]) -> None:
-        """Do what `add` does for each key."""
-        buckets = self._buckets
-        for place in map(add, map(xxh3_64_digest, keys), keys):
-            buckets[place[0]].append(place)
 
     def hashed_keys(self) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in no particular order, possibly with duplicates."""
@@ -226,62 +217,6 @@ class WriteBackCache:
         if self.changes.enabled:
             self.changes.touch(key, old, cell)
         return old
-
-    def erase(self, key: bytes) -> Cell:
-        """Do what `store(key, ABSENT)` does for a key that exists, faster for a string."""
-        old = self.dirty.get(key)
-        cell = old or self.load(key)
-        if cell[0].__class__ is not bytes or self.changes.enabled:
-            return self.store(key, ABSENT)
-        self.dirty_bytes += len(key) if old is None else -len(cell[0])
-        self.weight -= KEY_OVERHEAD_BYTES + len(key) + len(cell[0])
-        self.dirty[key] = ABSENT
-        return cell
-
-    def overwrite_strings(self, strings: dict[bytes, bytes], index: int) -> list[tuple[bytes, bytes]]:
-        """Store those of `strings` that replace a dirty, flushing or hot string without an expiry time, all
-        at once and without reporting changes. `index` is the log index of the write. Remove the other pairs
-        from `strings`, and return them in order.
-        """
-        # Each lookup in a large dict misses the CPU's caches, so only clean keys are looked up again.
-        dirty = self.dirty
-        cells: list[Any] = list(map(dirty.get, strings))
-        clean: list[bytes] = []
-        clean_cells: list[Cell] = []
-        if not all(cells):
-            clean = list(compress(strings, map(not_, cells)))
-            clean_cells = list(map(self.flushing.get, clean, map(self.hot.get, clean, repeat(ABSENT))))
-            cells = [*filter(None, cells), *clean_cells]
-        old = list(map(_value_of, cells))
-        if any(map(_expiry_of, cells)) or set(map(type, old)) != {bytes}:
-            return self._overwrite_some_strings(strings, index, dict(zip(clean, clean_cells, strict=True)))
-        grown = sum(map(len, strings.values())) - sum(map(len, old))
-        self.dirty_bytes += grown
-        if clean:
-            self.dirty_bytes += sum(map(len, clean)) + sum(map(len, old[-len(clean) :]))
-        self.weight += grown
-        dirty.update(zip(strings, zip(strings.values(), repeat(index), repeat(0)), strict=True))
-        return []
-
-    def _overwrite_some_strings(
-        self, strings: dict[bytes, bytes], index: int, clean: dict[bytes, Cell]
-    ) -> list[tuple[bytes, bytes]]:
-        """Do what `overwrite_strings` does if some pairs are left over. `clean` has the records of the keys
-        that are not dirty.
-        """
-        cells: Any = map(clean.get, strings, map(self.dirty.get, strings))
-        others = [
-            item
-            for item, cell in zip(strings.items(), cells, strict=True)
-            if cell[0].__class__ is not bytes or cell[2]
-        ]
-        if len(others) == len(strings):
-            strings.clear()
-            return others
-        for key, _ in others:
-            del strings[key]
-        self.overwrite_strings(strings, index)
-        return others
 
     def rotate(self) -> None:
         """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the

@@ -144,19 +144,6 @@ def charge_returned_element(ctx: CommandContext, element: bytes) -> None:
         charge_returned_elements(ctx, (element,))
 
 
-def try_to_charge_returned(ctx: CommandContext, found: Sequence[bytes]) -> bool:
-    """Do what `charge_returned_element` does for each element. If that could reach a limit, count nothing and
-    return False.
-    """
-    limits = ctx.limits
-    total = ctx.generated_bytes + sum(map(len, found)) + MAX_OVERHEAD_BYTES * len(found)
-    visits = ctx.scanned_count + len(found)
-    if total > limits.answer_bytes or total > limits.made_per_entry or visits > limits.visited_per_entry:
-        return False
-    ctx.generated_bytes, ctx.scanned_count = total, visits
-    return True
-
-
 def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
     """Yield `found` as a single chunk for `strings_reply`."""
     yield found
@@ -245,7 +232,6 @@ def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: i
 _NUMBER = re.compile(rb"[+-]?(?:(?:\d+\.?\d*|\.\d+)(?:e[+-]?\d+)?|inf(?:inity)?)", re.IGNORECASE)
 _ZERO_OR_INFINITY = re.compile(rb"[+-]?(?:[0.]+(?:e.*)?|inf.*)", re.IGNORECASE)
 NOT_A_DOUBLE = b"ERR value is not a valid float"
-_MAX_FINITE_DIGITS = 308
 MAX_DIGITS = 4096
 """The length of the longest text that is parsed as a double."""
 
@@ -270,13 +256,6 @@ def parse_score(ctx: CommandContext, text: bytes, error_text: bytes = NOT_A_DOUB
     if ctx.format >= WITH_CORRECTED_REPLIES and not ctx.inside_effects:
         raise CommandError(error_text)
     return score
-
-
-def parse_scores(ctx: CommandContext, texts: Sequence[bytes]) -> list[float]:
-    """Do what `parse_score` does for each text, faster if all consist of digits."""
-    if b"".join(texts).isdigit() and all(texts) and max(map(len, texts)) <= _MAX_FINITE_DIGITS:
-        return list(map(float, texts))
-    return [parse_score(ctx, text) for text in texts]
 
 
 MAX_INTEGRAL_DOUBLE = 1 << 62

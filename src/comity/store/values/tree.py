@@ -17,7 +17,6 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate, chain, pairwise
-from operator import add
 from typing import Any, TypeVar
 
 from comity.store.values.journal import Action
@@ -137,32 +136,6 @@ class Tree:
         self.nodes.content_bytes += size
         return len(known) - before
 
-    def overwrite_leading(self, keys: Sequence[bytes], values: Sequence[Any]) -> list[Any]:
-        """Do what `put` does for the leading entries whose keys exist with a value of the same size, and
-        return their old values. An old value that equals the new one stays, so a zero keeps its sign.
-        """
-        rows = self.nodes.rows
-        found: list[Any] = []
-        root, dirty = self._writable_root(), rows.dirty
-        if rows.journals or not root.keys:
-            return found
-        is_sized = values[0].__class__ is bytes
-        for key, value in zip(keys, values, strict=True):
-            node = root
-            while node.counts is not None:
-                number = node.values[bisect_right(node.keys, key) - 1]
-                node = dirty.get(number) or rows.load_for_update(number)
-            at = bisect_right(node.keys, key) - 1
-            if node.keys[at] != key:  # If `at` is -1, the last key is higher too.
-                break
-            old = node.values[at]
-            if old != value:
-                if is_sized and len(old) != len(value):
-                    break
-                node.values[at] = value
-            found.append(old)
-        return found
-
     def append(self, key: bytes, value: bytes) -> int:
         """Do what `put` does, but without a search if the key is higher than all others. Return the new
         length.
@@ -195,20 +168,6 @@ class Tree:
             self._split(*self._writable_edge(left=False), len(keys) - 1)
         return length
 
-    def append_all(self, keys: list[bytes], values: list[bytes]) -> None:
-        """Do what `append` does for each entry, one leaf at a time. The keys must be in ascending order."""
-        sizes = list(map(add, map(len, keys), map(len, values)))
-        start = 0
-        while start < len(keys):
-            self.append(keys[start], values[start])  # This one may split the leaf.
-            start += 1
-            path, leaf = self._writable_edge(left=False)
-            if leaf.keys[-1] == keys[start - 1]:
-                stop = start + self._reserve(path, leaf, sizes, start)
-                leaf.keys += keys[start:stop]
-                leaf.values += values[start:stop]
-                start = stop
-
     def add(self, key: bytes) -> None:
         """Insert a key that is known to be new into a set."""
         node = self.root
@@ -232,38 +191,6 @@ class Tree:
         self.nodes.content_bytes += size
         if node.size > MAX_LEAF_BYTES or len(node.keys) > limit:
             self._split(*self._writable_leaf_for_key(key), bisect_left(node.keys, key))
-
-    def add_leading(self, keys: Sequence[bytes]) -> int:
-        """Do what `put` does for the leading keys that are new to a set, and return their number. A set that
-        is a single leaf takes none.
-        """
-        rows = self.nodes.rows
-        root, dirty, limit = self._writable_root(), rows.dirty, rows.leaf_entries
-        if rows.journals or root.counts is None:
-            return 0
-        before = root.subtree_entry_count
-        for key in keys:
-            node = root
-            while node.counts is not None:
-                at = bisect_right(node.keys, key) - 1
-                node.counts[at] += 1
-                node.subtree_entry_count += 1
-                node = dirty.get(node.values[at]) or rows.load_for_update(node.values[at])
-            known = node.keys
-            at = bisect_right(known, key)
-            if known[at - 1] == key:  # If `at` is 0, the last key is higher too.
-                self._adjust_counts(self._writable_leaf_for_key(key)[0], -1)
-                break
-            known.insert(at, key)
-            node.size += len(key)
-            if node.size > MAX_LEAF_BYTES or len(known) > limit:
-                self._split(*self._writable_leaf_for_key(key), at)
-                root = self.root
-        count = root.subtree_entry_count - before
-        size = sum(map(len, keys[:count]))
-        self.nodes.content_bytes += size
-        rows.dirty_bytes += ENTRY_BYTES * count + size
-        return count
 
     def move(self, old: bytes, new: bytes) -> None:
         """Replace the key `old` of a set with `new`, which has the same length and is known to be new.
@@ -488,22 +415,6 @@ class Tree:
         ):
             self._rebalance(*self._writable_edge(left))
         return entry
-
-    def pop_from_leaf(self, left: bool, limit: int, accepts: Callable[[list[bytes]], bool]) -> list[bytes]:
-        """Do what `pop` does for up to `limit` values of a sequence, as far as its outermost leaf gives them
-        without being merged in between. Return them outermost first, or none unless `accepts` allows them.
-        """
-        path, leaf = self._writable_edge(left)
-        length = count = len(leaf.values)
-        if path and self._may_merge(path[-1][0].counts or [], left):
-            count = max(1, length - self.nodes.rows.min_leaf_entries + 1)
-        count = min(count, limit)
-        start = 0 if left else length - count
-        found = leaf.values[start : start + count]
-        if not accepts(found):
-            return []
-        self._delete(path, leaf, start, start + count)
-        return found if left else found[::-1]
 
     def _may_merge(self, siblings: list[int], left: bool) -> bool:
         """Return False if the first or last leaf has a neighbour too full to merge with it. `siblings` are

@@ -114,37 +114,6 @@ def test_putting_several_entries_builds_the_same_nodes_as_single_insertions(inli
             assert short.state() == general.state()
 
 
-@pytest.mark.parametrize("inline_limit", [0, 4, 32])
-def test_edits_of_several_entries_build_the_same_nodes_as_single_ones(inline_limit, monkeypatch):
-    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
-    chooser = random.Random(inline_limit)
-    short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
-    for _ in range(150):
-        keys = [b"%d" % chooser.randrange(2000) for _ in range(8)]
-        added = short.set.add_leading(keys)
-        assert [None] * added + list(map(short.set.put, keys[added:])) == list(map(general.set.put, keys))
-
-        fields = [key[:2] for key in keys]
-        values = [chooser.randbytes(chooser.choice([5] * 20 + [90])) for _ in keys]
-        old = short.map.overwrite_leading(fields, values)
-        old += map(short.map.put, fields[len(old) :], values[len(old) :])
-        assert old == list(map(general.map.put, fields, values))
-
-        left = chooser.random() < 0.5
-        for each in (short, general):
-            each.sequence.extend(values, left=left)
-        left = chooser.random() < 0.5
-        assert short.sequence.pop_from_leaf(left, 20, lambda _: False) == []
-        popped = short.sequence.pop_from_leaf(left, 20, lambda _: True)
-        assert popped
-        assert popped == [general.sequence.pop(left, lambda *_: None, None) for _ in popped]
-
-        assert short.state() == general.state()
-        if chooser.random() < 0.1:
-            short.flush()
-            general.flush()
-
-
 @pytest.mark.parametrize("inline_limit", [0, 4, 16])
 def test_extending_builds_the_same_nodes_as_single_pushes(inline_limit, monkeypatch):
     monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)

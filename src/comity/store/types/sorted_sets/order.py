@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
-from operator import add, itemgetter, neg
+from operator import itemgetter
 from struct import Struct
 
 from comity.formats.resp import array
@@ -21,7 +20,6 @@ from comity.store.types.elements import (
     check_count,
     format_double,
     member_key,
-    member_keys,
     parse_double,
     strings_reply,
 )
@@ -55,11 +53,6 @@ def sortable_score(score: float, after: int = 0) -> bytes:
     return ((word ^ (_ALL_BITS if word & _SIGN else _SIGN)) + after).to_bytes(SCORE_BYTES, "big")
 
 
-def _sortable_scores(scores: Sequence[float]) -> Iterator[bytes]:
-    """Return the `sortable_score` of each score."""
-    return map(_double.pack, map(neg, scores)) if min(scores) > 0 else map(sortable_score, scores)
-
-
 def score_of(place: bytes) -> float:
     """Decode the score from a key of the score-ordered tree."""
     score: float
@@ -84,20 +77,6 @@ def put(value: Value, member: bytes, score: float) -> float | None:
         order.add(sortable_score(score) + member)
     elif old != score:
         order.move(sortable_score(old) + member, sortable_score(score) + member)
-    return old
-
-
-def rescore_leading(value: Value, members: Sequence[bytes], scores: Sequence[float]) -> list[float]:
-    """Set the scores of the leading members that exist, and return their previous scores. A zero keeps its
-    sign.
-    """
-    by_member, order = value.trees
-    old: list[float] = by_member.overwrite_leading(member_keys(members), scores)
-    if old:
-        old_places = map(add, _sortable_scores(old), members)
-        for old_place, place in zip(old_places, map(add, _sortable_scores(scores), members), strict=False):
-            if old_place != place:
-                order.move(old_place, place)
     return old
 
 

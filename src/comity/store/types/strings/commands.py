@@ -305,7 +305,7 @@ def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
         if not INTEGER_MIN <= total <= INTEGER_MAX:
             raise CommandError(OVERFLOW)
         text = b"%d" % total
-        ctx.replace_string(key, cell, text)
+        ctx.put(key, text, cell[2])
     return b":%b\r\n" % text
 
 

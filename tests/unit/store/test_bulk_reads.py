@@ -1,4 +1,4 @@
-"""Batches of SETs and of GETs give the same result as their commands one by one."""
+"""Batches of reads keep to the limits on replies and on the cache."""
 
 import random
 
@@ -8,61 +8,6 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
 from comity.store.limits import StoreLimits
 from comity.store.machine.state_machine import StateMachine
-
-KEYS = [b"k%d" % number for number in range(12)]
-
-
-def state(context):
-    cells = [context.cell(key) for key in KEYS]
-    strings = [cell for cell in cells if cell and isinstance(cell[0], bytes)]
-    return (
-        strings,
-        context.keys,
-        context.weight,
-        context.dirty_bytes,
-        context.expiry.count,
-        set(context.dirty),
-        set(context.created_keys.hashed_keys_from(b"\0")),
-    )
-
-
-@pytest.mark.parametrize("multi_pass_keys", [0, 128])
-def test_bulk_writes_and_reads_equal_single_ones_in_every_cache_state(monkeypatch, multi_pass_keys):
-    monkeypatch.setattr("comity.store.state.context.MAX_MULTI_PASS_KEYS", multi_pass_keys)
-    rng, jobs = random.Random(0), {}
-    machines = bulk, single = StateMachine(1, MemoryEngine()), StateMachine(1, MemoryEngine())
-    for step in range(1, 400):
-        key = rng.choice(KEYS)
-        other = rng.choice(
-            [
-                [b"DEL", key],
-                [b"SET", key, b"x", b"PX", b"2"],
-                [b"RPUSH", key, b"a"],
-                [b"GET", key],
-                [b"GET", key],
-            ]
-        )
-        keys = rng.choices(KEYS, k=rng.randrange(1, 8))
-        values = [b"v" * rng.randrange(5) for _ in keys]
-        cache_step = rng.randrange(8)
-        for machine in machines:
-            machine.context.index = machine.context.now_ms = step
-            execute(machine.context, other)
-            if cache_step == 0:
-                machine.advance(machine.applied + 1, 1)
-                jobs[machine] = machine.begin_flush()
-                jobs[machine].run()
-            elif cache_step == 1:
-                machine.context.rotate()
-        bulk.context.put_all(keys, values)
-        for key, value in zip(keys, values, strict=True):
-            single.context.put(key, value)
-        assert state(bulk.context) == state(single.context)
-        gets, protocol = [[b"GET", key] for key in KEYS], rng.choice((2, 3))
-        assert bulk.read(gets, protocol) == [single.read([get], protocol)[0] for get in gets]
-        if cache_step == 0:
-            for machine in machines:
-                machine.end_flush(jobs[machine])
 
 
 def test_bulk_reads_stop_at_the_limit_on_reply_bytes():
