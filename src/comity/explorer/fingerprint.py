@@ -13,11 +13,10 @@ import msgspec
 
 from comity.explorer.model import Unexplorable
 from comity.replica import CoreContext
-from comity.replica.logged import DebugTrail
-from comity.replica.registers.report import Report
+from comity.replica.report import DebugTrail
 
 ATOMIC_TYPES = frozenset({int, bool, float, str, bytes, type(None)})
-IGNORED_TYPES = (DebugTrail, Report, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
+IGNORED_TYPES = (DebugTrail, CoreContext, msgspec.msgpack.Encoder, msgspec.msgpack.Decoder)
 """Types whose contents are left out of fingerprints, because they are diagnostic or constant."""
 
 

@@ -8,12 +8,13 @@ from typing import Any, ClassVar
 
 from comity.replica.core import Core, CoreContext, Recovered
 from comity.replica.effects import NodeId, Outcome, Record, Reply, RequestId, SnapshotChunk, SnapshotRead
-from comity.replica.logged.durability import DebugTrail, DurabilityTracker
+from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.durable import DurableLog
 from comity.replica.logged.options import LogOptions
 from comity.replica.logged.recovery import LogRecovery, entry_records
 from comity.replica.logged.replicator import Replicator
 from comity.replica.logged.snapshots import IncomingSnapshot
+from comity.replica.report import Report
 
 Handler = Callable[[int, NodeId, Any], None]
 """A message handler, called with (now_ns, sender, message)."""
@@ -44,13 +45,12 @@ class LoggedCore(Core):
         """Whether this replica started with an empty disk, and so has never voted or acknowledged a leader's
         lease.
         """
-        self.history = DebugTrail(f"{self.protocol} replica {context.node} of {context.group}")
+        self.history = Report(self.protocol, context, f"{self.protocol.replace('-', '_')}.dropped")
+        self.drop, self.dropped = self.history.drop, self.history.dropped
         self.disk = DurabilityTracker(self.effects, self.history)
         self.log = self.log_type(replay.log, recovered.applied, replay.recorded[0], self.disk)
         self.recorded_base = replay.recorded
         """The highest compaction point (index, term) found in the WAL at startup."""
-        self.dropped: dict[str, int] = {}
-        """Messages dropped, by reason."""
 
     def hasten_commit_notice(self, now_ns: int) -> None:
         """Have the next `take` send the commit index, if the protocol is delaying that notice."""
@@ -68,12 +68,6 @@ class LoggedCore(Core):
     def reply(self, request: RequestId, outcome: Outcome) -> None:
         """Reply to a local request."""
         self.effects.reply.append(Reply(request, outcome))
-
-    def drop(self, sender: NodeId, message: Any, reason: str) -> None:
-        """Count and log an invalid message from a peer."""
-        self.dropped[reason] = self.dropped.get(reason, 0) + 1
-        event = f"{self.protocol.replace('-', '_')}.dropped"
-        self.context.note(event, sender=sender, message_type=type(message).__name__, reason=reason)
 
     def overload_reason(self, payload: bytes) -> str:
         """Return why `payload` must be rejected for backpressure, or "" if it fits.

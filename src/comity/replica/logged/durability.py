@@ -2,39 +2,11 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Any
 
 from comity.replica.effects import Effects, NodeId, Record, Send
-from comity.replica.errors import Contradiction, InvariantBroken
-
-HISTORY_EVENTS = 40
-"""The number of recent events that are attached to an invariant failure."""
-
-
-class DebugTrail:
-    """A ring buffer of a replica's recent events, attached to invariant failures."""
-
-    def __init__(self, owner: str) -> None:
-        self.owner = owner
-        """The replica's name in error messages."""
-        self.latest: deque[tuple[Any, ...]] = deque(maxlen=HISTORY_EVENTS)
-
-    def remember(self, *event: Any) -> None:
-        """Record an event for inclusion in invariant failures."""
-        self.latest.append(event)
-
-    def events(self) -> tuple[str, ...]:
-        """Return the recent events as text, oldest first."""
-        return tuple(" ".join(map(str, event)) for event in self.latest)
-
-    def broken(self, what: str) -> InvariantBroken:
-        """Return the exception for a violated invariant, with the recent events attached."""
-        return InvariantBroken(f"{self.owner}: {what}", self.events())
-
-    def contradicted(self, what: str) -> Contradiction:
-        """Return the exception for a message that conflicts with committed entries."""
-        return Contradiction(f"{self.owner}: {what}", self.events())
+from comity.replica.report import HISTORY_EVENTS as HISTORY_EVENTS  # noqa: PLC0414
+from comity.replica.report import DebugTrail as DebugTrail  # noqa: PLC0414
 
 
 class DurabilityTracker:

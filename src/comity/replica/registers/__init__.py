@@ -6,6 +6,6 @@ A `RegisterCore` implements a protocol's rules and owns components that never re
 
 from comity.replica.registers.core import Handler, RegisterCore
 from comity.replica.registers.durability import CLIENT, DurabilityTracker
-from comity.replica.registers.report import Report
+from comity.replica.report import Report
 
 __all__ = ["CLIENT", "DurabilityTracker", "Handler", "RegisterCore", "Report"]

@@ -11,7 +11,7 @@ from comity.replica.effects import Effects, NodeId, Outcome, Reply, RequestId
 from comity.replica.keyed import Cells, KeyedCore
 from comity.replica.registers.durability import DurabilityTracker
 from comity.replica.registers.future_view import FutureViewBuffer
-from comity.replica.registers.report import Report
+from comity.replica.report import Report
 
 Handler = Callable[[int, NodeId, Any], None]
 """A message handler, called with (now_ns, sender, message)."""

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.replica.errors import UnusableRecord
 from comity.replica.keyed import Cells
-from comity.replica.registers.report import Report
+from comity.replica.report import Report
 
 CLIENT = b"k"
 """The prefix under which client keys are stored."""
