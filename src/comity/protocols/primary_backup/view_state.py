@@ -41,6 +41,8 @@ class ViewState:
         self.node = node
         self.known_members = known
         self.disk = disk
+        self.role = OUTSIDE
+        """The role that this replica has taken up."""
         self.term = durable.reign
         """The primary's latest known term in this view."""
         self.required_joiners = durable.counted
@@ -87,8 +89,8 @@ class ViewState:
         """Return True if the term belongs to an epoch older than the current view's."""
         return epoch_of(term) < self.epoch
 
-    def role(self) -> Role:
-        """Return this replica's role in the view."""
+    def assigned_role(self) -> Role:
+        """Return the role that the view assigns to this replica."""
         if self.primary == self.node:
             # A primary that has used up its start counts must wait for a new epoch.
             return OUTSIDE if start_count_of(self.term) == MAX_START_COUNT else PRIMARY

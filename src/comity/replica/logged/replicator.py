@@ -125,6 +125,17 @@ class Replicator:
                 peer.catch_up_window.on_ack(now_ns - peer.sent_ns)
         return advanced
 
+    def on_received(self, peer: Progress, received: int) -> None:
+        """Handle a heartbeat's report that a follower has matched the log up to `received`.
+
+        An idle follower that reports less than it acknowledged has restarted. It has the entries, but cannot
+        commit them until a probe shows that they match our log.
+        """
+        peer.received = received
+        if received < peer.match and peer.state is REPLICATE and not peer.inflight:
+            peer.become_probe(peer.match + 1)
+            self.has_pending_sends = True
+
     def leave_probe(self, now_ns: int, peer: Progress) -> None:
         """Switch a follower to pipelining if its probe found a match or its snapshot was installed.
 

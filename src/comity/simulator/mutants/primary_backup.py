@@ -7,10 +7,12 @@ from functools import partial
 from typing import Any
 
 from comity.protocols.primary_backup import PrimaryBackupCore
+from comity.protocols.primary_backup.backup import Backup
 from comity.protocols.primary_backup.histories import IncomingHistory
 from comity.protocols.primary_backup.joining import Joining
 from comity.protocols.primary_backup.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from comity.protocols.primary_backup.options import LEASE
+from comity.protocols.primary_backup.primary import Primary
 from comity.protocols.primary_backup.records import hard_state_record
 from comity.protocols.primary_backup.terms import make_term
 from comity.protocols.primary_backup.view_state import ViewState
@@ -54,7 +56,7 @@ def confirm_old_epochs(self: PrimaryBackupCore, now_ns: int, sender: NodeId, mes
     return _admits(self, now_ns, sender, message)
 
 
-def match_of_majority(self: PrimaryBackupCore) -> int:
+def match_of_majority(self: Primary) -> int:
     """Commit at the median match index instead of the minimum."""
     matches = sorted(
         [self.own_match(), *(peer.match for peer in self.joining.required_backups)], reverse=True
@@ -72,7 +74,7 @@ def write_first_nodes(self: ViewState) -> None:
     self.disk.effects.write[-1] = hard_state_record(self.term, View(self.epoch, (1, 2, 3)), ())
 
 
-def has_whole_lease(self: PrimaryBackupCore, now_ns: int) -> bool:
+def has_whole_lease(self: Primary, now_ns: int) -> bool:
     """Use the full lease duration, with no margin for clock drift."""
     lasts = now_ns < self.rounds.sent_ns(self.confirmed_round()) + self.options.lease_ns
     return self.options.reads == LEASE and lasts
@@ -154,30 +156,28 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-ack-before-fsync",
         wrong="a backup acknowledges entries before they are durable",
         rule="every member stores a write before it is acknowledged (Alsberg & Day 1976)",
-        replacements=(
-            (PrimaryBackupCore, "acknowledge", lambda core, primary, reply: core.disk.send(primary, reply)),
-        ),
+        replacements=((Backup, "acknowledge", lambda self, primary, reply: self.disk.send(primary, reply)),),
         plan=plans.bounces,
     ),
     mutant(
         name="primary-backup-own-ack-before-fsync",
         wrong="a primary counts its own copy before it is durable",
         rule="every member stores a write before it is acknowledged (Alsberg & Day 1976)",
-        replacements=((PrimaryBackupCore, "own_match", lambda core: core.log.last),),
+        replacements=((Primary, "own_match", lambda primary: primary.log.last),),
         plan=plans.bounces,
     ),
     mutant(
         name="primary-backup-commits-alone",
         wrong="a synchronous primary acknowledges a write before its backups have it",
         rule="the write quorum is all members (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "quorum_match", PrimaryBackupCore.own_match),),
+        replacements=((Primary, "quorum_match", Primary.own_match),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-commits-with-majority",
         wrong="a synchronous primary acknowledges a write once a majority has it",
         rule="the write quorum is all members, so any can be promoted (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "quorum_match", match_of_majority),),
+        replacements=((Primary, "quorum_match", match_of_majority),),
         plan=plans.false_suspicions,
     ),
     mutant(
@@ -199,14 +199,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-reads-before-own-entry",
         wrong="a new primary serves reads before it has committed an entry",
         rule="a view is activated before it serves (Vertical Paxos, 2009)",
-        replacements=((PrimaryBackupCore, "may_serve_reads", always(True)),),
+        replacements=((Primary, "may_serve_reads", always(True)),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="primary-backup-reads-unconfirmed",
         wrong="a primary serves reads without checking whether it was deposed",
         rule="a read needs a round of all members, or a lease (PacificA, 2008)",
-        replacements=((PrimaryBackupCore, "can_read_locally", lambda core, now_ns: core.may_serve_reads()),),
+        replacements=((Primary, "can_read_locally", lambda primary, now_ns: primary.may_serve_reads()),),
         plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
         duration_ms=5_000,
         per_second=150,
@@ -215,7 +215,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-lease-ignores-drift",
         wrong="the lease does not allow for clock drift",
         rule="the primary's lease ends before the backups' grace period (PacificA, 2008)",
-        replacements=((PrimaryBackupCore, "has_lease", has_whole_lease),),
+        replacements=((Primary, "has_lease", has_whole_lease),),
         plan=plans.bad_clocks,
         duration_ms=5_000,
         per_second=150,
@@ -224,7 +224,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-breaks-its-promise",
         wrong="a new primary commits while the old one still holds a read lease",
         rule="a backup waits out the lease that it granted (PacificA, 2008)",
-        replacements=((PrimaryBackupCore, "commits_blocked_until_ns", always(LONG_AGO_NS)),),
+        replacements=((Primary, "commits_blocked_until_ns", always(LONG_AGO_NS)),),
         plan=plans.leases,
         duration_ms=5_000,
         per_second=150,
@@ -259,7 +259,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="primary-backup-loses-without-bound",
         wrong="an asynchronous primary accepts writes regardless of replication lag",
         rule="a failover loses no more writes than the configured limit",
-        replacements=((PrimaryBackupCore, "loss_limit_reason", always("")),),
+        replacements=((Primary, "loss_limit_reason", always("")),),
         plan=world(quick(), EXPULSIONS),
         trial="primary-backup-loss",
         duration_ms=5_000,
@@ -277,11 +277,7 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="a backup commits entries without checking that its log matches",
         rule="an entry is committed only when all members hold it (Vertical Paxos, 2009)",
         replacements=(
-            (
-                PrimaryBackupCore,
-                "matched_commit_index",
-                lambda core: min(core.reported_commit, core.log.last),
-            ),
+            (Backup, "matched_commit_index", lambda backup: min(backup.reported_commit, backup.log.last)),
         ),
         plan=plans.lossy_false_suspicions,
     ),

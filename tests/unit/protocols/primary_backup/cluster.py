@@ -36,7 +36,9 @@ class Group(logs.Cluster[PrimaryBackupCore]):
     def leads(self, node: Node) -> bool:
         """Return whether the node is the primary of the latest view."""
         core: PrimaryBackupCore = node.core
-        return node.alive and core.role is PRIMARY and core.view_state.view.epoch == self.latest.epoch
+        return (
+            node.alive and core.view_state.role is PRIMARY and core.view_state.view.epoch == self.latest.epoch
+        )
 
     def primary(self) -> int:
         """Return the primary of the latest view, or 0 if it has not taken over yet."""

@@ -187,7 +187,7 @@ class FaultRun:
             first = cluster.primary()
             if not first or (
                 len(candidates) > 1
-                and cluster[first].loss_tracker.exceeds_limit(cluster[first].loss_tracker.replicated_index)
+                and (losses := cluster[first].primary.loss_tracker).exceeds_limit(losses.replicated_index)
             ):
                 return
         if best:

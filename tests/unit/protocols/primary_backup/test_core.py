@@ -80,7 +80,7 @@ def outcome_of(group: Group, number: int, payload: bytes = b"a=1") -> Any:
 
 def test_view_assigns_primary_backup_and_outside_roles() -> None:
     group = idle_group()
-    assert [group[number].role for number in group.nodes] == [PRIMARY, BACKUP, BACKUP, OUTSIDE]
+    assert [group[number].view_state.role for number in group.nodes] == [PRIMARY, BACKUP, BACKUP, OUTSIDE]
     assert group[2].leader == 1
     assert group[2].members.voters == (1, 2, 3)
     assert outcome_of(group, 2) == Refused(REASON_NOT_LEADER, "not the primary", 1)
@@ -92,9 +92,9 @@ def test_view_assigns_primary_backup_and_outside_roles() -> None:
 def test_older_views_are_ignored_and_views_may_be_skipped() -> None:
     group = idle_group()
     group.deliver_view(2, View(7, (2, 3)))
-    assert (group[2].role, group[2].view_state.view.epoch) == (PRIMARY, 7)
+    assert (group[2].view_state.role, group[2].view_state.view.epoch) == (PRIMARY, 7)
     group.deliver_view(2, View(6, (3, 2)))
-    assert group[2].role is PRIMARY
+    assert group[2].view_state.role is PRIMARY
 
 
 def test_no_message_is_sent_until_view_is_durable() -> None:
@@ -139,7 +139,7 @@ def test_fenced_primary_serves_nothing_until_next_view() -> None:
     assert group[1].leader == 0
     assert outcome_of(group, 1).reason == REASON_NO_LEADER
     group.deliver_view(1, View(4, (1,)))
-    assert (group[1].role, group[1].leader) == (PRIMARY, 1)
+    assert (group[1].view_state.role, group[1].leader) == (PRIMARY, 1)
 
 
 NUMBERS: tuple[Any, ...] = (
@@ -215,7 +215,7 @@ def test_old_primary_truncates_uncommitted_suffix_on_rejoining() -> None:
     assert write_commits(group, 2)
     group.cut.clear()
     group.run(500 * MS)
-    assert group[1].role is JOINING
+    assert group[1].view_state.role is JOINING
     assert group.nodes[1].disk.state.commands == group.nodes[2].disk.state.commands
 
 
@@ -236,7 +236,7 @@ def test_read_batch_is_confirmed_by_every_member_in_one_round() -> None:
     group = idle_group()
     assert write_commits(group, 1)
     group.run(50 * MS)
-    rounds = group[1].rounds.round
+    rounds = group[1].primary.rounds.round
     answers: list[Any] = []
 
     def read_five(core: PrimaryBackupCore, now_ns: int) -> None:
@@ -247,7 +247,7 @@ def test_read_batch_is_confirmed_by_every_member_in_one_round() -> None:
     group.notify(group.nodes[1], 0, read_five)
     group.run(20 * MS)
     assert len(answers) == 5
-    assert group[1].rounds.round == rounds + 1
+    assert group[1].primary.rounds.round == rounds + 1
     group.isolate(3)
     request = group.read(1, b"a")
     group.run(300 * MS)
@@ -268,10 +268,10 @@ def test_backup_read_goes_through_primary_and_times_out() -> None:
 
 def test_single_member_view_reads_without_heartbeat_round() -> None:
     group = idle_group(view=View(1, (1,)))
-    rounds = group[1].rounds.round
+    rounds = group[1].primary.rounds.round
     request = group.read(1, b"a")
     assert request not in group.nodes[1].waiting
-    assert group[1].rounds.round == rounds
+    assert group[1].primary.rounds.round == rounds
 
 
 def test_lease_reads_need_no_round_until_lease_expires() -> None:
@@ -292,7 +292,7 @@ def test_new_primary_commits_only_after_old_lease_expires() -> None:
     group.isolate(1)
     group.change((2, 3), spread_ns=0)
     group.run(100 * MS)
-    assert group[2].role is PRIMARY
+    assert group[2].view_state.role is PRIMARY
     assert not write_commits(group, 2, 150 * MS)
     assert write_commits(group, 2, 400 * MS)
 
