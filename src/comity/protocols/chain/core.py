@@ -1,10 +1,11 @@
-"""The state machine of one replica in a chain. README.md maps the rules of the papers to methods."""
+"""One replica in a chain: its views, and the flow of entries. README.md maps the papers' rules."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from comity.protocols.chain.commits import Commits
 from comity.protocols.chain.leases import Leases
 from comity.protocols.chain.messages import (
     Append,
@@ -16,12 +17,11 @@ from comity.protocols.chain.messages import (
     SnapshotReply,
 )
 from comity.protocols.chain.options import ChainOptions
-from comity.protocols.chain.position import OUT, Chain, invalid_view_reason, position_of
-from comity.protocols.chain.reads import VersionQueries
+from comity.protocols.chain.position import Chain, invalid_view_reason, position_of
+from comity.protocols.chain.reads import Reads
 from comity.protocols.chain.records import counted_record, recover, view_record
 from comity.replica import (
     NEVER,
-    REASON_NO_LEADER,
     REASON_NOT_LEADER,
     REASON_OVERLOADED,
     Accepted,
@@ -29,7 +29,6 @@ from comity.replica import (
     Effects,
     Members,
     NodeId,
-    ReadAt,
     Record,
     Recovered,
     Refused,
@@ -39,7 +38,6 @@ from comity.replica import (
 from comity.replica.logged import (
     COMMAND,
     NOOP,
-    REPLICATE,
     Entry,
     Handler,
     IncomingSnapshot,
@@ -65,43 +63,20 @@ class ChainCore(LoggedCore):
         durable = recover(recovered)
         super().__init__(context, recovered, durable.replay)
         self.options = options
-        self.chain = Chain(context.node, context.members.known, self.disk)
-        self.chain.set_view(durable.view)
-        self.chain.require_for_commits(durable.counted)
-        self.log.matched = self.recovered_match()
+        self.chain = Chain(context.node, context.members.known, durable, self.disk)
         self.leases = Leases(context, options, self.chain, self.log, self.fresh)
-        self.queries = VersionQueries(self.chain, options, context.stream("chain.reads").word() >> 3)
-        """The reads that are waiting for other replicas to confirm a read index."""
-        self.followers = Replicator(
-            context.node, self.log, options, Append, InstallSnapshot, options.silent_ns
-        )
+        self.followers = Replicator(self.node, self.log, options, Append, InstallSnapshot, options.silent_ns)
         """The replication of the log to this replica's successors."""
         self.incoming = IncomingSnapshot(self.disk, SnapshotReply)
         """The snapshot being received from the predecessor, if any."""
-        self.reported_commit = 0
-        """The highest commit index that peers have reported. Its entries may not be matched or
-        durable here.
-        """
-        self.acknowledgement_due = False
-        """Whether to send the predecessor an AppendReply at the end of this turn."""
-        self.deferred_peer_queries: dict[NodeId, int] = {}
-        """Tail only: the ID of each peer's version query that waits until the commit index is known."""
-        self.min_commit = 0
-        """Tail only: the highest index that this replica may have reported as committed before a restart."""
-        self.reported_caught_up: tuple[NodeId, ...] = ()
-        """The joining nodes that the tail reports to the metadata group as caught up. They are durably
-        recorded as required for commits.
-        """
-        self.unreported_caught_up: dict[NodeId, int] = {}
-        """The joining nodes not yet reported as caught up, each with the number of WAL records that must be
-        durable first.
-        """
+        self.commits = Commits(self.chain, self.followers, self.incoming)
+        self.reads = Reads(self.commits, self.leases, self.history)
         self.handlers: dict[type, Handler] = {
             Append: self.on_append,
             AppendReply: self.on_append_reply,
             Heartbeat: self.on_heartbeat,
-            ReadIndex: self.on_read_index,
-            ReadIndexReply: self.on_read_index_reply,
+            ReadIndex: self.reads.on_read_index,
+            ReadIndexReply: self.reads.on_read_index_reply,
             InstallSnapshot: self.on_install_snapshot,
             SnapshotReply: self.on_snapshot_reply,
         }
@@ -116,8 +91,8 @@ class ChainCore(LoggedCore):
             log.write_base()
         self.history.remember("start", now_ns, chain.epoch, log.base, log.commit, log.last)
         if chain.epoch:
-            self.min_commit = log.last if self.has_epoch_entry() else 0
-            self.reported_caught_up = chain.required_joiners if chain.position.is_tail else ()
+            self.commits.min_commit = log.last if self.commits.has_epoch_entry() else 0
+            chain.reported_caught_up = chain.required_joiners if chain.position.is_tail else ()
             self.assume_role(now_ns)
         self.view(now_ns, self.context.view)
 
@@ -134,13 +109,10 @@ class ChainCore(LoggedCore):
         self.history.remember("view", now_ns, view.epoch, view.nodes, view.joining)
         self.leases.fence_ns = max(self.leases.fence_ns, self.leases.fence_for(now_ns, view))
         self.chain.adopt(view)
-        self.reported_caught_up, self.min_commit = (), 0
-        self.unreported_caught_up.clear()
-        self.deferred_peer_queries.clear()
-        self.log.matched = self.recovered_match()
+        self.commits.begin_epoch()
         self.leases.begin_epoch()
         self.assume_role(now_ns)
-        self.queries.on_view_change(now_ns)
+        self.reads.on_view_change(now_ns)
 
     def assume_role(self, now_ns: int) -> None:
         """Start the role that the view assigns, and probe the successors from scratch."""
@@ -149,11 +121,11 @@ class ChainCore(LoggedCore):
             self.log.matched = self.log.last
         self.followers.clear()
         self.followers.term = self.chain.epoch
-        self.followers.set_followers(now_ns, place.successors, self.own_match() + 1)
+        self.followers.set_followers(now_ns, place.successors, self.commits.own_match() + 1)
         self.open_epoch()
         self.leases.renew()
         self.leases.deadline_ns = now_ns if place.others else NEVER
-        self.acknowledgement_due = True
+        self.commits.acknowledgement_due = True
 
     def wake(self, now_ns: int) -> None:
         """Handle the heartbeat, read-retry and lease-fence timers."""
@@ -161,9 +133,9 @@ class ChainCore(LoggedCore):
         if now_ns >= leases.deadline_ns:
             leases.send_heartbeat(now_ns)
             if not leases.fenced(now_ns):
-                self.followers.retransmit(now_ns, self.own_match())
-        if now_ns >= self.queries.retry_ns:
-            self.queries.on_timer(now_ns)
+                self.followers.retransmit(now_ns, self.commits.own_match())
+        if now_ns >= self.reads.retry_ns:
+            self.reads.on_timer(now_ns)
             self.followers.has_pending_sends = True
         if now_ns >= leases.fence_ns > leases.fence_seen_ns:
             leases.fence_seen_ns = leases.fence_ns
@@ -174,7 +146,7 @@ class ChainCore(LoggedCore):
         """The earliest deadline among the active timers."""
         leases = self.leases
         fenced = leases.fence_ns > leases.fence_seen_ns and self.chain.position.in_chain
-        return min(leases.deadline_ns, self.queries.retry_ns, leases.fence_ns if fenced else NEVER)
+        return min(leases.deadline_ns, self.reads.retry_ns, leases.fence_ns if fenced else NEVER)
 
     def take(self, now_ns: int) -> Effects:
         """Send the messages batched during this turn and return the turn's effects."""
@@ -211,24 +183,24 @@ class ChainCore(LoggedCore):
 
     def persisted(self, now_ns: int, records: int) -> None:
         """Advance the durable index, so that the new entries can be acknowledged and forwarded."""
-        before = self.own_match()
+        before = self.commits.own_match()
         self.log.persisted(records)
-        if self.own_match() > before:
-            self.acknowledgement_due = True
-        self.follow_commit()
-        self.report_caught_up()
+        if self.commits.own_match() > before:
+            self.commits.acknowledgement_due = True
+        self.commits.follow_commit()
+        self.chain.report_caught_up()
         self.followers.has_pending_sends = True
 
     def end_turn(self, now_ns: int) -> None:
         """Commit, forward entries to the successors, acknowledge to the predecessor, and process reads."""
-        if self.chain.position.is_tail:
-            self.advance_commit(now_ns)
-        if not self.leases.fenced(now_ns):
+        if not self.leases.fenced(now_ns):  # Otherwise a removed node may still hold a lease.
+            if self.chain.position.is_tail:
+                self.commits.advance_commit()
             self.followers.replicate(now_ns, self.forward_limit())
-        if self.acknowledgement_due:
-            self.acknowledge()
-        self.send_query(now_ns)
-        self.answer_peer_queries()
+        if self.commits.acknowledgement_due:
+            self.commits.acknowledge()
+        self.reads.send_query(now_ns)
+        self.reads.answer_peer_queries()
         self.followers.has_pending_sends = False
 
     # -- the head
@@ -252,7 +224,7 @@ class ChainCore(LoggedCore):
 
         Any replica that holds this entry also holds everything committed in earlier epochs.
         """
-        if self.chain.position.is_head and not self.has_epoch_entry() and not self.incoming.installing:
+        if self.chain.position.is_head and not (self.commits.has_epoch_entry() or self.incoming.installing):
             self.append(NOOP, b"")
 
     def append(self, kind: int, payload: bytes) -> None:
@@ -265,31 +237,11 @@ class ChainCore(LoggedCore):
         self.log.matched = self.log.last
         self.followers.has_pending_sends = True
 
-    # -- log positions
-
-    def has_epoch_entry(self) -> bool:
-        """Return True if the log has an entry of the current epoch, and thus all earlier epochs' commits."""
-        return self.chain.epoch > 0 and self.log.last_term == self.chain.epoch
-
-    def recovered_match(self) -> int:
-        """Return the index up to which the log is known to match the head's, after a restart or view change.
-
-        Entries of the current epoch were accepted only after a match. Without any, only committed ones count.
-        """
-        return self.log.last if self.has_epoch_entry() else self.log.commit
-
-    def own_match(self) -> int:
-        """Return the highest index that is durable here and known to match the head's log.
-
-        Nothing beyond it is acknowledged, forwarded or committed.
-        """
-        return min(self.log.matched, self.log.durable)
+    # -- down the chain
 
     def forward_limit(self) -> int:
         """Return the highest index that may be forwarded to a successor."""
-        return self.own_match()
-
-    # -- down the chain
+        return self.commits.own_match()
 
     def on_append(self, now_ns: int, sender: NodeId, message: Append) -> None:
         """Accept entries from the predecessor. They are already durable on every upstream node."""
@@ -302,23 +254,15 @@ class ChainCore(LoggedCore):
             return
         elif not log.holds(previous, message.previous_term):
             hint = log.hint(previous, message.previous_term)
-            self.disk.send(
-                sender, AppendReply(self.chain.epoch, self.own_match(), log.commit, previous, *hint)
-            )
+            reply = AppendReply(self.chain.epoch, self.commits.own_match(), log.commit, previous, *hint)
+            self.disk.send(sender, reply)
         else:
             log.take_over(previous, message.entries)
             log.matched = max(log.matched, previous + len(message.entries))
             self.followers.has_pending_sends = True
             if log.matched <= log.durable:
-                self.acknowledgement_due = True  # Otherwise `persisted` acknowledges them.
-            self.learn_commit(message.commit)
-
-    def acknowledge(self) -> None:
-        """Send the predecessor this replica's match and commit indexes."""
-        self.acknowledgement_due = False
-        if predecessor := self.chain.position.predecessor:
-            reply = AppendReply(self.chain.epoch, self.own_match(), self.log.commit)
-            self.disk.send(predecessor, reply)
+                self.commits.acknowledgement_due = True  # Otherwise `persisted` acknowledges them.
+            self.commits.learn_commit(message.commit)
 
     def successor_progress(self, now_ns: int, sender: NodeId, message: Any) -> Progress | None:
         """Return the sender's progress and record the contact, or drop the message if not from a
@@ -340,52 +284,16 @@ class ChainCore(LoggedCore):
             self.drop(sender, message, "beyond the log")
             return
         if message.commit > self.log.commit:
-            self.learn_commit(message.commit)
+            self.commits.learn_commit(message.commit)
         if message.rejected:
             self.followers.on_append_rejected(peer, message.rejected, message.hint_index, message.hint_term)
         if self.followers.on_ack(now_ns, peer, message.match):
             self.followers.has_pending_sends = True
-        if (
-            self.chain.position.is_tail
-            and sender not in self.chain.required_joiners
-            and self.may_require_for_commits(now_ns, peer)
-        ):
-            self.require_for_commits(now_ns, sender)
-
-    # -- commitment
-
-    def committable_index(self) -> int:
-        """Return the highest index that is durable here and on all joining nodes required for commits.
-
-        On the tail, such an index is durable on the whole chain.
-        """
-        progress = self.followers.progress
-        matches = [progress[node].match if node in progress else 0 for node in self.chain.required_joiners]
-        return min([self.own_match(), *matches])
-
-    def advance_commit(self, now_ns: int) -> None:
-        """Tail only: advance the commit index, unless a removed node may still hold a lease."""
-        if self.leases.fenced(now_ns) or self.incoming.installing or not self.disk.hard_state_durable():
-            return
-        index = self.committable_index()
-        if index > self.log.commit:
-            self.commit_to(index)
-
-    def commit_to(self, index: int) -> None:
-        """Commit up to `index`, and schedule an acknowledgement that carries it up the chain."""
-        self.log.commit_to(index)
-        self.followers.has_pending_sends = self.acknowledgement_due = True
-
-    def learn_commit(self, index: int) -> None:
-        """Adopt a peer's commit index, capped at the end of our log, and commit as far as possible."""
-        self.reported_commit = max(self.reported_commit, min(index, self.log.last))
-        self.follow_commit()
-
-    def follow_commit(self) -> None:
-        """Commit up to the reported commit index, as far as the log is matched and durable here."""
-        index = min(self.reported_commit, self.own_match())
-        if index > self.log.commit and not self.incoming.installing:
-            self.commit_to(index)
+        is_uncounted = self.chain.position.is_tail and sender not in self.chain.required_joiners
+        if is_uncounted and self.may_require_for_commits(now_ns, peer):
+            self.chain.count_joiner(sender)
+            self.leases.renew()
+            self.history.remember("count", now_ns, sender)
 
     # -- joining at the tail
 
@@ -396,139 +304,22 @@ class ChainCore(LoggedCore):
         Always False while a removed node may hold a lease, or while this tail's commit index may be out of
         date.
         """
-        return not self.leases.fenced(now_ns) and self.knows_commit() and peer.match >= self.log.commit
-
-    def require_for_commits(self, now_ns: int, node: NodeId) -> None:
-        """Make all further commits in this epoch wait for the joining `node`, and persist that decision."""
-        self.chain.require_for_commits((node,))
-        self.chain.write_required_joiners()
-        self.unreported_caught_up[node] = self.disk.written
-        self.leases.renew()
-        self.history.remember("count", now_ns, node)
-
-    def report_caught_up(self) -> None:
-        """Report joining nodes as caught up once the WAL record that requires them for commits is durable."""
-        for node, written in list(self.unreported_caught_up.items()):
-            if written <= self.disk.synced:
-                del self.unreported_caught_up[node]
-                done = {*self.reported_caught_up, node}
-                self.reported_caught_up = tuple(
-                    other for other in self.chain.required_joiners if other in done
-                )
+        return (
+            not self.leases.fenced(now_ns) and self.commits.knows_commit() and peer.match >= self.log.commit
+        )
 
     @property
     def caught_up(self) -> tuple[NodeId, ...]:
         """The joining nodes that have every committed entry, and whose acknowledgement every further commit
         waits for.
         """
-        return self.reported_caught_up
+        return self.chain.reported_caught_up
 
-    # -- reads, at any replica (CRAQ 2.3)
+    # -- reads and heartbeats
 
     def read(self, now_ns: int, request: RequestId) -> None:
-        """Reply with an index at which a local read is linearizable, querying other replicas first
-        if needed.
-        """
-        waiting = len(self.queries.waiting)
-        if self.chain.position.role is OUT:
-            self.reply(request, Refused(REASON_NO_LEADER, "this node is not an active member of the chain"))
-        elif (clean := self.can_read_locally()) and self.has_lease(now_ns):
-            self.queries.clean_read_count += 1
-            self.reply(request, ReadAt(self.log.commit))
-        elif waiting >= self.options.max_waiting_reads:
-            self.reply(
-                request, Refused(REASON_OVERLOADED, f"{waiting} reads are waiting for the tail of the chain")
-            )
-        else:
-            self.queries.enqueue_read(now_ns, request, clean)
-            self.followers.has_pending_sends = True
-
-    def has_lease(self, now_ns: int) -> bool:
-        """Return True if this replica holds a lease, which proves that it is still in the chain."""
-        return self.leases.is_valid(now_ns)
-
-    def is_clean(self) -> bool:
-        """Return True if the log has no uncommitted (dirty) entries (CRAQ 2.3).
-
-        Unlike CRAQ this is not per key: every entry advances the store's clock, which may expire any key.
-        """
-        return self.log.commit == self.log.last
-
-    def knows_commit(self) -> bool:
-        """Return True if this is the tail and its commit index covers everything ever committed.
-
-        The index must be in this epoch, and no lower than any that the tail may have reported before a
-        restart.
-        """
-        commit = self.log.commit
-        return (
-            self.chain.position.is_tail
-            and commit >= self.min_commit
-            and self.log.term(commit) == self.chain.epoch
-        )
-
-    def can_read_locally(self) -> bool:
-        """Return True if this replica's commit index is up to date, provided that its view is still
-        current.
-        """
-        if not self.chain.position.in_chain or self.incoming.installing:
-            return False
-        return (self.has_epoch_entry() and self.is_clean()) or self.knows_commit()
-
-    def send_query(self, now_ns: int) -> None:
-        """Send one version query for all waiting reads.
-
-        Nothing is sent while a query is in flight, or while this is a tail that does not know the commit
-        index.
-        """
-        queries = self.queries
-        if (
-            queries.waiting
-            and not queries.inflight
-            and (not self.chain.position.is_tail or self.knows_commit())
-        ):
-            queries.start_query(now_ns, everyone=not self.has_lease(now_ns))
-            self.complete_reads(now_ns)
-
-    def on_read_index_reply(self, now_ns: int, sender: NodeId, message: ReadIndexReply) -> None:
-        """Record a peer's confirmation of the epoch. The tail's reply also carries the commit index."""
-        queries = self.queries
-        if (
-            not queries.inflight
-            or message.number != queries.query_id
-            or sender not in queries.replied_by_node
-        ):
-            return
-        if not set(message.counted) <= set(self.chain.view.joining):
-            self.drop(sender, message, "counts who does not join")
-            return
-        queries.on_reply(sender, message)
-        if sender == self.chain.position.tail:
-            self.learn_commit(message.index)
-        self.complete_reads(now_ns)
-
-    def complete_reads(self, now_ns: int) -> None:
-        """Answer the in-flight reads once every queried node has replied."""
-        if self.queries.all_replied:
-            alone = self.chain.position.is_tail or self.can_read_locally()
-            self.queries.complete(now_ns, self.log.commit if alone else self.queries.tail_commit_index)
-            self.followers.has_pending_sends = self.followers.has_pending_sends or bool(self.queries.waiting)
-
-    def on_read_index(self, now_ns: int, sender: NodeId, message: ReadIndex) -> None:
-        """Confirm the epoch to a peer. The tail defers its reply until it knows the commit index."""
-        if self.chain.position.is_tail:
-            self.deferred_peer_queries[sender] = message.number
-            self.followers.has_pending_sends = True
-        else:
-            self.disk.send(sender, ReadIndexReply(self.chain.epoch, message.number, 0))
-
-    def answer_peer_queries(self) -> None:
-        """Tail only: answer the deferred version queries, if the commit index is known."""
-        if self.deferred_peer_queries and self.knows_commit():
-            for node, number in self.deferred_peer_queries.items():
-                reply = ReadIndexReply(self.chain.epoch, number, self.log.commit, self.chain.required_joiners)
-                self.disk.send(node, reply)
-            self.deferred_peer_queries.clear()
+        """Request an index at which a local read is linearizable."""
+        self.reads.read(now_ns, request)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Process a peer's heartbeat: its lease grant, log position and commit index."""
@@ -540,12 +331,9 @@ class ChainCore(LoggedCore):
         self.leases.on_heartbeat(now_ns, sender, message)
         if (peer := self.followers.progress.get(sender)) is not None:
             peer.last_contact_ns = now_ns
-            peer.received = min(message.received, self.log.last)
-            if peer.received < peer.match and peer.state is REPLICATE and not peer.inflight:
-                peer.become_probe(peer.match + 1)  # The successor restarted or lost acknowledged entries.
-                self.followers.has_pending_sends = True
+            self.followers.on_received(peer, min(message.received, self.log.last))
         if message.commit > self.log.commit:
-            self.learn_commit(message.commit)
+            self.commits.learn_commit(message.commit)
 
     # -- snapshots
 
@@ -556,7 +344,7 @@ class ChainCore(LoggedCore):
         elif reason := flaw_of_snapshot(message):
             self.drop(sender, message, reason)
         elif message.index <= self.log.commit:
-            self.acknowledgement_due = self.followers.has_pending_sends = True
+            self.commits.acknowledgement_due = self.followers.has_pending_sends = True
         else:
             self.incoming.stage(now_ns, sender, message)
 
@@ -572,8 +360,8 @@ class ChainCore(LoggedCore):
         log.install(index, self.incoming.on_installed(index).term)
         log.matched = max(log.matched, index)
         log.write_base()
-        self.acknowledgement_due = self.followers.has_pending_sends = True
-        self.follow_commit()
+        self.commits.acknowledgement_due = self.followers.has_pending_sends = True
+        self.commits.follow_commit()
         self.open_epoch()
 
     def on_snapshot_reply(self, now_ns: int, sender: NodeId, message: SnapshotReply) -> None:
@@ -614,7 +402,7 @@ class ChainCore(LoggedCore):
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's role, view, log positions and read counters for status reports."""
-        chain, log, queries = self.chain, self.log, self.queries
+        chain, log, reads = self.chain, self.log, self.reads
         return {
             "role": chain.position.role.name.lower(),
             "term": chain.epoch,
@@ -622,12 +410,12 @@ class ChainCore(LoggedCore):
             "chain": list(chain.view.nodes),
             "joining": list(chain.view.joining),
             "counted": list(chain.required_joiners),
-            "caught_up": list(self.reported_caught_up),
+            "caught_up": list(chain.reported_caught_up),
             "matched": log.matched,
             "dirty": log.last - log.commit,
-            "reads_clean": queries.clean_read_count,
-            "reads_dirty": queries.dirty_read_count,
-            "reads_waiting": len(queries.inflight) + len(queries.waiting),
+            "reads_clean": reads.clean_read_count,
+            "reads_dirty": reads.dirty_read_count,
+            "reads_waiting": len(reads.inflight) + len(reads.waiting),
             "members": {"voters": list(self.members.voters), "learners": list(self.members.learners)},
             **super().status(),
         }
@@ -635,31 +423,18 @@ class ChainCore(LoggedCore):
     def find_violation(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""
         chain, log, place = self.chain, self.log, self.chain.position
-        if violation := self.leases.find_violation() or self.queries.find_violation():
+        if violation := self.leases.find_violation() or self.reads.find_violation() or chain.find_violation():
             return violation
         if chain.epoch and log.last_term > chain.epoch:
             return f"last epoch {log.last_term} <= epoch {chain.epoch}"
-        if log.commit > self.own_match():
-            return f"{log.commit} is committed, but only {self.own_match()} is durable and matched here"
+        if log.commit > (match := self.commits.own_match()):
+            return f"{log.commit} is committed, but only {match} is durable and matched here"
         if 0 < self.incoming.installing <= log.commit:
             return f"snapshot {self.incoming.installing} is installed, but {log.commit} is applied"
         if place != position_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
             return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
-        if not set(self.reported_caught_up) <= set(chain.required_joiners) <= set(chain.view.joining):
-            return (
-                f"{self.reported_caught_up} were reported, {chain.required_joiners} count, "
-                f"{chain.view.joining} join"
-            )
-        if set(self.reported_caught_up) & set(self.unreported_caught_up) or (
-            self.reported_caught_up and not place.is_tail
-        ):
-            return (
-                f"{self.reported_caught_up} are reported as caught up while still pending, or by a non-tail"
-            )
-        if place.is_head and not self.has_epoch_entry() and not self.incoming.installing:
+        if place.is_head and not self.commits.has_epoch_entry() and not self.incoming.installing:
             return "a head without an entry of its epoch"
-        if self.deferred_peer_queries and not place.is_tail:
-            return "a non-tail has deferred version queries"
         for peer in self.followers.peers:
             if peer.inflight and peer.inflight[-1][0] > log.durable:
                 return f"successor {peer.node} was sent {peer.inflight[-1][0]} of {log.durable} durable"

@@ -6,7 +6,7 @@ import enum
 
 import msgspec
 
-from comity.protocols.chain.records import counted_record, view_record
+from comity.protocols.chain.records import DurableState, counted_record, view_record
 from comity.replica import Member, Members, NodeId, View
 from comity.replica.logged import DurabilityTracker
 
@@ -98,13 +98,24 @@ class Chain:
     wait for.
     """
 
-    def __init__(self, node: NodeId, known: tuple[Member, ...], disk: DurabilityTracker) -> None:
+    def __init__(
+        self, node: NodeId, known: tuple[Member, ...], durable: DurableState, disk: DurabilityTracker
+    ) -> None:
         self.node = node
         self.known_members = known
         self.disk = disk
         self.required_joiners: tuple[NodeId, ...] = ()
         """The joining nodes that the tail requires for commits."""
-        self.set_view(View(0, ()))
+        self.reported_caught_up: tuple[NodeId, ...] = ()
+        """The joining nodes that the tail reports to the metadata group as caught up. They are durably
+        recorded as required for commits.
+        """
+        self.unreported_caught_up: dict[NodeId, int] = {}
+        """The joining nodes not yet reported as caught up, each with the number of WAL records that must be
+        durable first.
+        """
+        self.set_view(durable.view)
+        self.require_for_commits(durable.counted)
 
     def set_view(self, view: View) -> None:
         """Set the current view in memory, and derive the position and membership from it."""
@@ -116,7 +127,8 @@ class Chain:
     def adopt(self, view: View) -> None:
         """Adopt a newer view and persist it. Messages wait until it is durable."""
         self.set_view(view)
-        self.required_joiners = ()
+        self.required_joiners = self.reported_caught_up = ()
+        self.unreported_caught_up.clear()
         self.write_view()
 
     def write_view(self) -> None:
@@ -129,11 +141,19 @@ class Chain:
             node for node in self.view.joining if node in {*self.required_joiners, *nodes}
         )
 
-    def write_required_joiners(self) -> None:
-        """Write the joining nodes required for commits to the WAL. They are reported as caught up only once
-        this is durable.
-        """
+    def count_joiner(self, node: NodeId) -> None:
+        """Make all further commits in this epoch wait for the joining `node`, and persist that decision."""
+        self.require_for_commits((node,))
         self.disk.write(counted_record(self.epoch, self.required_joiners))
+        self.unreported_caught_up[node] = self.disk.written
+
+    def report_caught_up(self) -> None:
+        """Report joining nodes as caught up once the WAL record that requires them for commits is durable."""
+        for node, written in list(self.unreported_caught_up.items()):
+            if written <= self.disk.synced:
+                del self.unreported_caught_up[node]
+                done = {*self.reported_caught_up, node}
+                self.reported_caught_up = tuple(other for other in self.required_joiners if other in done)
 
     def lease_grantors(self) -> tuple[NodeId, ...]:
         """Return the peers that must confirm that the view is still current.
@@ -141,3 +161,12 @@ class Chain:
         Every commit in a later view involves one of them, or a node that one of them brought up to date.
         """
         return (*self.position.chain, *(node for node in self.required_joiners if node != self.node))
+
+    def find_violation(self) -> str:
+        """Describe a violated invariant of the joining nodes, or return ""."""
+        reported, required = self.reported_caught_up, self.required_joiners
+        if not set(reported) <= set(required) <= set(self.view.joining):
+            return f"{reported} were reported, {required} count, {self.view.joining} join"
+        if set(reported) & set(self.unreported_caught_up) or (reported and not self.position.is_tail):
+            return f"{reported} are reported as caught up while still pending, or by a non-tail"
+        return ""

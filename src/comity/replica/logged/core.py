@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
 from comity.replica.core import Core, CoreContext, Recovered
-from comity.replica.effects import NodeId, Outcome, Record, Reply, RequestId, SnapshotChunk, SnapshotRead
+from comity.replica.effects import NodeId, Record, SnapshotChunk, SnapshotRead
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.durable import DurableLog
 from comity.replica.logged.options import LogOptions
@@ -48,6 +48,7 @@ class LoggedCore(Core):
         self.history = Report(self.protocol, context, f"{self.protocol.replace('-', '_')}.dropped")
         self.drop, self.dropped = self.history.drop, self.history.dropped
         self.disk = DurabilityTracker(self.effects, self.history)
+        self.reply = self.disk.reply
         self.log = self.log_type(replay.log, recovered.applied, replay.recorded[0], self.disk)
         self.recorded_base = replay.recorded
         """The highest compaction point (index, term) found in the WAL at startup."""
@@ -64,10 +65,6 @@ class LoggedCore(Core):
     def end(self) -> tuple[int, int]:
         """(term, index) of the last entry."""
         return self.log.last_term, self.log.last
-
-    def reply(self, request: RequestId, outcome: Outcome) -> None:
-        """Reply to a local request."""
-        self.effects.reply.append(Reply(request, outcome))
 
     def overload_reason(self, payload: bytes) -> str:
         """Return why `payload` must be rejected for backpressure, or "" if it fits.

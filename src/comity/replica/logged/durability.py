@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from comity.replica.effects import Effects, NodeId, Record, Send
+from comity.replica.effects import Effects, NodeId, Outcome, Record, Reply, RequestId, Send
 from comity.replica.report import HISTORY_EVENTS as HISTORY_EVENTS  # noqa: PLC0414
 from comity.replica.report import DebugTrail as DebugTrail  # noqa: PLC0414
 
@@ -55,6 +55,10 @@ class DurabilityTracker:
     def send_durable(self, peer: NodeId, message: Any) -> None:
         """Send a message once all records written so far are durable."""
         self.effects.send_durable.append(Send(peer, message))
+
+    def reply(self, request: RequestId, outcome: Outcome) -> None:
+        """Reply to a local request."""
+        self.effects.reply.append(Reply(request, outcome))
 
     def flaw(self) -> str:
         """Describe a violated invariant of the counters, or return ""."""

@@ -6,9 +6,11 @@ from collections.abc import Iterable
 from functools import partial
 
 from comity.protocols.chain import ChainCore
+from comity.protocols.chain.commits import Commits
 from comity.protocols.chain.leases import Leases
 from comity.protocols.chain.messages import Heartbeat
 from comity.protocols.chain.position import Chain
+from comity.protocols.chain.reads import Reads
 from comity.protocols.chain.records import view_record
 from comity.replica import NodeId, SeededRng, View
 from comity.replica.logged import LONG_AGO_NS, Progress
@@ -58,7 +60,7 @@ def count_from_receipt(self: Leases, sender: NodeId, message: Heartbeat) -> None
     self.renew()
 
 
-def commit_without_match(self: ChainCore) -> None:
+def commit_without_match(self: Commits) -> None:
     """Commit up to the announced index without checking that the local log matches."""
     index = min(self.reported_commit, self.log.durable)
     if index > self.log.commit and not self.incoming.installing:
@@ -140,14 +142,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-acks-before-fsync",
         wrong="the tail acknowledges entries before they are durable",
         rule="acknowledged entries are durable on every replica (van Renesse 2004, 3)",
-        replacements=((ChainCore, "own_match", lambda core: core.log.matched),),
+        replacements=((Commits, "own_match", lambda commits: commits.log.matched),),
         plan=plans.bounces,
     ),
     mutant(
         name="chain-joiner-not-counted",
         wrong="commits do not wait for a joining node that was reported as caught up",
         rule="a node holds all committed entries before it joins the chain (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "committable_index", ChainCore.own_match),),
+        replacements=((Commits, "committable_index", Commits.own_match),),
         plan=plans.lossy_false_suspicions,
     ),
     mutant(
@@ -171,21 +173,21 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-dirty-reads",
         wrong="a replica serves a read while a newer version of the key may be committed",
         rule="a read of a dirty key queries the tail (CRAQ 2.3)",
-        replacements=((ChainCore, "is_clean", always(True)),),
+        replacements=((Reads, "is_clean", always(True)),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-tail-too-soon",
         wrong="a new tail serves reads before it knows the commit index",
         rule="a new tail first commits the entries it holds (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "knows_commit", lambda core: core.chain.position.is_tail),),
+        replacements=((Commits, "knows_commit", lambda commits: commits.chain.position.is_tail),),
         plan=plans.false_suspicions,
     ),
     mutant(
         name="chain-serves-when-cut-out",
         wrong="a replica that was removed from the chain keeps serving reads",
         rule="reads are served only in the current view (CRAQ 2.3)",
-        replacements=((ChainCore, "has_lease", lambda core, now_ns: core.chain.position.in_chain),),
+        replacements=((Reads, "has_lease", lambda reads, now_ns: reads.chain.position.in_chain),),
         plan=world(quick(options={"reads": "confirm"}), EXPULSIONS),
     ),
     mutant(
@@ -249,7 +251,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-matches-across-epochs",
         wrong="entries left from an old epoch are assumed to match the head's",
         rule="each log is a prefix of its predecessor's (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "recovered_match", lambda core: core.log.last),),
+        replacements=((Commits, "recovered_match", lambda commits: commits.log.last),),
         plan=plans.bounces,
     ),
     mutant(
@@ -263,7 +265,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="chain-commit-beyond-match",
         wrong="a replica commits entries without checking that its log matches",
         rule="only a prefix of the predecessor's log is committed (van Renesse 2004, 3.1)",
-        replacements=((ChainCore, "follow_commit", commit_without_match),),
+        replacements=((Commits, "follow_commit", commit_without_match),),
         plan=plans.lossy_false_suspicions,
     ),
     mutant(

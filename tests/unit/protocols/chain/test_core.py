@@ -423,7 +423,7 @@ def test_dirty_reads_of_one_turn_share_one_tail_query() -> None:
     cluster.run(10 * MS)
     assert outcomes == [ReadAt(3)] * 3
     assert asked == cluster.messages["ReadIndex"] == 1
-    assert (cluster[1].queries.dirty_read_count, cluster[1].queries.clean_read_count) == (3, 0)
+    assert (cluster[1].reads.dirty_read_count, cluster[1].reads.clean_read_count) == (3, 0)
     assert cluster[1].log.commit == 3, "the answer is a commit notice too"
 
 
@@ -518,7 +518,7 @@ def test_restarted_tail_serves_reads_at_its_earlier_commit_index() -> None:
     cluster.run(SECOND)
     cluster.crash(3)
     cluster.restart(3)
-    assert cluster[3].min_commit == 10
+    assert cluster[3].commits.min_commit == 10
     assert cluster[3].log.commit in {0, 10}
     outcome = cluster.ask(1)
     cluster.run(SECOND)
