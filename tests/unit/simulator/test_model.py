@@ -82,6 +82,13 @@ def test_key_may_expire_within_the_round_but_does_not_return() -> None:
     assert not fits([[("SET a 1 PX 200", OK, 0, 1), start[1]]], {})
 
 
+def test_expiry_is_a_change_only_after_watch() -> None:
+    start = [("SET a 1 PX 20", OK, 0, 1), ("WATCH a", OK, 2, 3)]
+    end = [("GET a", NULL, 6, 7), ("MULTI", OK, 8, 9), ("EXEC", b"*0\r\n", 8, 9)]
+    assert fits([[*start, *end]], {})
+    assert not fits([[*start, ("GET a", resp.bulk(b"1"), 4, 5), *end]], {})
+
+
 def test_search_that_reaches_its_limit_gives_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "MAX_STATES", 3)
     with pytest.raises(Undecided):

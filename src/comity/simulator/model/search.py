@@ -22,7 +22,7 @@ from comity.simulator.model.data import LIBRARIES, Data, Key
 from comity.simulator.model.explanation import describe_round
 from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
-from comity.simulator.model.server import NULLS, Model, Outcome
+from comity.simulator.model.server import NULLS, Model, Outcome, Request
 from comity.store.state.context import WATCH_BUCKETS
 
 MAX_STATES = 30_000
@@ -192,8 +192,7 @@ class _Search:
         action, done = self._actions[number], state.done | 1 << number | self._rules_out[number]
         notes = dict(state.notes)
         if action.kind is Kind.WATCH:
-            notes[number] = _MAY_ABORT if self._may_abort_anyway(action, state.data) else _UNCHANGED
-            yield _State(done, state.data, notes)
+            yield from self._after_watch(number, _State(done, state.data, notes))
             return
         if action.kind is Kind.LISTING and self._overlaps_write(number):
             yield _State(done, state.data, notes)
@@ -208,17 +207,21 @@ class _Search:
             self._note_obstacle(state, f"client {action.connection.client}: EXEC ignores a change")
             return
         for outcome in self._outcomes(number, state):
-            data, after = state.data, dict(notes)
+            after = dict(notes)
             if action.kind is Kind.SUMMAND and action.reply is not None:
                 first = next(_members(self._parts[number]))
                 after[first] = after.get(first, 0) + int(outcome.reply[1:])
                 if not self._parts[number] & ~done and resp.integer(after.pop(first)) != action.reply:
                     self._note_obstacle(state, f"client {action.connection.client}: a sum is wrong")
                     continue
-            if outcome.writes or outcome.emptied:
-                self._mark_watches(after, outcome, data)
-                data = {key: value for key, value in {**data, **outcome.writes}.items() if value is not None}
-            yield _State(done, data, after)
+            yield _State(done, self._apply(outcome, state.data, after), after)
+
+    def _apply(self, outcome: Outcome, data: Data, notes: dict[int, int]) -> Data:
+        """Return the data after an outcome, and mark the watched keys that it changes in `notes`."""
+        if not (outcome.writes or outcome.emptied):
+            return data
+        self._mark_watches(notes, outcome, data)
+        return {key: value for key, value in {**data, **outcome.writes}.items() if value is not None}
 
     def _outcomes(self, number: int, state: _State) -> list[Outcome]:
         """Return the outcomes of an action that have the reply which its client has seen."""
@@ -251,6 +254,15 @@ class _Search:
         )
 
     # -- WATCH
+
+    def _after_watch(self, number: int, state: _State) -> Iterator[_State]:
+        """Yield the states after a WATCH. A TTL that has ended before it is not a change."""
+        watch = self._actions[number]
+        level = _MAY_ABORT if self._may_abort_anyway(watch, state.data) else _UNCHANGED
+        lookup = Request([[b"EXISTS", watch.commands[0][1]]], watch.request.database)
+        for outcome in self._model.outcomes(lookup, state.data, self._history.rules):
+            notes = dict(state.notes)
+            yield _State(state.done, self._apply(outcome, state.data, notes), notes | {number: level})
 
     def _may_abort_anyway(self, watch: Action, data: Data) -> bool:
         """Return whether a watched key may migrate, or it or another key of its bucket may expire."""
