@@ -1,12 +1,12 @@
 """The replicated state machine: commands, data, TTLs, deduplication, storage engines and snapshots.
 
-`state_machine.StateMachine` applies log entries. For leaderless keyspaces, `registers` and `crdt` run the
-same commands on one key at a time, and `keyed_store` holds the results. A command is a handler in `commands/`
-or `types/` plus a table entry in the same module; `command_table` collects the entries. `engines/` store
-bytes on disk or in memory.
+`machine/` applies log entries. For keyspaces without a log, `leaderless/` and `crdt/` run the same commands
+on one key at a time. A command is a handler in `commands/` or `types/` plus a table entry in the same module;
+`command_table` collects the entries. A handler works on the keys in `state/`, which `persistence/` writes to
+one of the `engines/`. docs/contributing/source-guide.md lists the layers, and `make lint` checks them.
 
 Commands must be deterministic, so that replicas agree: a command may depend only on the state, its arguments
-and the timestamp of its log entry. `limits` bounds the state, and `layout` defines how it is stored.
+and the timestamp of its log entry. `limits` bounds the state, and `engines.layout` defines its storage.
 """
 
 from comity.store.errors import CommandError, EngineError, SnapshotError, StateError, StoreError
