@@ -118,26 +118,20 @@ moves = world(
 )
 """A scenario in which members leave and rejoin over lossy links, with small messages and short logs."""
 
+causality_mutant = partial(mutant, plan=indirect_delivery, trial="gossip-causes", nodes=5, per_second=400)
+
 MUTANTS: tuple[Mutant, ...] = (
-    mutant(
+    causality_mutant(
         name="gossip-effects-first",
         wrong="a replica applies a batch before its dependencies",
         rule="an effect is applied after its causes (COPS, 4)",
         replacements=((GossipCore, "dependencies_delivered", always(True)),),
-        plan=indirect_delivery,
-        trial="gossip-causes",
-        nodes=5,
-        per_second=400,
     ),
-    mutant(
+    causality_mutant(
         name="gossip-tells-no-dependencies",
         wrong="a write is sent without its dependencies",
         rule="a write carries its nearest dependencies (COPS, 4)",
         replacements=((GossipCore, "dependencies", lambda core: []),),
-        plan=indirect_delivery,
-        trial="gossip-causes",
-        nodes=5,
-        per_second=400,
     ),
     mutant(
         name="gossip-returns-as-it-was",

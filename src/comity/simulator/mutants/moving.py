@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -135,25 +136,25 @@ overlapping_migrations = world(Settings(), FaultSeries(900, 1500, _overlap_migra
 MOVES = (often("reshape", 500, 0), often("isolate pause one-way", 150, 100, 500))
 """Fault series that migrate keys while some nodes learn of it late."""
 
+mutant = partial(Mutant, nodes=3, per_second=200)
+
 MUTANTS: tuple[Mutant, ...] = (
-    Mutant(
+    mutant(
         name="move-deletes-early",
         wrong="a migration source deletes its keys before the catalogue records the new owner",
         rule="keys are deleted only after the change of owner is durable",
         replacements=((MigrationWorker, "step", step_and_delete),),
         plan=interruptions,
-        nodes=3,
+        per_second=60,
     ),
-    Mutant(
+    mutant(
         name="move-takes-by-old-map",
         wrong="a migration source accepts writes from nodes with stale routing",
         rule="a frozen source rejects commands routed by an older shard map",
         replacements=((StateMachine, "_apply_batch", apply_by_any_map),),
         plan=world(Settings(jitter_us=1000), *MOVES),
-        nodes=3,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="move-seal-in-memory",
         wrong="only the current leader knows that a migration source is frozen",
         rule="the freeze is a log entry and survives a change of leader",
@@ -163,19 +164,15 @@ MUTANTS: tuple[Mutant, ...] = (
             (StateMachine, "_apply_batch", apply_unless_marked),
         ),
         plan=world(Settings(jitter_us=1000), *MOVES, often("crash crash-leader", 500, 100)),
-        nodes=3,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="move-labels-anew",
         wrong="commands routed by the old shard map are labelled with the new one",
         rule="a frozen source rejects commands routed by an older shard map",
         replacements=((WritePipeline, "requeue_unsent", skip_requeue),),
         plan=missed_migrations,
-        nodes=3,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="move-forgets-clients",
         wrong="a migration does not copy the request deduplication records",
         rule="a request's record migrates with its key (RIFL 2015)",
@@ -185,35 +182,31 @@ MUTANTS: tuple[Mutant, ...] = (
             often("reshape", 500, 0),
             often("isolate pause crash crash", 150, 100, 500),
         ),
-        nodes=3,
         per_second=300,
     ),
-    Mutant(
+    mutant(
         name="once-ignores-digest",
         wrong="a new keyspace replays the reply that `default` stored for the same sequence number",
         rule="a stored reply is replayed only for the same command",
         replacements=((Receipts, "find", find_by_sequence),),
         plan=world(Settings(), often("found", 1000, 0)),
-        nodes=3,
         per_second=300,
         duration_ms=2_500,
     ),
-    Mutant(
+    mutant(
         name="move-misses-changes",
         wrong="keys that change during the copy are not copied again",
         rule="all changes are copied before the target takes over",
         replacements=((MigrationCursor, "_newly_changed_keys", always(())),),
         plan=world(Settings(), often("reshape", 500, 0)),
-        nodes=3,
+        per_second=60,
     ),
-    Mutant(
+    mutant(
         name="moves-cross",
         wrong="two migrations move the same keys concurrently",
         rule="overlapping migrations run one after the other",
         replacements=((migrations, "may_begin", may_always_begin),),
         plan=overlapping_migrations,
-        nodes=3,
-        per_second=200,
         duration_ms=2_000,
     ),
 )

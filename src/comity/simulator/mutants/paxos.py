@@ -82,6 +82,8 @@ missed_membership_changes = world(
 )
 """A scenario in which links stay down long enough for a replica to miss a whole membership change."""
 
+removal_mutant = partial(mutant, plan=removals, trial="paxos-removals", per_second=150)
+
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="paxos-answers-before-sync",
@@ -179,43 +181,31 @@ MUTANTS: tuple[Mutant, ...] = (
         trial="paxos-sessions",
         per_second=150,
     ),
-    mutant(
+    removal_mutant(
         name="paxos-removes-at-majority",
         wrong="a tombstone is removed once a majority holds it",
         rule="every acceptor holds a tombstone before it is removed (CASPaxos, 3.1, step 2a)",
         replacements=((QuorumConfig, "has_everyone", QuorumConfig.has_quorum),),
-        plan=removals,
-        trial="paxos-removals",
-        per_second=150,
     ),
-    mutant(
+    removal_mutant(
         name="paxos-removes-without-floor",
         wrong="an acceptor accepts delayed messages for a removed register",
         rule="messages from before a removal are rejected (CASPaxos, 3.1, step 2b)",
         replacements=(
             (AcceptorTable, "floor_after", lambda acceptors, ballot: acceptors.erased_ballot_floor),
         ),
-        plan=removals,
-        trial="paxos-removals",
-        per_second=150,
     ),
-    mutant(
+    removal_mutant(
         name="paxos-removes-whatever-is-there",
         wrong="a register is removed although its tombstone was overwritten",
         rule="a register is removed only while it holds the tombstone (CASPaxos, 3.1, step 2d)",
         replacements=((AcceptorTable, "may_erase", always(True)),),
-        plan=removals,
-        trial="paxos-removals",
-        per_second=150,
     ),
-    mutant(
+    removal_mutant(
         name="paxos-removes-undecided",
         wrong="a tombstone is removed while a proposer has an undecided change to the key",
         rule="proposers advance past a tombstone before it is removed (CASPaxos, 3.1, step 2b)",
         replacements=((ProposerTable, "has_no_undecided_write", always(True)),),
-        plan=removals,
-        trial="paxos-removals",
-        per_second=150,
     ),
     mutant(
         name="paxos-one-quorum-while-moving",

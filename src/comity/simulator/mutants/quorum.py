@@ -216,6 +216,8 @@ clock_rewinds = world(
 from its previous incarnation.
 """
 
+move_mutant = partial(mutant, plan=plans.moves, trial="quorum-many-keys", nodes=7, per_second=60)
+
 MUTANTS: tuple[Mutant, ...] = (
     mutant(
         name="quorum-skips-write-back",
@@ -295,25 +297,17 @@ MUTANTS: tuple[Mutant, ...] = (
         duration_ms=4_000,
         per_second=60,
     ),
-    mutant(
+    move_mutant(
         name="quorum-counts-the-new-nodes-only",
         wrong="during a membership change, the old nodes are not consulted",
         rule="both memberships must form quorums during a change (Vertical Paxos, 2009)",
         replacements=((QuorumCore, "preference_lists", list_of_new_nodes),),
-        plan=plans.moves,
-        trial="quorum-many-keys",
-        nodes=7,
-        per_second=60,
     ),
-    mutant(
+    move_mutant(
         name="quorum-settles-at-once",
         wrong="a node reports its keys as transferred too early",
         rule="state is transferred before the next configuration is complete (Vertical Paxos 2009)",
         replacements=((AntiEntropy, "rebalance_complete", always(True)),),
-        plan=plans.moves,
-        trial="quorum-many-keys",
-        nodes=7,
-        per_second=60,
     ),
     mutant(
         name="quorum-own-ack-before-sync",

@@ -107,51 +107,46 @@ jumps = world(Settings(jitter_us=1000), often("jump jump jump transfer", 60, 0))
 one_way_partitions = world(Settings(jitter_us=1000), often("one-way one-way isolate", 1200, 5300))
 """A scenario in which one-way and full partitions last until clients get indeterminate errors."""
 
+mutant = partial(Mutant, nodes=3, per_second=200)
+
 MUTANTS: tuple[Mutant, ...] = (
-    Mutant(
+    mutant(
         name="pop-for-who-is-gone",
         wrong="a blocking pop removes an element for a disconnected client",
         rule="no element is popped for a disconnected client",
         replacements=((BlockedClients, "on_disconnect", ignore_disconnect),),
-        nodes=3,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="pop-again",
         wrong="a pop with an unknown outcome is retried after a change of leader",
         rule="every popped element is delivered to a client",
         replacements=((BlockedClients, "_on_reply", retry_indeterminate_pop),),
         plan=one_way_partitions,
         duration_ms=15_000,
-        nodes=3,
         per_second=400,
     ),
-    Mutant(
+    mutant(
         name="change-untold",
         wrong="when several keys change at once, only the first is invalidated",
         rule="a tracking client receives an invalidation for every change",
         replacements=((TrackingTable, "_on_change", invalidate_first_only),),
-        nodes=3,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="message-twice",
         wrong="a Pub/Sub message in a duplicated frame is delivered twice",
         rule="messages are delivered once, in publication order",
         replacements=((PubSub, "_accept_publication", always(True)),),
         plan=world(bad_links(), BRIEF_PARTITIONS),
-        nodes=3,
+        per_second=60,
     ),
-    Mutant(
+    mutant(
         name="script-over-changed-reads",
         wrong="a script's writes are applied although the keys it read have changed",
         rule="scripts run atomically",
         replacements=((ScriptCommitter, "_read_set", empty_read_set),),
         plan=world(bad_links(), BRIEF_PARTITIONS),
-        nodes=3,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="rows-of-two-values",
         wrong="a new value reuses the ID, and so the storage rows, of a deleted value",
         rule="storage rows belong to one value and are deleted with it",
@@ -161,26 +156,21 @@ MUTANTS: tuple[Mutant, ...] = (
             (Rows, "allocate_value_id", reuse_value_id),
         ),
         plan=restarts,
-        nodes=3,
         duration_ms=12_000,
-        per_second=200,
     ),
-    Mutant(
+    mutant(
         name="size-drifts",
         wrong="adding an element to a large collection does not update its size",
         rule="a collection's size equals its number of elements",
         replacements=((Tree, "_finish_insert", inserted_uncounted),),
         plan=world(quick()),  # No faults: values must grow beyond one row, which takes many writes.
-        nodes=3,
         per_second=800,
     ),
-    Mutant(
+    mutant(
         name="expired-field-comes-back",
         wrong="a read expires hash fields by the local clock",
         rule="a field that was seen to expire never reappears",
         replacements=((Host, "__init__", start_reading_by_local_clock),),
         plan=jumps,
-        nodes=3,
-        per_second=200,
     ),
 )
