@@ -13,7 +13,7 @@ from tests.differential.servers import NODES, Connection, Server
 
 from comity.replica import SeededRng
 from comity.simulator.generated import programs
-from comity.simulator.generated.differences import Mismatch, first_mismatch, is_refused
+from comity.simulator.generated.differences import Mismatch, is_refused, mismatch
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.generator import Features, Generator, final_reads, setup
 from comity.simulator.generated.shrinking import show, smaller
@@ -37,6 +37,18 @@ SCALES = (12, 150, 900)
 """The larger two split a collection into several stored rows."""
 RECLAIM_MS = 10
 """The time that a server gets to reclaim what has expired."""
+
+
+def first_mismatch(
+    commands: Sequence[Words], got: Sequence[bytes], wanted: Sequence[bytes]
+) -> Mismatch | None:
+    """Compare the replies to consecutive commands of a connection that include whole transactions."""
+    queued: list[Words] = []
+    for words, ours, theirs in zip(commands, got, wanted, strict=True):
+        if found := mismatch(words, ours, theirs, queued):
+            return found
+        queued = [*queued, words] if theirs == b"+QUEUED\r\n" else []
+    return None
 
 
 class Failure(NamedTuple):

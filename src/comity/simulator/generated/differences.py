@@ -248,18 +248,6 @@ def mismatch(words: Words, got: bytes, wanted: bytes, queued: Sequence[Words] = 
     return None if got == wanted else _compare(without_once(words), parse(got), parse(wanted), queued)
 
 
-def first_mismatch(
-    commands: Sequence[Words], got: Sequence[bytes], wanted: Sequence[bytes]
-) -> Mismatch | None:
-    """Compare the replies to consecutive commands of a connection that include whole transactions."""
-    queued: list[Words] = []
-    for words, ours, theirs in zip(commands, got, wanted, strict=True):
-        if found := mismatch(words, ours, theirs, queued):
-            return found
-        queued = [*queued, words] if theirs == b"+QUEUED\r\n" else []
-    return None
-
-
 def is_refused(step: Step) -> bool:
     """Return True if the manual lets comity refuse part of a step that Redis would run.
 

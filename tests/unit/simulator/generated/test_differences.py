@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.differential.comparison import first_mismatch
 
-from comity.simulator.generated.differences import first_mismatch, is_refused, mismatch
+from comity.simulator.generated.differences import is_refused, mismatch
 from comity.simulator.generated.replies import split
 from comity.simulator.generated.steps import Script, Transaction, command, wire
 
