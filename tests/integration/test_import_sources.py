@@ -181,9 +181,9 @@ def test_collection_with_more_elements_than_restore_takes_arrives(store):
 
 def test_writes_to_one_key_take_effect_in_call_order(store):
     with target_for(store) as target:
-        target.put_elements(0, b"key", 0, "list", [b"old"])
+        target.put_commands(0, b"key", 0, [(b"RPUSH", b"key", b"old")])
         target.delete(0, b"key")
-        target.put_elements(0, b"key", 0, "list", [b"a"])
+        target.put_commands(0, b"key", 0, [(b"RPUSH", b"key", b"a")])
         target.execute(0, [b"RPUSH", b"key", b"b"], b"key")
         target.execute(0, [b"INCR", b"key"], b"key")
         assert target.client(0).lrange("key", 0, -1) == [b"a", b"b"]

@@ -16,6 +16,7 @@ import comity
 from comity.chaos.cluster import Cluster
 from comity.ops.redis_connection import connect
 from comity.server.key_browser import queries
+from comity.store.types.registry import TYPE_BY_NAME
 
 pytestmark = pytest.mark.slow
 
@@ -95,8 +96,7 @@ def test_every_type_is_paged_completely(cluster: Cluster, client: Any) -> None:
     pipeline.execute()
     found = listed(cluster, match="t:*")
     assert {key: (row["type"], row["length"]) for key, row in found.items()} == {
-        f"t:{name}": (name, len(text.encode()) if name == "string" else 250)
-        for name in queries.LENGTH_COMMANDS
+        f"t:{name}": (name, len(text.encode()) if name == "string" else 250) for name in TYPE_BY_NAME
     }
     assert 0 < found["t:string"]["ttl_ms"] <= 1_000_000
     assert (found["t:set"]["ttl_ms"], found["t:set"]["bytes"]) == (-1, client.memory_usage("t:set"))

@@ -7,21 +7,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-import msgspec
-
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.formats.keyspace_names import key_prefix
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
-from comity.store.commands.migration import IMPORT_PART, as_element_commands, split_into_parts
-from comity.store.engines.layout import Cell
-from comity.store.machine.state_machine import StateMachine
-from comity.store.types.elements import HASH_BYTES
-from comity.store.values.value import HASH, LIST, STREAM
-
-MAX_STRING_BYTES = 15 << 20
-"""Longer strings are restored in pieces, because a request is limited to 16 MB."""
+from comity.store.errors import LimitError
+from comity.store.types.data_type import replacing
+from comity.store.types.registry import type_of
 
 
 def definition_of(image: Image, keyspace: str) -> list[str]:
@@ -53,36 +46,12 @@ def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[li
     With an empty `name`, the keys keep their names, as they do when they are restored as a database.
     """
     old = len(key_prefix(keyspace))
-    for machine, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
-        yield list(_commands(machine, key, b"%b:%b" % (name.encode(), key[old:]) if name else key, cell))
-
-
-def _commands(machine: StateMachine, old: bytes, key: bytes, cell: Cell) -> Iterator[list[bytes]]:
-    """Yield the commands that recreate the stored record `cell` of the key `old` under the name `key`."""
-    value, _, expires_ms = cell
-    if value.__class__ is bytes and len(value) <= MAX_STRING_BYTES:
-        yield [b"SET", key, value, *((b"PXAT", b"%d" % expires_ms) if expires_ms else ())]
-        return
-    if value.__class__ is bytes:
-        yield from (
-            [b"APPEND", key, value[at : at + MAX_STRING_BYTES]]
-            for at in range(0, len(value), MAX_STRING_BYTES)
-        )
-    elif value.kind is STREAM:
-        (dump,) = machine.read([[b"DUMP", old]], 2)
-        if dump[:1] != b"$":
+    for _, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
+        new_key = b"%b:%b" % (name.encode(), key[old:]) if name else key
+        data_type = type_of(cell[0])
+        try:
+            yield list(map(list, replacing(new_key, cell[2], data_type.rebuild(new_key, cell[0]))))
+        except LimitError:
             raise BackupError(
-                f"the stream {old!r} is too large for --as; restore to a new cluster with --data"
-            )
-        yield [b"RESTORE", key, b"0", dump.partition(b"\r\n")[2][:-2]]
-    elif value.kind is LIST:
-        yield from ([b"RPUSH", key, *values] for _, values in value.trees[0].spans() if values)
-    else:
-        for part in split_into_parts(value):
-            part.trees = [each for each in part.trees if not each[0]]
-            yield from as_element_commands([IMPORT_PART, key, b"0", msgspec.msgpack.encode(part)])
-        for places, times in value.trees[1].spans() if value.kind is HASH and value.trees[1:] else ():
-            for place, at_ms in zip(places, times, strict=True):
-                yield [b"HPEXPIREAT", key, b"%d" % at_ms, b"FIELDS", b"1", place[HASH_BYTES:]]
-    if expires_ms:
-        yield [b"PEXPIREAT", key, b"%d" % expires_ms]
+                f"the {data_type.name} {key!r} is too large for --as; restore to a new cluster with --data"
+            ) from None

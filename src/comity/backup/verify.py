@@ -10,7 +10,6 @@ import msgspec
 
 from comity.backup.image import Image
 from comity.store.values.field_ttl import deadline_of
-from comity.store.values.value import HASH
 
 
 def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes, object]]:
@@ -21,12 +20,12 @@ def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes,
         if value.__class__ is bytes:
             yield key, (expires_ms, value)
             continue
-        if value.kind is not HASH:
+        if not value.kind.has_field_ttls:
             yield key, (value.kind.number, msgspec.msgpack.encode(value.metadata))
-        for tree in value.trees[:1] if value.kind is HASH else value.trees:
+        for tree in value.trees[:1] if value.kind.has_field_ttls else value.trees:
             for places, values in tree.spans():
                 for place, held in zip_longest(places, values):
-                    until_ms = deadline_of(value, place) if value.kind is HASH else 0
+                    until_ms = deadline_of(value, place) if value.kind.has_field_ttls else 0
                     if not 0 < until_ms <= now_ms:
                         yield key, msgspec.msgpack.encode((expires_ms, place, held, until_ms))
 

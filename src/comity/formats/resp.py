@@ -5,6 +5,9 @@ Specification: https://redis.io/docs/latest/develop/reference/protocol-spec/
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Any
+
 from comity.formats.errors import ProtocolError
 from comity.formats.requests import RequestParser
 
@@ -115,3 +118,8 @@ __all__ = [
     "simple",
     "verbatim",
 ]
+
+
+def as_mapping(reply: Sequence[Any]) -> dict[bytes, Any]:
+    """Convert a decoded reply that alternates names and values."""
+    return dict(zip(reply[::2], reply[1::2], strict=True))

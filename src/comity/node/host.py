@@ -9,6 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from msgspec.structs import replace
+
 from comity.keyspaces.options import AnyProtocol
 from comity.node.assemble import Components, DriverHooks
 from comity.node.fast_path import FastPath
@@ -58,9 +60,8 @@ class Host(Components):
             raise StateError(reason)
         wal.begin_incarnation(config.formats.oldest)
         context = NodeContext(config, wal.incarnation, wal.format, log_event or (lambda *_, **__: None))
-        super().__init__(
-            context, config, wal, engine, protocols, seed, limits or StoreLimits(), hooks or DriverHooks()
-        )
+        limits = replace(limits or StoreLimits(), encodings=context.encoding_limits)
+        super().__init__(context, config, wal, engine, protocols, seed, limits, hooks or DriverHooks())
         self.fast_path = FastPath(self, self._update_deadline, self.on_wal_written)
         self.metrics = context.metrics
         self.incarnation = context.incarnation

@@ -9,15 +9,16 @@ from functools import wraps
 from comity.formats.versions import (
     FIRST,
     REQUIRES_FINALIZE,
-    WITH_COLLECTIONS,
-    WITH_REDIS_8_COMMANDS,
-    WITH_SHARDS,
+    WITH_ENTRY_FORMATS,
 )
 from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 
 Apply = Callable[[CommandContext, list[bytes]], bytes]
 """A command handler: it takes the context and the arguments, name first, and returns the encoded reply."""
+Notify = Callable[[KeyChange], list[str]]
+"""Returns the names of all keyspace notifications for a change, usually from `KeyChange.events`."""
 
 ONE_KEY = (1, 1, 1)
 """Key positions as (first, last, step), like the three constants below."""
@@ -48,10 +49,6 @@ SLOW_ON_LARGE_VALUE = "the value is large, because it is rewritten"
 SLOW_ON_MANY_KEYS = "there are many keys"
 
 
-FORMAT_1_COMMAND_GROUPS = frozenset({"string", "generic", "server", "transactions", "connection", "comity"})
-"""The command groups that every cluster format supports."""
-
-
 @dataclass(frozen=True, slots=True, eq=False)
 class Command:
     """The table entry of a command, or of a subcommand of a container such as CLIENT."""
@@ -72,8 +69,8 @@ class Command:
     - "script": it runs a script on the client's node.
     - "timed": its reply depends on the time, so it goes through the log although it writes nothing.
     - "internal": only nodes may send it.
-    - "elements", "shards": it requires the cluster version that introduced collections, or sharding.
-    - "format_9": it requires cluster format 9.
+    - "unpredictable": it may cost far more than the size of its keys and arguments, or has a limit of its
+      own, so a transaction that contains it is tried before it runs.
 
     When it is allowed:
 
@@ -107,6 +104,12 @@ class Command:
     """The Redis version that COMMAND DOCS reports as having introduced the command."""
     summary: str
     complexity: str
+    min_format: int
+    """The first cluster format in which all nodes support it; see `comity.formats.versions`."""
+    event: str | Notify
+    """The keyspace notification for each key that it changes, or "" for none. `command` defaults to the
+    lower-case name. https://valkey.io/topics/notifications/ lists the events.
+    """
     syntax: str = ""
     """The arguments after the name, in the notation of `comity.store.introspection.syntax`."""
     slow_on: str = ""
@@ -120,19 +123,6 @@ class Command:
     """The position of the numkeys argument, or 0 if the command has none."""
     timeout_at: int = 0
     """The position of a blocking command's timeout in seconds, or 0 if it has none."""
-
-    @property
-    def format(self) -> int:
-        """The first cluster format in which all nodes support this command; see `comity.formats.versions`."""
-        if "format_9" in self.flags:
-            return WITH_REDIS_8_COMMANDS
-        if "shards" in self.flags:
-            return WITH_SHARDS
-        return (
-            FIRST
-            if self.group in FORMAT_1_COMMAND_GROUPS and "elements" not in self.flags
-            else WITH_COLLECTIONS
-        )
 
     def may_add(self, args: list[bytes]) -> bool:
         """Return whether a call may add data, so that `maxmemory` rejects it."""
@@ -155,6 +145,8 @@ def command(
     since: str,
     summary: str,
     *,
+    min_format: int | None = None,
+    event: str | Notify | None = None,
     key: tuple[int, int, int] = (0, 0, 0),
     access: tuple[str, ...] = (),
     complexity: str = "O(1)",
@@ -166,8 +158,13 @@ def command(
 ) -> Command:
     """Build a table entry from a `usage` string, which is the name followed by the syntax.
 
-    `key` is (first, last, step). `flags` and `tips` are separated by spaces.
+    `key` is (first, last, step). `flags` and `tips` are separated by spaces. Only a node command, which is
+    never logged, may leave out `min_format`.
     """
+    if min_format is None:
+        if "connection" not in flags.split():
+            raise TypeError(f"{usage} needs a min_format")
+        min_format = FIRST
     if numkeys_at:
         key = (key[0] or numkeys_at + 1, -1, key[2] or 1)
     name, _, syntax = usage.partition(" ")
@@ -184,11 +181,13 @@ def command(
         first_key=key[0],
         last_key=key[1],
         step=key[2],
-        apply=_from_format_9(apply) if "format_9" in flags.split() else apply,
+        apply=_from_format(min_format, apply) if min_format > WITH_ENTRY_FORMATS else apply,
         group=group,
         since=since,
         summary=summary,
         complexity=complexity,
+        min_format=min_format,
+        event=name.lower() if event is None else event,
         syntax=syntax,
         slow_on=slow_on,
         key_access=access,
@@ -199,19 +198,30 @@ def command(
     )
 
 
-def _from_format_9(apply: Apply) -> Apply:
-    """Wrap a handler so that it fails before format 9. Nodes reject such a command too, but a script reaches
-    the handler directly, and the leader may learn of the upgrade after the client's node.
+def _from_format(min_format: int, apply: Apply) -> Apply:
+    """Wrap a handler so that it fails in an older log entry. Nodes reject such a command too, but a script
+    reaches the handler directly, and the leader may learn of the upgrade after the client's node.
     """
 
     @wraps(apply)
     def checked(ctx: CommandContext, args: list[bytes]) -> bytes:
-        if ctx.format >= WITH_REDIS_8_COMMANDS:
+        if ctx.format >= min_format:
             return apply(ctx, args)
         reason = "is not supported in a Byzantine cluster" if ctx.has_fixed_format else REQUIRES_FINALIZE
         raise CommandError(b"ERR '%b' %b" % (args[0].lower(), reason.encode()))
 
     return checked
+
+
+def move_events(source: str, destination: str) -> Notify:
+    """Return the `Command.event` of a command that moves data from its first key to its second."""
+    return lambda change: change.events(source if change.key == change.args[1] else destination)
+
+
+def mpop_events(change: KeyChange) -> list[str]:
+    """The `Command.event` of LMPOP, ZMPOP and their blocking variants."""
+    events = {b"LEFT": "lpop", b"RIGHT": "rpop", b"MIN": "zpopmin", b"MAX": "zpopmax"}
+    return change.events(next(filter(None, (events.get(word.upper()) for word in reversed(change.args)))))
 
 
 def node_only(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -33,15 +33,8 @@ from comity.store.commands import (
     two_phase,
 )
 from comity.store.scripts import effects, listings
-from comity.store.types import blocking, sorted_sets, streams
-from comity.store.types.hashes import commands as hashes
-from comity.store.types.hashes import field_expiry, field_updates
-from comity.store.types.lists import commands as lists
-from comity.store.types.sets import commands as sets
-from comity.store.types.sorted_sets import geo
+from comity.store.types.registry import TYPES
 from comity.store.types.streams.read_options import streams_position
-from comity.store.types.strings import bitmaps, conditional_strings, hyperloglogs
-from comity.store.types.strings import commands as strings
 
 __all__ = [
     "INTERNAL",
@@ -64,22 +57,10 @@ TABLE: Mapping[bytes, Command] = MappingProxyType(
     {
         entry.name: entry
         for entry in (
-            *strings.COMMANDS,
-            *conditional_strings.COMMANDS,
+            *(entry for data_type in TYPES for entry in data_type.commands),
             *keys.COMMANDS,
             *databases.COMMANDS,
             *expiry.COMMANDS,
-            *bitmaps.COMMANDS,
-            *hashes.COMMANDS,
-            *field_expiry.COMMANDS,
-            *field_updates.COMMANDS,
-            *hyperloglogs.COMMANDS,
-            *lists.COMMANDS,
-            *geo.COMMANDS,
-            *sets.COMMANDS,
-            *sorted_sets.COMMANDS,
-            *streams.COMMANDS,
-            *blocking.COMMANDS,
             *dumps.COMMANDS,
             *objects.COMMANDS,
             *ranges.COMMANDS,

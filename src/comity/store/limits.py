@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import lru_cache
 
 import msgspec
@@ -40,6 +41,20 @@ replies, such as that of MEMORY USAGE, differ between them.
 
 LONG_TRANSACTION_COMMANDS = 10_000
 """In cluster format 9, a transaction's work limits grow with the number of its commands from this length."""
+
+ENCODING_LIMITS: Mapping[str, int] = {
+    "hash-max-listpack-entries": 128,
+    "hash-max-listpack-value": 64,
+    "list-max-listpack-size": -2,
+    "set-max-intset-entries": 512,
+    "set-max-listpack-entries": 128,
+    "set-max-listpack-value": 64,
+    "zset-max-listpack-entries": 128,
+    "zset-max-listpack-value": 64,
+}
+"""The defaults of the Redis settings that affect only the reply to OBJECT ENCODING."""
+MAX_ENCODING_LIMIT = 1 << 17
+"""The upper bound on those settings, which limits the elements scanned to name an encoding."""
 
 
 class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,4 +165,6 @@ class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
     """The bytes of values that a leaderless keyspace reads and writes in one event-loop turn."""
     snapshot_views: int = 2
     """The number of snapshots that may be open for other replicas at the same time."""
+    encodings: Mapping[str, int] = msgspec.field(default_factory=lambda: ENCODING_LIMITS)
+    """The current values of `ENCODING_LIMITS`. A node passes a mapping that follows CONFIG SET."""
     replicated: ReplicatedLimits = ReplicatedLimits()

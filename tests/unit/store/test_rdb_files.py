@@ -8,22 +8,22 @@ from contextlib import suppress
 import pytest
 
 from comity.formats.errors import FormatError
+from comity.ops.importer.payloads import payload_commands
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import LOST_METADATA, NO_CHECKSUM, PARTIAL_SLOTS, VERSION, RdbFile, entries
-from comity.store.rdb.reading import decode_value
 from comity.store.rdb.writing import length, string
 
 VALUES = {
-    b"text": (b"\0" + string(b"hello"), ("string", [b"hello"])),
-    b"number": (b"\0\xc1\x39\x30", ("string", [b"12345"])),
-    b"packed": (b"\0\xc3\x05\x0a\x00a\xe0\x00\x00", ("string", [b"a" * 10])),
-    b"list": (b"\1" + length(2) + string(b"a") + string(b"b"), ("list", [b"a", b"b"])),
-    b"": (b"\0" + string(b"of no name"), ("string", [b"of no name"])),
-    b"hash": (b"\4" + length(1) + string(b"f") + string(b"v"), ("hash", [b"f", b"v"])),
+    b"text": (b"\0" + string(b"hello"), (b"SET", [b"hello"])),
+    b"number": (b"\0\xc1\x39\x30", (b"SET", [b"12345"])),
+    b"packed": (b"\0\xc3\x05\x0a\x00a\xe0\x00\x00", (b"SET", [b"a" * 10])),
+    b"list": (b"\1" + length(2) + string(b"a") + string(b"b"), (b"RPUSH", [b"a", b"b"])),
+    b"": (b"\0" + string(b"of no name"), (b"SET", [b"of no name"])),
+    b"hash": (b"\4" + length(1) + string(b"f") + string(b"v"), (b"HSET", [b"f", b"v"])),
     b"scores": (
         b"\3" + length(2) + string(b"a") + b"\x011" + string(b"b") + b"\xfe",
-        ("zset", [b"a", b"1", b"b", b"inf"]),
+        (b"ZADD", [b"1", b"a", b"inf", b"b"]),
     ),
 }
 METADATA = b"\xfa" + string(b"redis-ver") + string(b"7.2.0") + b"\xfe\x00\xfb\x06\x01"
@@ -40,7 +40,8 @@ def test_every_key_is_read_with_its_value() -> None:
     assert [entry.key for entry in found] == list(VALUES)
     for entry in found:
         assert entry.dump.endswith(VERSION + NO_CHECKSUM)
-        assert decode_value(entry.dump[:-10]) == VALUES[entry.key][1]
+        ((name, _, *arguments),) = payload_commands(entry.key, entry.dump)
+        assert (name, arguments) == VALUES[entry.key][1]
 
 
 def test_expiry_database_and_function_library_are_reported() -> None:

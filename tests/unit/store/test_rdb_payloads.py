@@ -9,8 +9,9 @@ from comity.formats.versions import WITH_DATABASES
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import encode_listpack
-from comity.store.rdb.payloads import convert_payload, with_footer
+from comity.store.rdb.payloads import with_footer
 from comity.store.rdb.writing import length, string
+from comity.store.types.registry import type_of
 
 OK, BAD_FORMAT = b"+OK\r\n", b"-ERR Bad data format\r\n"
 LATER_MS = 4_000_000_000_000
@@ -44,11 +45,10 @@ def dump(replica):
     return replica.run(words("DUMP k"))[0].partition(b"\r\n")[2][:-2]
 
 
-@pytest.mark.parametrize("flavor", Flavor)
 @pytest.mark.parametrize("name", EXPIRING_HASHES)
-def test_field_ttls_survive_conversion_restore_and_dump(name, flavor):
+def test_field_ttls_survive_restore_and_dump(name):
     replica = Replica(Log())
-    assert restore(replica, convert_payload(EXPIRING_HASHES[name], flavor)) == OK
+    assert restore(replica, EXPIRING_HASHES[name]) == OK
     assert restore(replica, dump(replica), b"copy") == OK
     assert replica.run(words("HPEXPIRETIME copy FIELDS 2 a b"), words("HMGET copy a b")) == [
         b"*2\r\n:%d\r\n:-1\r\n" % LATER_MS,
@@ -57,10 +57,18 @@ def test_field_ttls_survive_conversion_restore_and_dump(name, flavor):
     assert replica.machine.next_expiry_ms() == LATER_MS
 
 
-def test_conversion_gives_the_bytes_of_the_other_project():
-    valkey, redis = EXPIRING_HASHES["Valkey 9"], EXPIRING_HASHES["Redis 7.4"]
-    assert convert_payload(valkey, Flavor.REDIS) == redis
-    assert convert_payload(redis, Flavor.VALKEY) == valkey
+@pytest.mark.parametrize(
+    ("flavor", "wanted"),
+    [
+        (Flavor.VALKEY, b"\x16\2" + B + b"\xff" * 8 + A + TIME),
+        (Flavor.REDIS, b"\x18" + TIME + b"\2\0" + B + b"\1" + A),
+    ],
+)
+def test_hash_with_field_ttls_is_encoded_as_the_flavor_does(flavor, wanted):
+    replica = Replica(Log())
+    restore(replica, EXPIRING_HASHES["Redis 7.4, packed"])
+    value = replica.machine.context.cell(b"k")[0]
+    assert b"".join(type_of(value).to_rdb(value, 0, flavor)) == wanted
 
 
 def test_restore_of_only_expired_fields_leaves_no_key():

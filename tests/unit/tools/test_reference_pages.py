@@ -10,10 +10,10 @@ import msgspec
 import pytest
 
 from comity.node import NodeLimits
-from comity.node.runtime.dynamic_config import SETTINGS
+from comity.node.runtime.dynamic_config import IGNORED_SETTINGS, SETTINGS
 from comity.protocols.raft import RaftOptions
 from comity.server.config import ALIASES, ServerConfig
-from comity.store.commands import encodings
+from comity.store.limits import ENCODING_LIMITS
 
 PAGES = Path(__file__).parents[3] / "docs" / "reference"
 
@@ -44,7 +44,7 @@ def test_every_setting_is_described_with_its_default(struct: type[msgspec.Struct
 def test_every_runtime_setting_is_described_with_its_default() -> None:
     page = (PAGES / "configuration.md").read_text()
     for name, setting in SETTINGS.items():
-        if name.encode() not in encodings.LIMITS | encodings.IGNORED_SETTINGS:
+        if name not in {*ENCODING_LIMITS, *IGNORED_SETTINGS}:
             star = "*" if setting.per_keyspace else "†" if setting.per_node else ""
             assert f"| `{name}`{star} | {setting.default or '(empty)'} | {setting.summary} |" in page
 

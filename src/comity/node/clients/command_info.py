@@ -141,7 +141,7 @@ class CommandIndex:
         """Enable exactly the commands that cluster format version `number` supports."""
         self.format = number
         self.by_name = {
-            name: info for name, info in self._all_commands.items() if info.command.format <= number
+            name: info for name, info in self._all_commands.items() if info.command.min_format <= number
         }
         self.by_spelling = self.by_name | {name.lower(): info for name, info in self.by_name.items()}
         """The commands by upper-case and lower-case name, so that most lookups need no case conversion."""
@@ -153,7 +153,7 @@ class CommandIndex:
     def unsupported_reason(self, name: bytes) -> str:
         """Return the error for a command that needs a newer cluster format, otherwise an empty string."""
         info = self._all_commands.get(name.upper())
-        if info is None or info.command.format <= self.format:
+        if info is None or info.command.min_format <= self.format:
             return ""
         return f"ERR '{info.name}' {REQUIRES_FINALIZE}"
 

@@ -26,6 +26,7 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.runtime.dynamic_config import (
+    IGNORED_SETTINGS,
     MAX_VALUE_LENGTH,
     SETTING_ALIASES,
     SETTINGS,
@@ -39,8 +40,8 @@ from comity.node.runtime.dynamic_config import (
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import FILE_NAME
 from comity.security.redaction import redact_url_list, restore_url_list
-from comity.store.commands import encodings
 from comity.store.compat.arguments import integer
+from comity.store.limits import ENCODING_LIMITS, MAX_ENCODING_LIMIT
 
 MAX_PATTERNS = 100
 MAX_PATTERN_BYTES = 256
@@ -77,10 +78,8 @@ class ConfigCommands(Commands):
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
-        for name in encodings.LIMITS:
-            encodings.LIMITS[name] = min(
-                self.context.settings.number(name.decode()), encodings.MAX_ENCODING_LIMIT
-            )
+        for name in ENCODING_LIMITS:
+            self.context.encoding_limits[name] = min(self.context.settings.number(name), MAX_ENCODING_LIMIT)
 
     def _get(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2 + MAX_PATTERNS:
@@ -123,7 +122,7 @@ class ConfigCommands(Commands):
         stored = _redacted(resolve_aliases(catalogue.settings))
         for name in sorted({*SETTINGS, *stored}):
             setting = SETTINGS.get(name.rpartition(":")[2])
-            if setting is not None and (name.encode() not in encodings.IGNORED_SETTINGS or name in stored):
+            if setting is not None and (name not in IGNORED_SETTINGS or name in stored):
                 found[name] = {
                     "value": stored.get(name, setting.default),
                     "default": setting.default,

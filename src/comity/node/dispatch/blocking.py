@@ -26,6 +26,7 @@ from heapq import heappop, heappush
 import msgspec
 
 from comity.formats import resp
+from comity.formats.versions import SUPPORTED
 from comity.node.clients.command_info import ADDS, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
@@ -39,9 +40,11 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
+from comity.store.command import Command
 from comity.store.command_table import keys_of
 from comity.store.errors import CommandError
-from comity.store.types.blocking import timeout_ms
+from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
+from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
 
 NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
@@ -56,7 +59,6 @@ POLL_MAX_NS = 1000 * MILLISECOND_NS
 WaitKey = tuple[int, bytes]
 """A key that clients block on, as (group ID, key)."""
 
-_TYPE_REPLY_BY_GROUP = {"list": b"+list\r\n", "sorted-set": b"+zset\r\n"}
 _STREAM_ID = re.compile(rb"\d+-\d+")
 
 
@@ -497,6 +499,18 @@ def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:
     return info.command.group.encode() + b" " + group
 
 
+def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
+    """Return how long a command may block: 0 for no limit, or None if it does not block.
+
+    Raise `CommandError` for an invalid timeout.
+    """
+    if "streams" not in entry.flags:
+        at = entry.timeout_at
+        return 1000 * parse_timeout_seconds(args[at], SUPPORTED.newest) if at else None
+    text = option_value(args, b"BLOCK")
+    return None if text is None else parse_timeout_ms(text)
+
+
 def _data_checks(waiter: Waiter) -> list[list[bytes]]:
     """Return a command for each key that a client waits on, whose reply `_shows_data` interprets. There are
     none if the client's command has only one key, which an error must then be about.
@@ -513,8 +527,9 @@ def _data_checks(waiter: Waiter) -> list[list[bytes]]:
 
 def _shows_data(waiter: Waiter, reply: bytes) -> bool:
     """Return whether the reply to one of `_data_checks` shows data that the client waits for."""
-    if (wanted := _TYPE_REPLY_BY_GROUP.get(waiter.request.info.command.group)) is not None:
-        return reply == wanted
+    command = waiter.request.info.command
+    if "streams" not in command.flags:
+        return reply == b"+%b\r\n" % TYPE_BY_GROUP[command.group].name.encode()
     return reply[:1] != b"-" and reply not in NULL_REPLIES
 
 

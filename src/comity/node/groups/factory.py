@@ -287,7 +287,7 @@ class ReplicaFactory:
     ) -> KeyedReplica:
         machine = KeyedStore(number, self.engine, self.limits)
         machine.restore((record.index, record.data) for record in self.wal.take_recovered(number))
-        semantics = Semantics(protocol.semantics, lambda: self.context.format)
+        semantics = Semantics(protocol.semantics, lambda: self.context.format, self.limits.encodings)
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.implementation)
         parts = self.context, self.clients, self.jobs, number, surroundings.group

@@ -22,6 +22,7 @@ from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NEVER, NodeId
+from comity.store.limits import ENCODING_LIMITS
 from comity.store.state.change_feed import ChangeFeed
 
 Result = TypeVar("Result")
@@ -54,6 +55,8 @@ class NodeContext:
         """The peers to which this node's connection is up. `Peers` maintains it."""
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
         self.latency = LatencyMonitor(self.settings)
+        self.encoding_limits = dict(ENCODING_LIMITS)
+        """The settings of OBJECT ENCODING, which all of this node's stores share."""
         self.changes = ChangeFeed()
         """The key changes made by applied log entries, recorded only while there is a listener."""
         self.events = EventRecorder(config.node, self, log_event)

@@ -25,8 +25,7 @@ from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.parsing.fields import parse_field
 from comity.parsing.scalars import InvalidValueError, parse_boolean, parse_size
 from comity.security.redaction import is_valid_url, redact_url
-from comity.store.commands import encodings
-from comity.store.limits import MAX_STORED_BYTES
+from comity.store.limits import ENCODING_LIMITS, MAX_STORED_BYTES
 
 MAX_VALUE_LENGTH = 256
 URL_SETTINGS = ("comity-alert-to", "comity-traces-to")
@@ -199,6 +198,23 @@ def accept_any(text: str) -> str:
     """Accept any value."""
     return text
 
+
+IGNORED_SETTINGS = {
+    "active-expire-effort": "1",
+    "activerehashing": "yes",
+    "hll-sparse-max-bytes": "3000",
+    "lazyfree-lazy-expire": "yes",
+    "lazyfree-lazy-server-del": "yes",
+    "lazyfree-lazy-user-del": "yes",
+    "list-compress-depth": "0",
+    "loglevel": "notice",
+    "maxmemory-samples": "5",
+    "rdb-key-save-delay": "0",
+    "save": "",
+    "stream-node-max-bytes": "4096",
+    "stream-node-max-entries": "100",
+}
+"""Redis settings that are accepted for compatibility and have no effect."""
 
 SETTINGS = {
     "maxmemory": Setting(
@@ -389,16 +405,16 @@ SETTINGS = {
         per_node=True,
     ),
     **{
-        name.decode(): Setting(
+        name: Setting(
             str(limit),
-            quantity_parser("bytes", -1 << 31) if name.endswith(b"-value") else integer_parser(-1 << 31),
+            quantity_parser("bytes", -1 << 31) if name.endswith("-value") else integer_parser(-1 << 31),
             "Affects only the encoding that OBJECT ENCODING reports.",
         )
-        for name, limit in encodings.LIMITS.items()
+        for name, limit in ENCODING_LIMITS.items()
     },
     **{
-        name.decode(): Setting(value.decode(), accept_any, "Accepted for Redis compatibility; has no effect.")
-        for name, value in encodings.IGNORED_SETTINGS.items()
+        name: Setting(value, accept_any, "Accepted for Redis compatibility; has no effect.")
+        for name, value in IGNORED_SETTINGS.items()
     },
 }
 

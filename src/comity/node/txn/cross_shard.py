@@ -256,7 +256,9 @@ class CrossShardExecutor(Commands):
     def _start(self, state: CrossShardRequest) -> None:
         self._attempt_counter += 1
         seed = self.context.incarnation << 40 | self.context.node << 32 | self._attempt_counter
-        state.fetched, state.error = FetchedDatabases(self.context.wall_ms, seed, self.context.format), b""
+        context = self.context
+        state.fetched = FetchedDatabases(context.wall_ms, seed, context.format, context.encoding_limits)
+        state.error = b""
         state.catalogue_version = self.context.catalogue_version
         self._fetch(state, state.keys)
 

@@ -15,12 +15,12 @@ from comity.server.replacement import sync_directory
 from comity.store.engines.layout import Cell
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.writing import length, string, value_pieces
+from comity.store.rdb.skipping import MODULE
+from comity.store.rdb.writing import length, string
 from comity.store.scripts.libraries import FUNCTION_OPCODE
 from comity.store.state.context import CommandContext
-from comity.store.types.streams.dumping import encode_stream_chunks
+from comity.store.types.registry import type_of
 from comity.store.values.field_ttl import last_expiry_ms
-from comity.store.values.value import HASH, STREAM
 from comity.system.calls import file_calls
 from comity.version import __version__
 
@@ -51,6 +51,8 @@ class RdbFile:
         )
         self.keys_by_database: Counter[int] = Counter()
         """The number of keys in each database that the latest call of `parts` has encoded."""
+        self.module_types: set[str] = set()
+        """The encoded types that Redis can load only with a module."""
 
     def parts(self) -> Iterator[bytes]:
         """Yield the file in parts of about `PART_BYTES`."""
@@ -96,8 +98,8 @@ class RdbFile:
         ):
             for machine, key, cell in image.cells(keyspace):
                 value, context = cell[0], machine.context
-                is_hash = value.__class__ is not bytes and value.kind is HASH
-                if is_hash and 0 < last_expiry_ms(value) <= context.now_ms:
+                has_field_ttls = value.__class__ is not bytes and value.kind.has_field_ttls
+                if has_field_ttls and 0 < last_expiry_ms(value) <= context.now_ms:
                     continue
                 if database not in counts:
                     yield SELECT_DATABASE + length(database)
@@ -110,11 +112,11 @@ class RdbFile:
         value, _, expires_ms = cell
         if expires_ms:
             yield EXPIRY_MS + expires_ms.to_bytes(8, "little")
-        is_stream = value.__class__ is not bytes and value.kind is STREAM
-        pieces = (
-            encode_stream_chunks(value) if is_stream else value_pieces(value, context.now_ms, self._flavor)
-        )
-        yield next(pieces) + string(key)
+        data_type = type_of(value)
+        pieces = data_type.to_rdb(value, context.now_ms, self._flavor)
+        if (rdb_type := next(pieces))[0] == MODULE:
+            self.module_types.add(data_type.plural)
+        yield rdb_type + string(key)
         for piece in pieces:
             yield piece
             if context.rows.hot_bytes > context.cache_bytes:

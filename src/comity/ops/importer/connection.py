@@ -9,6 +9,8 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from comity.formats.resp import as_mapping
+
 Command = Sequence[bytes]
 CONNECT_TIMEOUT_S = 10.0
 REPLY_TIMEOUT_S = 120.0
@@ -31,11 +33,6 @@ def is_unknown_command(reply: object) -> bool:
     """Return whether a reply says that the server lacks the command, or has disabled it."""
     signs = ("unknown command", "unknown subcommand", "unsupported command", "disabled")
     return is_error(reply) and any(sign in str(reply).lower() for sign in signs)
-
-
-def as_mapping(reply: Sequence[Any]) -> dict[bytes, Any]:
-    """Convert a reply that alternates names and values."""
-    return dict(zip(reply[::2], reply[1::2], strict=True))
 
 
 class BulkConnection:

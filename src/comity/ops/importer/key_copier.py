@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
 import redis
 from xxhash import xxh3_128, xxh3_128_digest
 
-from comity.ops.importer import value_reader
 from comity.ops.importer.connection import Command, is_error, is_unknown_command
 from comity.ops.importer.ledger import Copied, CopyLedger
 from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.target import MAX_RESTORE_BYTES, Target
+from comity.store.types.data_type import SourceReader
+from comity.store.types.registry import TYPE_BY_NAME
 
 PORTABLE_RDB_TYPES = frozenset({0, 1, 2, 3, 4, 5, *range(10, 22)})
 """The encodings that Redis and Valkey share. Later numbers mean different things in each."""
-HASH_RDB_TYPE = 4
+LOSSY_RDB_TYPE = 4
+"""The type in which a released comity dumps a hash without its field TTLs."""
 PREFETCHED_KEYS = 50
 """The number of keys whose first pages are read together, and so are in memory together."""
 EXPIRY_TOLERANCE_MS = 2000
@@ -75,7 +78,7 @@ class KeyCopier:
     def _read_expiry(self, keys: list[bytes]) -> list[bytes]:
         """Read the expiry times, and return the keys that exist."""
         name = b"PEXPIRETIME" if self.features.expire_time else b"PTTL"
-        base_ms = 0 if self.features.expire_time else int(time.time() * 1000)
+        base_ms = 0 if self.features.expire_time else self.now_ms()
         replies = list(self._replies([(name, key) for key in keys]))
         if self.features.expire_time and replies and all(map(is_error, replies)):
             self.features.expire_time = False
@@ -107,28 +110,29 @@ class KeyCopier:
 
     def _is_usable(self, dump: bytes) -> bool:
         """Return whether a DUMP payload is complete, portable and small enough for RESTORE."""
-        if self.servers.is_comity and dump[0] == HASH_RDB_TYPE:
-            return False  # The DUMP of a released comity omits field TTLs.
+        if self.servers.is_comity and dump[0] == LOSSY_RDB_TYPE:
+            return False
         return dump[0] in PORTABLE_RDB_TYPES and len(dump) <= MAX_RESTORE_BYTES
 
     def _copy_with_commands(self, keys: list[bytes]) -> None:
         """Copy keys by reading them with the commands of their types, instead of DUMP."""
-        kinds = {}
+        strings, readers = [], {}
         for key, reply in zip(keys, list(self._replies([(b"TYPE", key) for key in keys])), strict=True):
             if is_error(reply):
                 self._reject(key, f"the source did not tell its type: {reply}")
             elif reply == b"none":
                 self._delete(key)
-            elif reply.decode() not in value_reader.READABLE_TYPES:
-                self._reject(key, f"comity does not have the type {reply.decode()}")
+            elif (data_type := TYPE_BY_NAME.get(reply.decode())) and data_type.kind is None:
+                strings.append(key)
+            elif data_type and data_type.source_reader:
+                readers[key] = data_type.source_reader
             else:
-                kinds[key] = reply.decode()
-        self._copy_strings([key for key, kind in kinds.items() if kind == "string"])
-        kinds = {key: kind for key, kind in kinds.items() if kind != "string"}
-        self._prefetch(kinds)
-        for key, kind in kinds.items():
+                self._reject(key, f"comity does not have the type {reply.decode()}")
+        self._copy_strings(strings)
+        self._prefetch(readers)
+        for key, reader in readers.items():
             try:
-                self._copy_collection(key, kind)
+                self._copy_collection(key, reader)
             except redis.ResponseError as error:
                 self._reject(key, f"the source did not return its value: {error}")
 
@@ -140,31 +144,29 @@ class KeyCopier:
             elif is_error(value):
                 self._reject(key, f"the source did not return its value: {value}")
             elif self._has_changed(key, fingerprint := xxh3_128_digest(value, seed=1)):
-                self.target.put_elements(self.database, key, self._expiry[key], "string", [value])
+                self.target.put_commands(self.database, key, self._expiry[key], [(b"SET", key, value)])
                 self._record(key, fingerprint)
 
-    def _prefetch(self, kinds: dict[bytes, str]) -> None:
-        """Read the first page of each collection in one pipeline, and its field TTLs in another."""
-        reads = [value_reader.first_read(kind, key) for key, kind in kinds.items()]
-        self._prefetched = dict(zip(reads, self._replies(reads), strict=True))
-        reads = [
-            value_reader.field_expiry_read(read[1], reply[1][::2])
-            for read, reply in self._prefetched.items()
-            if read[0] == b"HSCAN" and not is_error(reply) and reply[1]
-        ]
-        self._prefetched |= zip(reads, self._replies(reads), strict=True)
+    def _prefetch(self, readers: dict[bytes, SourceReader]) -> None:
+        """Pipeline the first reads of the keys, then the reads that follow from their replies, and so on."""
+        self._prefetched = {}
+        replies: dict[bytes, list[Any]] = {key: [] for key in readers}
+        while reads := {key: read for key in replies if (read := readers[key].read_ahead(key, replies[key]))}:
+            self._prefetched |= zip(reads.values(), self._replies([*reads.values()]), strict=True)
+            answered = ((key, self._prefetched[read]) for key, read in reads.items())
+            replies = {key: [*replies[key], reply] for key, reply in answered if not is_error(reply)}
 
-    def _copy_collection(self, key: bytes, kind: str) -> None:
+    def _copy_collection(self, key: bytes, reader: SourceReader) -> None:
         if key in self._before:  # Read it once without writing: most keys have not changed.
             digest = xxh3_128()
-            for _ in _hashed(value_reader.rebuilding_commands(self._call, kind, key), digest):
+            for _ in _hashed(reader.commands(self, key), digest):
                 pass
             if not self._has_changed(key, digest.digest()):
                 return
         # If the source fails halfway, the next pass must not take the partial value for a copy.
         self.ledger.record(self.database, key, Copied(b"", 0, self.scan))
         digest = xxh3_128()
-        commands = _hashed(value_reader.rebuilding_commands(self._call, kind, key), digest)
+        commands = _hashed(reader.commands(self, key), digest)
         self.target.put_commands(self.database, key, self._expiry[key], commands)
         for _ in commands:  # The target stops reading a value that it rejects.
             pass
@@ -173,7 +175,7 @@ class KeyCopier:
     def _replies(self, commands: list[Command]) -> Iterator[Any]:
         return self.servers.replies(self.address, self.database, commands)
 
-    def _call(self, command: Command) -> Any:
+    def call(self, command: Command) -> Any:
         """Return the prefetched reply to a command, or else ask the source. Raise an error reply."""
         if command in self._prefetched:
             reply = self._prefetched[command]
@@ -182,6 +184,24 @@ class KeyCopier:
         if is_error(reply):
             raise reply
         return reply
+
+    def call_if_known(self, command: Command) -> Any:
+        """See `Source`."""
+        try:
+            return self.call(command)
+        except redis.ResponseError as error:
+            if is_unknown_command(error):
+                return None
+            raise
+
+    def try_call(self, command: Command) -> Any:
+        """See `Source`."""
+        with suppress(redis.ResponseError):
+            return self.call(command)
+
+    def now_ms(self) -> int:
+        """See `Source`."""
+        return int(time.time() * 1000)
 
     def _has_changed(self, key: bytes, fingerprint: bytes) -> bool:
         """Return whether a key differs from its last copy. If not, mark it as read by this scan."""
@@ -219,7 +239,6 @@ class KeyCopier:
 def _hashed(commands: Iterable[Command], digest: xxh3_128) -> Iterator[Command]:
     """Yield the commands while adding them to a digest."""
     for command in commands:
-        digest.update(
-            b"".join([b"%d:%b" % (len(arg), arg) for arg in value_reader.without_read_time(command)])
-        )
+        stable = command[:-2] if command[0] == b"XCLAIM" else command  # Its TIME depends on the read.
+        digest.update(b"".join([b"%d:%b" % (len(arg), arg) for arg in stable]))
         yield command

@@ -13,9 +13,10 @@ from itertools import islice
 
 import redis
 
+from comity.formats.resp import as_mapping
 from comity.ops.importer import comity_source
 from comity.ops.importer.change_tracker import ChangeTracker
-from comity.ops.importer.connection import as_mapping, is_error, is_unknown_command
+from comity.ops.importer.connection import is_error, is_unknown_command
 from comity.ops.importer.key_copier import KeyCopier, SourceFeatures
 from comity.ops.importer.ledger import CopyLedger
 from comity.ops.importer.report import NO_DATABASE

@@ -13,8 +13,11 @@ import redis
 
 from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command, connection_pool, is_error
-from comity.ops.importer.elements import element_commands
-from comity.ops.importer.payloads import canonical_value, decode_payload, is_stream
+from comity.ops.importer.payloads import (
+    canonical_value,
+    needs_restore,
+    payload_commands,
+)
 from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.importer.sample import WrittenSample
 from comity.ops.importer.target_limits import TargetLimits
@@ -22,6 +25,7 @@ from comity.ops.importer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWri
 from comity.store.compat.glob import matcher
 from comity.store.rdb.crc64 import crc64
 from comity.store.state.probe_keys import is_probe_key
+from comity.store.types.data_type import replacing
 
 MAX_RESTORE_BYTES = 1 << 20
 """Larger collections are written in chunks, so that no command keeps the destination busy for long."""
@@ -86,7 +90,7 @@ class Target:
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
         restorable = self.limits.supports_restore(keyspace) and len(dump) <= MAX_RESTORE_BYTES
-        if not is_stream(dump) and (self.dry_run or not restorable):
+        if not needs_restore(dump) and (self.dry_run or not restorable):
             self._put_decoded(database, key, expires_ms, dump)
             return
         if self.limits.is_comity:
@@ -103,23 +107,10 @@ class Target:
             done = partial(self._restored, database, key, expires_ms, dump)
             self._writer.add(number, Write(key, [command], done), len(dump))
 
-    def put_elements(
-        self,
-        database: int,
-        key: bytes,
-        expires_ms: int,
-        kind: str,
-        elements: Iterable[bytes],
-        field_expiry: Mapping[bytes, int] | None = None,
-    ) -> None:
-        """Replace a key with a value of type `kind`, given as `decode_value` returns it."""
-        if self._admits(database, key, expires_ms):
-            self._replace(database, key, _value_commands(key, expires_ms, kind, elements, field_expiry))
-
     def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]) -> None:
         """Replace a key with the value that the commands build."""
         if self._admits(database, key, expires_ms):
-            self._replace(database, key, _rebuilding_commands(key, expires_ms, commands))
+            self._replace(database, key, replacing(key, expires_ms, commands))
 
     def delete(self, database: int, key: bytes) -> None:
         """Delete a key."""
@@ -262,9 +253,9 @@ class Target:
         """Record the result of RESTORE. If it failed, write the elements: there may be too many for one
         command, or the destination may not know the encoding.
         """
-        if error and not is_stream(dump):
+        if error and not needs_restore(dump):
             try:
-                commands = _value_commands(key, expires_ms, *decode_payload(dump))
+                commands = replacing(key, expires_ms, payload_commands(key, dump))
                 error = self._write_in_chunks(database, key, commands)
             except FormatError as cause:
                 error = str(cause)
@@ -275,11 +266,11 @@ class Target:
     def _put_decoded(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with the value in a DUMP payload, using ordinary commands instead of RESTORE."""
         try:
-            value = decode_payload(dump)
+            commands = payload_commands(key, dump)
         except FormatError as error:
             self.reject(database, key, str(error))
         else:
-            self._replace(database, key, _value_commands(key, expires_ms, *value))
+            self._replace(database, key, replacing(key, expires_ms, commands))
 
     def _replace(self, database: int, key: bytes, commands: Iterator[Command]) -> None:
         """Queue the commands if they are few, and otherwise write them now, in chunks."""
@@ -319,28 +310,6 @@ class Target:
         elif not error and self.dry_run:
             self._bytes_by_keyspace[keyspace] += len(key) + size
         return error
-
-
-def _value_commands(
-    key: bytes,
-    expires_ms: int,
-    kind: str,
-    elements: Iterable[bytes],
-    field_expiry: Mapping[bytes, int] | None = None,
-) -> Iterator[Command]:
-    """Return the commands that replace a key with a value of type `kind`."""
-    if kind == "string":
-        expiry = (b"PXAT", b"%d" % expires_ms) if expires_ms else ()
-        return iter([(b"SET", key, b"".join(elements), *expiry)])
-    return _rebuilding_commands(key, expires_ms, element_commands(key, kind, elements, field_expiry))
-
-
-def _rebuilding_commands(key: bytes, expires_ms: int, commands: Iterable[Command]) -> Iterator[Command]:
-    """Yield `commands` between a DEL of the key and the setting of its expiry time, if it has one."""
-    yield b"DEL", key
-    yield from commands
-    if expires_ms:
-        yield b"PEXPIREAT", key, b"%d" % expires_ms
 
 
 def _groups(commands: Iterable[Command]) -> Iterator[list[Command]]:

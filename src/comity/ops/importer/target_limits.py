@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from comity.ops.importer.connection import BulkConnection, Command, is_error
+from comity.store.command_table import TABLE
 from comity.store.limits import MAX_STRING_BYTES
+from comity.store.types.registry import TYPE_BY_GROUP, open_payload
 
 MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
 """The fixed value size limits of the paxos, quorum and gossip modes."""
@@ -12,14 +14,13 @@ WRITES_BY_MODE = {
     "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},
 }
 """The commands that can rebuild a value, for the replication modes that do not support RESTORE."""
-FEATURE_BY_COMMAND = {
-    b"HSET": "hashes",
-    b"SADD": "sets",
-    b"ZADD": "sorted sets",
-    b"RPUSH": "lists",
-    b"HPEXPIREAT": "field TTLs",
-}
-"""The name, for error messages, of the kind of data that each command writes."""
+
+
+def _feature(command: Command) -> str:
+    """Name the kind of data that a rebuilding command writes."""
+    if command[0] == b"RESTORE":
+        return open_payload(command[3])[0].plural
+    return "field TTLs" if command[0] == b"HPEXPIREAT" else TYPE_BY_GROUP[TABLE[command[0]].group].plural
 
 
 class TargetLimits:
@@ -70,7 +71,7 @@ class TargetLimits:
             return self._closed[keyspace]
         mode = self._modes.get(keyspace, "")
         if mode in WRITES_BY_MODE and command[0] not in WRITES_BY_MODE[mode]:
-            return f"a {mode} keyspace cannot store {FEATURE_BY_COMMAND.get(command[0], 'streams')}"
+            return f"a {mode} keyspace cannot store {_feature(command)}"
         if value_bytes > MAX_VALUE_BYTES_BY_MODE.get(mode, value_bytes):
             return (
                 f"value too large: the limit in a {mode} keyspace is {MAX_VALUE_BYTES_BY_MODE[mode]:,} bytes"

@@ -1,11 +1,13 @@
-"""Serves the dashboard's static files."""
+"""Serves the dashboard's static files, and `types.js`, which describes the data types."""
 
 from __future__ import annotations
 
+import json
 from functools import cache
 from pathlib import Path
 
 from comity.server.http import Response
+from comity.store.types.registry import TYPES
 
 ASSETS = Path(__file__).parent / "assets"
 PREFIX = "/dashboard/"
@@ -36,5 +38,8 @@ def pages() -> dict[str, Response]:
         for path in ASSETS.iterdir()
         if path.suffix in MEDIA_TYPES
     }
+    previews = [(each.name, {"units": each.preview.units, "columns": each.preview.columns}) for each in TYPES]
+    script = f"export const TYPES = new Map({json.dumps(previews)});\n"
+    found[PREFIX + "types.js"] = Response(200, script.encode(), MEDIA_TYPES[".js"], HEADERS)
     found["/"] = found.pop(PREFIX + "index.html")
     return found

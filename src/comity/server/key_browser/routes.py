@@ -17,6 +17,7 @@ from comity.server.http import Request, Response, error_response, json_response
 from comity.server.key_browser import queries
 from comity.server.key_browser.exposure import Exposure
 from comity.server.key_browser.session import CommandFailed, Session
+from comity.store.types.registry import TYPE_BY_NAME
 
 if TYPE_CHECKING:
     from comity.server.driver import AsyncioDriver
@@ -120,8 +121,8 @@ def _search_query(parameters: Parameters) -> Query:
     type_name = parameters.get("type", b"").decode("latin-1")
     if len(pattern) > queries.MAX_KEY_BYTES:
         raise ValueError(f"the pattern exceeds {queries.MAX_KEY_BYTES} bytes")
-    if type_name and type_name not in queries.LENGTH_COMMANDS:
-        raise ValueError(f"type must be one of {', '.join(queries.LENGTH_COMMANDS)}")
+    if type_name and type_name not in TYPE_BY_NAME:
+        raise ValueError(f"type must be one of {', '.join(TYPE_BY_NAME)}")
     return lambda session: queries.search(session, pattern, type_name, parameters.get("cursor", b""))
 
 

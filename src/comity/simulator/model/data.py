@@ -8,7 +8,7 @@ import msgspec
 
 from comity.store.engines.layout import Cell
 from comity.store.state.context import CommandContext
-from comity.store.values.value import HASH, KINDS, new_value
+from comity.store.values.value import KINDS, new_value
 
 Key = tuple[int, bytes]
 """A database, or one of the two numbers below, and a name."""
@@ -30,7 +30,8 @@ class Stored(NamedTuple):
     @property
     def first_expiry_ms(self) -> int:
         """The time at which the key or one of its fields expires first, or 0 for never."""
-        field_ms = msgspec.msgpack.decode(self.content)[0] if self.kind == HASH.number else 0
+        has_field_ttls = self.kind != STRING and KINDS[self.kind].has_field_ttls
+        field_ms = msgspec.msgpack.decode(self.content)[0] if has_field_ttls else 0
         return min(filter(None, (self.expires_ms, field_ms)), default=0)
 
 

@@ -26,7 +26,6 @@ from comity.store.scripts.libraries import name_of
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, flags_of, sha_of
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.state.context import CommandContext
-from comity.store.values.value import HASH
 
 DATABASES = 16
 LISTINGS = frozenset({b"KEYS", b"SCAN", b"DBSIZE", b"RANDOMKEY"})
@@ -225,7 +224,7 @@ class _Execution:
         store.index = _LOADED
         store.put(name, value, stored.expires_ms)
         store.index = _WRITTEN
-        if stored.kind == HASH.number and 0 < (value.metadata or 0) <= self._rules.latest_ms:
+        if stored.kind and value.kind.has_field_ttls and 0 < (value.metadata or 0) <= self._rules.latest_ms:
             store.set_protocol(2)
             for field in parse(execute(store, [b"HKEYS", name])).items:
                 (time,) = parse(execute(store, [b"HPEXPIRETIME", name, b"FIELDS", b"1", field.text])).items

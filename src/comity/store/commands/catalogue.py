@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.formats.resp import OK
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
@@ -29,7 +30,7 @@ def catalogue(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.CATALOGUE version catalogue", 3, "write", catalogue, "comity", "7.0.0",
-        "Replace the catalogue of keyspaces if it has that version still",
+        "Replace the catalogue of keyspaces if it has that version still", min_format=FIRST,
     ),
 )
 # fmt: on

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from comity.formats.versions import FIRST
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, SLOW_ON_LARGE_VALUE, command, node_only
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
@@ -40,7 +41,7 @@ COMMANDS = (
     command(
         "MOVE key db", 3, "write fast", move, "generic", "1.0.0", "Move a key to another database",
         key=ONE_KEY, access=READ_UPDATE_ACCESS, complexity="O(N) in the length of the value",
-        slow_on=SLOW_ON_LARGE_VALUE,
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
     ),
     command(
         "SWAPDB index1 index2", 3, "connection write fast dangerous noscript no_multi", node_only, "server",

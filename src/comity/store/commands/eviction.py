@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.formats.resp import integer as number
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.state.context import CommandContext
@@ -31,7 +32,7 @@ def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.EVICT {key version}...", -3, "write internal", evict, "generic", "7.0.0",
-        "Evict keys that have not changed",
+        "Evict keys that have not changed", min_format=FIRST, event=lambda _: ["evicted"],
     ),
 )
 # fmt: on

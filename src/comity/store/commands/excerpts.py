@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import MALFORMED, MOVED, TOO_LARGE, copy_commands
 from comity.store.commands.patches import is_large
@@ -137,6 +138,7 @@ COMMANDS = (
     command(
         "COMITY.FETCH bytes version rows key...", -5, "readonly internal", fetch, "comity", "7.0.0",
         "Return keys, or some rows of large ones, to a node that runs a command on them", key=(4, -1, 1),
+        min_format=FIRST,
     ),
 )
 # fmt: on

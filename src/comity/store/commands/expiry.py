@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from comity.formats.resp import integer as number
+from comity.formats.versions import FIRST
 from comity.store.command import ONE_KEY, READ_ACCESS, SLOW_ON_LARGE_VALUE, UPDATE_ACCESS, command
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
 from comity.store.compat.replies import ONE, ZERO
@@ -119,44 +120,45 @@ COMMANDS = (
     command(
         "EXPIRE key seconds [NX|XX|GT|LT]", -3, "write fast removes", expire, "generic", "1.0.0",
         "Set a key's time to live, in seconds", key=ONE_KEY, access=UPDATE_ACCESS,
-        slow_on=SLOW_ON_LARGE_VALUE,
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
     ),
     command(
         "PEXPIRE key milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpire, "generic", "2.6.0",
         "Set a key's time to live, in milliseconds", key=ONE_KEY, access=UPDATE_ACCESS,
-        slow_on=SLOW_ON_LARGE_VALUE,
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST, event="expire",
     ),
     command(
         "EXPIREAT key unix-time-seconds [NX|XX|GT|LT]", -3, "write fast removes", expireat, "generic",
         "1.2.0", "Set a key's expiration time, in Unix seconds", key=ONE_KEY, access=UPDATE_ACCESS,
-        slow_on=SLOW_ON_LARGE_VALUE,
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST, event="expire",
     ),
     command(
-        "PEXPIREAT key unix-time-milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpireat,
-        "generic", "2.6.0", "Set a key's expiration time, in Unix milliseconds", key=ONE_KEY,
-        access=UPDATE_ACCESS, slow_on=SLOW_ON_LARGE_VALUE,
+        "PEXPIREAT key unix-time-milliseconds [NX|XX|GT|LT]", -3, "write fast removes", pexpireat, "generic",
+        "2.6.0", "Set a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=UPDATE_ACCESS,
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST, event="expire",
     ),
     command(
         "TTL key", 2, "readonly fast timed", ttl, "generic", "1.0.0",
         "Return a key's time to live in seconds; -1 if it has none, -2 if the key does not exist",
-        key=ONE_KEY, access=READ_ACCESS, tips="nondeterministic_output",
+        key=ONE_KEY, access=READ_ACCESS, tips="nondeterministic_output", min_format=FIRST,
     ),
     command(
         "PTTL key", 2, "readonly fast timed", pttl, "generic", "2.6.0",
         "Return a key's time to live in milliseconds; -1 if it has none, -2 if the key does not exist",
-        key=ONE_KEY, access=READ_ACCESS, tips="nondeterministic_output",
+        key=ONE_KEY, access=READ_ACCESS, tips="nondeterministic_output", min_format=FIRST,
     ),
     command(
         "EXPIRETIME key", 2, "readonly fast", expiretime, "generic", "7.0.0",
-        "Return a key's expiration time, in Unix seconds", key=ONE_KEY, access=READ_ACCESS,
+        "Return a key's expiration time, in Unix seconds", key=ONE_KEY, access=READ_ACCESS, min_format=FIRST,
     ),
     command(
         "PEXPIRETIME key", 2, "readonly fast", pexpiretime, "generic", "7.0.0",
         "Return a key's expiration time, in Unix milliseconds", key=ONE_KEY, access=READ_ACCESS,
+        min_format=FIRST,
     ),
     command(
-        "PERSIST key", 2, "write fast", persist, "generic", "2.2.0",
-        "Remove a key's expiration time", key=ONE_KEY, access=UPDATE_ACCESS, slow_on=SLOW_ON_LARGE_VALUE,
+        "PERSIST key", 2, "write fast", persist, "generic", "2.2.0", "Remove a key's expiration time",
+        key=ONE_KEY, access=UPDATE_ACCESS, slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
     ),
 )
 # fmt: on

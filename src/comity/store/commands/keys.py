@@ -9,6 +9,7 @@ import msgspec
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
+from comity.formats.versions import FIRST
 from comity.store.command import (
     ALL_KEYS,
     ALL_SHARDS_TIP,
@@ -22,6 +23,7 @@ from comity.store.command import (
     SUM_REPLIES_TIP,
     TWO_KEYS,
     command,
+    move_events,
 )
 from comity.store.compat.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
 from comity.store.compat.cursors import Cursor, bucket_start, parse_cursor
@@ -219,75 +221,79 @@ def flushall(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
+_RENAME_EVENTS = move_events("rename_from", "rename_to")
+
 # fmt: off
 COMMANDS = (
     command(
-        "DEL key...", -2, "write removes per_key", delete, "generic", "1.0.0",
-        "Delete keys", key=ALL_KEYS, access=DELETE_ACCESS,
-        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
+        "DEL key...", -2, "write removes per_key", delete, "generic", "1.0.0", "Delete keys", key=ALL_KEYS,
+        access=DELETE_ACCESS, complexity="O(N) in the number of keys",
+        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
     ),
     command(
         "UNLINK key...", -2, "write fast removes per_key", delete, "generic", "4.0.0",
         "Delete keys; the same as DEL", key=ALL_KEYS, access=DELETE_ACCESS,
         complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
+        min_format=FIRST, event="del",
     ),
     command(
-        "EXISTS key...", -2, "readonly fast per_key", exists, "generic", "1.0.0",
-        "Count the keys that exist", key=ALL_KEYS, access=METADATA_ACCESS,
-        complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
-    ),
-    command(
-        "TYPE key", 2, "readonly fast", type_, "generic", "1.0.0",
-        "Return the type of a value", key=ONE_KEY, access=METADATA_ACCESS,
-    ),
-    command(
-        "TOUCH key...", -2, "readonly fast per_key", exists, "generic", "3.2.1",
-        "Count the keys that exist",
+        "EXISTS key...", -2, "readonly fast per_key", exists, "generic", "1.0.0", "Count the keys that exist",
         key=ALL_KEYS, access=METADATA_ACCESS, complexity="O(N) in the number of keys",
-        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
+        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
+    ),
+    command(
+        "TYPE key", 2, "readonly fast", type_, "generic", "1.0.0", "Return the type of a value", key=ONE_KEY,
+        access=METADATA_ACCESS, min_format=FIRST,
+    ),
+    command(
+        "TOUCH key...", -2, "readonly fast per_key", exists, "generic", "3.2.1", "Count the keys that exist",
+        key=ALL_KEYS, access=METADATA_ACCESS, complexity="O(N) in the number of keys",
+        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
     ),
     command(
         "RENAME key newkey", 3, "write", rename, "generic", "1.0.0",
-        "Rename a key, overwriting the destination", key=TWO_KEYS,
-        access=("RW access delete", "OW update"), slow_on=SLOW_ON_LARGE_VALUE,
+        "Rename a key, overwriting the destination", key=TWO_KEYS, access=("RW access delete", "OW update"),
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST, event=_RENAME_EVENTS,
     ),
     command(
         "RENAMENX key newkey", 3, "write fast", renamenx, "generic", "1.0.0",
         "Rename a key if the destination does not exist", key=TWO_KEYS,
-        access=("RW access delete", "OW insert"), slow_on=SLOW_ON_LARGE_VALUE,
+        access=("RW access delete", "OW insert"), slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
+        event=_RENAME_EVENTS,
     ),
     command(
-        "COPY source destination [DB destination-db] [REPLACE]", -3, "write denyoom", copy,
-        "generic", "6.2.0", "Copy a value to another key", key=TWO_KEYS,
-        access=("RO access", "OW update"), complexity="O(N) in the length of the value",
-        slow_on=SLOW_ON_LARGE_VALUE,
+        "COPY source destination [DB destination-db] [REPLACE]", -3, "write denyoom", copy, "generic",
+        "6.2.0", "Copy a value to another key", key=TWO_KEYS, access=("RO access", "OW update"),
+        complexity="O(N) in the length of the value", slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
+        event="copy_to",
     ),
     command(
         "RANDOMKEY", 1, "readonly", randomkey, "generic", "1.0.0", "Return a random key",
-        tips=f"{ALL_SHARDS_TIP} nondeterministic_output",
+        tips=f"{ALL_SHARDS_TIP} nondeterministic_output", min_format=FIRST,
     ),
     command(
         "KEYS pattern", 2, "readonly dangerous", keys, "generic", "1.0.0",
         "List all keys that match a pattern", complexity="O(N) in the number of all keys",
-        slow_on=SLOW_ON_MANY_KEYS, tips=f"{ALL_SHARDS_TIP} nondeterministic_output_order",
+        slow_on=SLOW_ON_MANY_KEYS, tips=f"{ALL_SHARDS_TIP} nondeterministic_output_order", min_format=FIRST,
     ),
     command(
-        "SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, "readonly", scan, "generic",
-        "2.8.0", "Iterate over the keys", complexity="O(N) in COUNT",
-        slow_on="COUNT is large", tips="nondeterministic_output request_policy:special",
+        "SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, "readonly", scan, "generic", "2.8.0",
+        "Iterate over the keys", complexity="O(N) in COUNT", slow_on="COUNT is large",
+        tips="nondeterministic_output request_policy:special", min_format=FIRST,
     ),
     command(
         "DBSIZE", 1, "readonly fast", dbsize, "server", "1.0.0", "Count all keys",
-        tips=f"{ALL_SHARDS_TIP} {SUM_REPLIES_TIP}",
+        tips=f"{ALL_SHARDS_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
     ),
     command(
         "FLUSHALL [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
         "Empty all databases, but by default no named keyspace; space is reclaimed in the background",
-        tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
+        tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}", min_format=FIRST,
     ),
     command(
         "FLUSHDB [ASYNC|SYNC]", -1, "write dangerous removes", flushall, "server", "1.0.0",
         "Like FLUSHALL, for the selected database only", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
+        min_format=FIRST,
     ),
 )
 # fmt: on

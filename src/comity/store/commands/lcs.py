@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, TWO_KEYS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import bulk
@@ -119,7 +119,7 @@ COMMANDS = (
     command(
         "LCS key1 key2 [LEN] [IDX] [MINMATCHLEN min-match-len] [WITHMATCHLEN]",
         -3,
-        "readonly elements",
+        "readonly unpredictable",
         lcs,
         "string",
         "7.0.0",
@@ -128,5 +128,6 @@ COMMANDS = (
         access=(*READ_ACCESS, *READ_ACCESS),
         complexity="O(N*M), N and M the lengths",
         slow_on="both strings are long",
+        min_format=WITH_COLLECTIONS,
     ),
 )

@@ -8,6 +8,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.resp import OK
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
@@ -16,9 +17,9 @@ from comity.store.errors import CommandError
 from comity.store.sessions.client_sessions import ClientRecord
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
-from comity.store.types.elements import HASH_BYTES
+from comity.store.types.registry import TYPE_BY_KIND
 from comity.store.values.node import ENTRY_BYTES
-from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Value, new_value
+from comity.store.values.value import KINDS, Value, new_value
 
 FREEZE = b"COMITY.SEAL"
 IMPORT_PART = b"COMITY.TAKE"
@@ -82,29 +83,18 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
         return [args]
     part, key = _decode(args[3]), args[1]
     kind = KINDS[part.kind]
-    if kind not in (HASH, SET, SORTED_SET) or any(
-        number for number, keys, _ in part.trees if kind is HASH and keys
-    ):
+    add = TYPE_BY_KIND[kind].gossip_command
+    if add is None or (kind.has_field_ttls and any(number for number, keys, _ in part.trees if keys)):
         raise CommandError(
             b"ERR '%b' is a %b, or has fields that expire, which the new replication mode does not support"
             % (key, kind.name)
         )
     commands = [[b"DEL", key]] if part.first else []
     # Use one command, because each write to a CRDT costs time proportional to its whole value.
-    names = [place[HASH_BYTES:] for number, places, _ in part.trees if not number for place in places]
+    places = [place for number, some, _ in part.trees if not number for place in some]
     values = [value for number, _, some in part.trees if not number for value in some]
-    if names:
-        if kind is HASH:
-            commands.append(
-                [b"HSET", key, *(word for pair in zip(names, values, strict=True) for word in pair)]
-            )
-        elif kind is SET:
-            commands.append([b"SADD", key, *names])
-        else:
-            pairs = zip(values, names, strict=True)
-            commands.append(
-                [b"ZADD", key, *(word for score, name in pairs for word in (repr(score).encode(), name))]
-            )
+    if places:
+        commands.append(add(key, places, values))
     return [*commands, [b"PEXPIREAT", key, args[2]]] if args[2] != b"0" else commands
 
 
@@ -149,7 +139,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             for held in values:
                 tree.insert(len(tree), held)
-    if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
+    if not kind.has_field_ttls:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = part.facts
     if part.first:
         value.size, value.charged_weight = value.recompute_sizes(), value.weight
@@ -216,27 +206,27 @@ def delete_migrated(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.SEAL version", 2, "write internal", freeze, "comity", "7.0.0",
-        "Reject requests routed by an older catalogue version",
+        "Reject requests routed by an older catalogue version", min_format=FIRST,
     ),
     command(
         "COMITY.TAKE key expires part", 4, "write internal", import_part, "comity", "7.0.0",
-        "Store a part of a migrated collection", key=(1, 1, 1),
+        "Store a part of a migrated collection", key=(1, 1, 1), min_format=FIRST, event="restore",
     ),
     command(
         "COMITY.GIVE key", 2, "readonly internal", export_key, "comity", "7.0.0",
-        "Return the commands that recreate a key", key=(1, 1, 1),
+        "Return the commands that recreate a key", key=(1, 1, 1), min_format=FIRST,
     ),
     command(
         "COMITY.SEE bytes version key...", -4, "readonly internal", read_keys, "comity", "7.0.0",
-        "Return keys and their versions for speculative execution", key=(3, -1, 1),
+        "Return keys and their versions for speculative execution", key=(3, -1, 1), min_format=FIRST,
     ),
     command(
         "COMITY.REMEMBER clients traces", 3, "write internal", import_sessions, "comity", "7.0.0",
-        "Import the client sessions of a migration source",
+        "Import the client sessions of a migration source", min_format=FIRST,
     ),
     command(
         "COMITY.GONE key...", -2, "write internal", delete_migrated, "comity", "7.0.0",
-        "Delete keys that have migrated",
+        "Delete keys that have migrated", min_format=FIRST, event="",
     ),
 )
 # fmt: on

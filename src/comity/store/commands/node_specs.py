@@ -5,6 +5,7 @@ log inside a transaction.
 from __future__ import annotations
 
 from comity.formats.resp import OK
+from comity.formats.versions import FIRST, WITH_COLLECTIONS
 from comity.store.command import (
     ALL_SHARDS_TIP,
     ALL_SUCCEEDED_TIP,
@@ -269,14 +270,12 @@ _PUBSUB_SUBCOMMANDS = (
 
 COMMANDS = (
     command(
-        "PING [message]", -1, "connection fast in_subscribe no_acl_lease",
-        ping, "connection", "1.0.0",
-        "Return PONG, or the message", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}",
+        "PING [message]", -1, "connection fast in_subscribe no_acl_lease", ping, "connection", "1.0.0",
+        "Return PONG, or the message", tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}", min_format=FIRST,
     ),
     command(
-        "ECHO message", 2, "connection loading stale fast no_acl_lease",
-        echo, "connection", "1.0.0",
-        "Return the message",
+        "ECHO message", 2, "connection loading stale fast no_acl_lease", echo, "connection", "1.0.0",
+        "Return the message", min_format=FIRST,
     ),
     command(
         "TIME", 1, "connection loading stale fast", node_only, "server", "2.6.0",
@@ -288,7 +287,7 @@ COMMANDS = (
     ),
     command(
         "SELECT index", 2, "connection loading stale fast", select, "connection", "1.0.0",
-        "Select a database",
+        "Select a database", min_format=FIRST,
     ),
     command(
         "QUIT", -1, f"{_NO_AUTH_FLAGS} skips_multi in_subscribe",
@@ -304,9 +303,8 @@ COMMANDS = (
         tips="nondeterministic_output_order", subcommands=_COMMAND_SUBCOMMANDS,
     ),
     command(
-        "CLIENT", -2, "connection", client, "connection", "2.4.0",
-        "Manage client connections", complexity="depends on the subcommand",
-        subcommands=_CLIENT_SUBCOMMANDS,
+        "CLIENT", -2, "connection", client, "connection", "2.4.0", "Manage client connections",
+        complexity="depends on the subcommand", subcommands=_CLIENT_SUBCOMMANDS, min_format=FIRST,
     ),
     command(
         "CONFIG", -2, "connection", node_only, "server", "2.0.0",
@@ -403,84 +401,85 @@ COMMANDS = (
     command(
         "EVAL script numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, node_only, "scripting", "2.6.0",
         "Run a Lua script", numkeys_at=2, access=READ_UPDATE_ACCESS, complexity="depends on the script",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "EVALSHA sha1 numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, node_only, "scripting", "2.6.0",
         "Run a cached script by its SHA-1 digest", numkeys_at=2, access=READ_UPDATE_ACCESS,
-        complexity="depends on the script",
+        complexity="depends on the script", min_format=WITH_COLLECTIONS,
     ),
     command(
         "EVAL_RO script numkeys [key...] [arg...]", -3, _READ_ONLY_SCRIPT_FLAGS, node_only, "scripting",
-        "7.0.0",
-        "Run a read-only Lua script", numkeys_at=2, access=READ_ACCESS, complexity="depends on the script",
+        "7.0.0", "Run a read-only Lua script", numkeys_at=2, access=READ_ACCESS,
+        complexity="depends on the script", min_format=WITH_COLLECTIONS,
     ),
     command(
         "EVALSHA_RO sha1 numkeys [key...] [arg...]", -3, _READ_ONLY_SCRIPT_FLAGS, node_only, "scripting",
-        "7.0.0",
-        "Run a cached read-only script by its SHA-1 digest", numkeys_at=2, access=READ_ACCESS,
-        complexity="depends on the script",
+        "7.0.0", "Run a cached read-only script by its SHA-1 digest", numkeys_at=2, access=READ_ACCESS,
+        complexity="depends on the script", min_format=WITH_COLLECTIONS,
     ),
     command(
         "FCALL function numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, node_only, "scripting", "7.0.0",
         "Call a function", numkeys_at=2, access=READ_UPDATE_ACCESS, complexity="depends on the function",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "FCALL_RO function numkeys [key...] [arg...]", -3, _READ_ONLY_SCRIPT_FLAGS, node_only, "scripting",
-        "7.0.0",
-        "Call a read-only function", numkeys_at=2, access=READ_ACCESS, complexity="depends on the function",
+        "7.0.0", "Call a read-only function", numkeys_at=2, access=READ_ACCESS,
+        complexity="depends on the function", min_format=WITH_COLLECTIONS,
     ),
     command(
         "SCRIPT", -2, "connection", node_only, "scripting", "2.6.0", "Manage the script cache",
-        complexity="depends on the subcommand", subcommands=_SCRIPT_SUBCOMMANDS,
+        complexity="depends on the subcommand", subcommands=_SCRIPT_SUBCOMMANDS, min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SUBSCRIBE channel...", -2, f"{_SUBSCRIPTION_FLAGS} in_subscribe",
-        node_only, "pubsub", "2.0.0", "Subscribe to channels",
-        complexity="O(N) in the channels",
+        "SUBSCRIBE channel...", -2, f"{_SUBSCRIPTION_FLAGS} in_subscribe", node_only, "pubsub", "2.0.0",
+        "Subscribe to channels", complexity="O(N) in the channels", min_format=WITH_COLLECTIONS,
     ),
     command(
         "UNSUBSCRIBE [channel...]", -1, f"{_SUBSCRIPTION_FLAGS} in_subscribe", node_only, "pubsub", "2.0.0",
         "Unsubscribe from the given channels, or from all", complexity="O(N) in the channels",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "PSUBSCRIBE pattern...", -2, f"{_SUBSCRIPTION_FLAGS} in_subscribe", node_only, "pubsub", "2.0.0",
         "Subscribe to the channels that match patterns", complexity="O(N) in the patterns",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "PUNSUBSCRIBE [pattern...]", -1, f"{_SUBSCRIPTION_FLAGS} in_subscribe", node_only, "pubsub", "2.0.0",
         "Unsubscribe from the given patterns, or from all", complexity="O(N) in the patterns",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SSUBSCRIBE channel...", -2, f"{_SUBSCRIPTION_FLAGS} in_subscribe shard_channels",
-        node_only, "pubsub", "7.0.0", "Subscribe to shard channels",
-        complexity="O(N) in the channels",
+        "SSUBSCRIBE channel...", -2, f"{_SUBSCRIPTION_FLAGS} in_subscribe shard_channels", node_only,
+        "pubsub", "7.0.0", "Subscribe to shard channels", complexity="O(N) in the channels",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SUNSUBSCRIBE [channel...]", -1, f"{_SUBSCRIPTION_FLAGS} in_subscribe shard_channels",
-        node_only, "pubsub", "7.0.0",
-        "Unsubscribe from the given shard channels, or from all", complexity="O(N) in the channels",
+        "SUNSUBSCRIBE [channel...]", -1, f"{_SUBSCRIPTION_FLAGS} in_subscribe shard_channels", node_only,
+        "pubsub", "7.0.0", "Unsubscribe from the given shard channels, or from all",
+        complexity="O(N) in the channels", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "PUBLISH channel message", 3, "connection pubsub loading stale fast publishes",
-        node_only, "pubsub", "2.0.0",
-        "Publish a message on all nodes, and return the number of receivers",
-        complexity="O(N+M), N subscribers and M patterns",
+        "PUBLISH channel message", 3, "connection pubsub loading stale fast publishes", node_only, "pubsub",
+        "2.0.0", "Publish a message on all nodes, and return the number of receivers",
+        complexity="O(N+M), N subscribers and M patterns", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SPUBLISH channel message", 3,
-        "connection pubsub loading stale fast publishes shard_channels",
+        "SPUBLISH channel message", 3, "connection pubsub loading stale fast publishes shard_channels",
         node_only, "pubsub", "7.0.0",
         "Publish a message to a shard channel, and return the number of receivers",
-        complexity="O(N) in the subscribers",
+        complexity="O(N) in the subscribers", min_format=WITH_COLLECTIONS,
     ),
     command(
         "PUBSUB", -2, "connection", node_only, "pubsub", "2.8.0", "Inspect Pub/Sub subscriptions",
-        complexity="depends on the subcommand", subcommands=_PUBSUB_SUBCOMMANDS,
+        complexity="depends on the subcommand", subcommands=_PUBSUB_SUBCOMMANDS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "FUNCTION", -2, "connection", node_only, "scripting", "7.0.0", "Manage function libraries",
-        complexity="depends on the subcommand",
-        subcommands=_FUNCTION_SUBCOMMANDS,
+        complexity="depends on the subcommand", subcommands=_FUNCTION_SUBCOMMANDS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "INFO [section]...", -1, f"connection {_ALWAYS_AVAILABLE_FLAGS} dangerous", node_only,

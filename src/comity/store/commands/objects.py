@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from comity.formats.resp import array, simple
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import METADATA_ACCESS, READ_ACCESS, command
-from comity.store.commands.encodings import encoding_of
 from comity.store.compat.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
+from comity.store.types.registry import type_of
 
 _SUBCOMMANDS = (b"ENCODING", b"FREQ", b"IDLETIME", b"REFCOUNT")
 NODE_MEMORY_SUBCOMMANDS = frozenset({b"DOCTOR", b"HELP", b"MALLOC-STATS", b"PURGE", b"STATS"})
@@ -31,7 +32,7 @@ def object_(ctx: CommandContext, args: list[bytes]) -> bytes:
     if cell is None:
         return ctx.null
     if sub == b"ENCODING":
-        return bulk(encoding_of(cell[0]))
+        return bulk(type_of(cell[0]).encoding_name(cell[0], ctx.encoding_limits))
     if sub == b"FREQ":
         raise CommandError(
             b"ERR An LFU maxmemory policy is not selected, access frequency not tracked. Please note that "
@@ -64,14 +65,14 @@ def memory(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "OBJECT subcommand key", -2, "readonly elements", object_, "generic", "2.2.3",
+        "OBJECT subcommand key", -2, "readonly", object_, "generic", "2.2.3",
         "Inspect a value, such as the encoding that Redis would use", key=(2, 2, 1), access=READ_ACCESS,
-        tips="nondeterministic_output",
+        tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "MEMORY subcommand key [SAMPLES count]", -2, "readonly elements", memory, "generic", "4.0.0",
+        "MEMORY subcommand key [SAMPLES count]", -2, "readonly", memory, "generic", "4.0.0",
         "USAGE estimates the size of a key; STATS, DOCTOR, PURGE and MALLOC-STATS take no key and concern "
-        "this node", key=(2, 2, 1), access=METADATA_ACCESS,
+        "this node", key=(2, 2, 1), access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

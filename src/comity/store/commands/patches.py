@@ -12,6 +12,7 @@ from typing import Any, TypeGuard
 import msgspec
 
 from comity.formats.resp import OK
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import MALFORMED, PART_BYTES
 from comity.store.compat.arguments import integer
@@ -21,7 +22,7 @@ from comity.store.values.field_ttl import deadline_of, set_deadline
 from comity.store.values.journal import Action, Edit, Journal
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
-from comity.store.values.value import HASH, KINDS, LIST, Value
+from comity.store.values.value import KINDS, Value
 
 PATCH = b"COMITY.PATCH"
 
@@ -68,7 +69,7 @@ def _length_change(edit: Edit) -> int:
 
 
 def _put_edit(value: Value, tree: int, key: bytes, element: Any) -> Edit:
-    return Edit(Action.PUT, tree, key, deadline_of(value, key) if value.kind is HASH else 0, element)
+    return Edit(Action.PUT, tree, key, deadline_of(value, key) if value.kind.has_field_ttls else 0, element)
 
 
 class PatchSender:
@@ -114,7 +115,7 @@ class PatchSender:
         if not self.all_elements_sent:
             # The chunk grows with the edits, so that the copy overtakes a writer that appends.
             edits += self._next_chunk(value, journal.edit_count)
-        if value.kind is not LIST:
+        if not value.kind.is_sequence:
             edits.sort(key=lambda edit: edit.action)  # Removals go last: an empty value would be deleted.
         journal.reset(value.element_count)
         commands = []
@@ -127,7 +128,7 @@ class PatchSender:
 
     def _changed_keys(self, value: Value) -> Iterator[Edit]:
         changed = self._journal.changed_keys
-        if value.kind is HASH:  # Tree 1 has the expiry times by field, and tree 2 is an index of it.
+        if value.kind.has_field_ttls:  # Tree 1 has the expiry times by field, and tree 2 is an index of it.
             changed = {(0, key): None for number, key in changed if number < 2}
         for number, key in changed:
             tree = value.trees[number]
@@ -153,13 +154,13 @@ class PatchSender:
         return chunk
 
     def _unsent_elements(self, value: Value) -> Iterator[Edit]:
-        if value.kind is LIST:
+        if value.kind.is_sequence:
             start = self._journal.copied_elements
             elements = (element for _, values in value.trees[0].spans(start) for element in values)
             for position, element in enumerate(elements, start):
                 yield Edit(Action.INSERT, 0, b"", position, element)
             return
-        for number in range(self._next_tree_index, 1 if value.kind is HASH else len(value.trees)):
+        for number in range(self._next_tree_index, 1 if value.kind.has_field_ttls else len(value.trees)):
             tree = value.trees[number]
             for keys, values in tree.spans(
                 tree.rank(self._next_key) if number == self._next_tree_index else 0
@@ -184,8 +185,8 @@ def _is_valid(patch: Patch) -> bool:
     kind = KINDS.get(patch.kind)
     if kind is None:
         return False
-    if kind is not LIST:
-        trees = 1 if kind is HASH else len(kind.valued)
+    if not kind.is_sequence:
+        trees = 1 if kind.has_field_ttls else len(kind.valued)
         return all(edit.action <= Action.REMOVE and 0 <= edit.tree < trees for edit in patch.edits)
     length = 0 if patch.first else patch.length
     for edit in patch.edits:
@@ -216,7 +217,7 @@ def _edit_keys(value: Value, edits: list[Edit]) -> None:
             value.trees[tree].put(key, element)
         else:
             value.trees[tree].remove(key)
-        if value.kind is HASH:
+        if value.kind.has_field_ttls:
             set_deadline(value, key, expires_ms)
 
 
@@ -228,7 +229,7 @@ def _patch_applies(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
     value = None if cell is None else cell[0]
     if value is not None and (value.__class__ is not Value or value.kind.number != patch.kind):
         return False
-    if patch.kind == LIST.number:
+    if KINDS[patch.kind].is_sequence:
         return patch.length == (0 if value is None else len(value.trees[0]))
     return value is not None
 
@@ -250,11 +251,11 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
     elif not _patch_applies(ctx, key, patch):
         raise CommandError(PATCH_MISMATCH_ERROR)
     value = ctx.for_update(key, kind)
-    if kind is LIST:
+    if kind.is_sequence:
         _edit_list(value.trees[0], patch.edits)
     else:
         _edit_keys(value, patch.edits)
-    if kind is not HASH:  # `CommandContext.save` maintains the metadata of a hash.
+    if not kind.has_field_ttls:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = patch.facts
     ctx.save(key, value)
     cell = ctx.cell(key)
@@ -268,7 +269,7 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.PATCH key expires patch", 4, "write internal", apply_patch, "comity", "7.0.0",
-        "Apply edits that were made to a copy of a value", key=(1, 1, 1),
+        "Apply edits that were made to a copy of a value", key=(1, 1, 1), min_format=FIRST, event="restore",
     ),
 )
 # fmt: on

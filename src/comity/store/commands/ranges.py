@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from comity.formats.resp import array
+from comity.formats.versions import WITH_SHARDS
 from comity.store.command import METADATA_ACCESS, ONE_KEY, RANGE_SCAN_TIP, command
 from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
@@ -84,10 +85,10 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "COMITY.RANGE key until [LIMIT count] [REV]", -3, "readonly noscript shards", range_, "comity",
-        "7.0.0", "List a range of keys in byte order, with a cursor for the next call",
-        key=ONE_KEY, access=METADATA_ACCESS, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
-        tips=RANGE_SCAN_TIP,
+        "COMITY.RANGE key until [LIMIT count] [REV]", -3, "readonly noscript", range_, "comity", "7.0.0",
+        "List a range of keys in byte order, with a cursor for the next call", key=ONE_KEY,
+        access=METADATA_ACCESS, complexity="O(log(N)+M), N keys in the keyspace and M scanned",
+        tips=RANGE_SCAN_TIP, min_format=WITH_SHARDS,
     ),
 )
 # fmt: on

@@ -10,6 +10,7 @@ from itertools import islice
 
 import msgspec
 
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_SESSIONS
 from comity.store.compat.replies import bulk
@@ -74,7 +75,7 @@ def decode_page(reply: bytes) -> tuple[bytes, list[bytes]]:
 COMMANDS = (
     command(
         "COMITY.SESSIONS position", 2, "readonly internal", export_sessions, "comity", "7.0.0",
-        "Return a page of client sessions",
+        "Return a page of client sessions", min_format=FIRST,
     ),
 )
 # fmt: on

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import bulk
@@ -11,14 +11,13 @@ from comity.store.errors import CommandError
 from comity.store.state.context import WRONG_TYPE, CommandContext
 from comity.store.types.elements import (
     array_reply,
-    check_bytes,
     check_count,
-    member_key,
     parse_score,
 )
-from comity.store.values.field_ttl import unexpired_fields
+from comity.store.types.hashes.transfer import field_of
+from comity.store.types.lists.transfer import new_list
+from comity.store.types.registry import type_of
 from comity.store.values.node import ENTRY_BYTES
-from comity.store.values.value import HASH, LIST, SET, SORTED_SET, Value, new_value
 
 SCORE_BYTES = 8
 """The length of the prefix of a member's tree key: its score in a sorted set's score order, or its hash in a
@@ -66,14 +65,10 @@ def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]
     if cell is None:
         return [], True, False
     value = cell[0]
-    if value.__class__ is not Value or value.kind not in (LIST, SET, SORTED_SET):
+    if (sortable := type_of(value).sortable) is None:
         raise CommandError(WRONG_TYPE)
     ctx.charge_visits(check_count(len(value.trees[0])))
-    if value.kind is LIST:
-        return value.trees[0].span_values(), True, False
-    if value.kind is SET:
-        return [member[SCORE_BYTES:] for member in check_bytes(value.trees[0].span_keys())], False, False
-    return [member[SCORE_BYTES:] for member in check_bytes(value.trees[1].span_keys())], True, True
+    return sortable(value)
 
 
 def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
@@ -90,11 +85,7 @@ def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> byt
     if cell is None:
         return None
     if field:
-        is_hash = cell[0].__class__ is Value and cell[0].kind is HASH
-        found: bytes | None = (
-            unexpired_fields(cell[0], ctx.now_ms).get(member_key(field)) if is_hash else None
-        )
-        return found
+        return field_of(cell[0], field, ctx.now_ms)
     return cell[0] if cell[0].__class__ is bytes else None
 
 
@@ -137,7 +128,7 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
         return array_reply(ctx, len(shown), (ctx.null if each is None else bulk(each) for each in shown))
     ctx.delete(options.store_key)
     if shown:
-        ctx.put(options.store_key, new_value(LIST, ctx.rows).fill(([], [each or b"" for each in shown])))
+        ctx.put(options.store_key, new_list(ctx, [each or b"" for each in shown]))
     return number(len(shown))
 
 
@@ -145,13 +136,15 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
 _SYNTAX = "key [BY by-pattern] [LIMIT offset count] [{GET get-pattern}...] [ASC|DESC] [ALPHA]"
 COMMANDS = (
     command(
-        f"SORT {_SYNTAX} [STORE stored]", -2, "write denyoom movablekeys stores elements", sort, "generic",
-        "1.0.0", "Sort a list, a set or a sorted set", key=ONE_KEY, access=(*READ_ACCESS, "OW update"),
-        complexity="O(N log N) in the elements",
+        f"SORT {_SYNTAX} [STORE stored]", -2, "write denyoom movablekeys stores unpredictable", sort,
+        "generic", "1.0.0", "Sort a list, a set or a sorted set", key=ONE_KEY,
+        access=(*READ_ACCESS, "OW update"), complexity="O(N log N) in the elements",
+        min_format=WITH_COLLECTIONS, event="sortstore",
     ),
     command(
-        f"SORT_RO {_SYNTAX}", -2, "readonly elements", sort, "generic", "7.0.0", "Read-only variant of SORT",
-        key=ONE_KEY, access=READ_ACCESS, complexity="O(N log N) in the elements",
+        f"SORT_RO {_SYNTAX}", -2, "readonly unpredictable", sort, "generic", "7.0.0",
+        "Read-only variant of SORT", key=ONE_KEY, access=READ_ACCESS, complexity="O(N log N) in the elements",
+        min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

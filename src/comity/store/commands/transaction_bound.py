@@ -23,14 +23,6 @@ _COST_OF_ARGUMENTS = frozenset(
 )
 """Common commands whose cost depends only on their arguments, however large their keys are."""
 
-_UNPREDICTABLE = frozenset(
-    b"BITFIELD DUMP HRANDFIELD HSCAN LCS PFADD PFCOUNT PFDEBUG PFMERGE RESTORE SETBIT SETRANGE SORT SORT_RO "
-    b"SRANDMEMBER SSCAN XACKDEL XDELEX ZRANDMEMBER ZSCAN".split()
-)
-"""The commands with keys that may cost far more than the size of their arguments and those keys, or that have
-a limit of their own.
-"""
-
 MIN_BYTES_PER_VISIT = 8
 """No other command counts more than one visit for this many bytes of its keys."""
 
@@ -79,7 +71,7 @@ def _may_exceed_limits(ctx: CommandContext, commands: list[list[bytes]], size: i
         name = args[0].upper()
         if name in _COST_OF_ARGUMENTS or (name == b"SET" and len(args) == 3):
             continue
-        if name in _UNPREDICTABLE or not (keys := ctx.keys_in(args, ctx.format)):
+        if name in ctx.unpredictable_commands or not (keys := ctx.keys_in(args, ctx.format)):
             return True
         sizes, counts = zip(*[_measure(ctx, key) for key in keys], strict=True)
         repeats = len(args) - 1  # Each argument may select the same key or element.

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.formats.resp import OK, array, bulk
-from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import FIRST, WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS, WITH_WHOLE_REQUESTS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, command, node_only
 from comity.store.commands.transaction_bound import limit_rejection
 from comity.store.compat.arguments import INTEGER_MAX, arity_error, integer
@@ -141,21 +141,21 @@ COMMANDS = (
         "MULTI", 1, _TRANSACTION, node_only, "transactions", "1.2.0", "Begin a transaction",
     ),
     command(
-        "EXEC", 1, "connection noscript loading stale skip_slowlog", exec_,
-        "transactions", "1.2.0", "Execute a transaction, unless a watched key has changed",
-        complexity="depends on the queued commands", slow_on="the queued commands are slow",
+        "EXEC", 1, "connection noscript loading stale skip_slowlog", exec_, "transactions", "1.2.0",
+        "Execute a transaction, unless a watched key has changed",
+        complexity="depends on the queued commands", slow_on="the queued commands are slow", min_format=FIRST,
     ),
     command(
         "DISCARD", 1, _TRANSACTION, node_only, "transactions", "2.0.0", "Discard a transaction",
     ),
     command(
         "WATCH key...", -2, _TRANSACTION, watch, "transactions", "2.2.0",
-        "Abort the next transaction if one of these keys changes first", key=ALL_KEYS,
-        access=METADATA_ACCESS, complexity="O(N) in the number of keys",
+        "Abort the next transaction if one of these keys changes first", key=ALL_KEYS, access=METADATA_ACCESS,
+        complexity="O(N) in the number of keys", min_format=FIRST,
     ),
     command(
-        "UNWATCH", 1, _TRANSACTION, unwatch, "transactions", "2.2.0",
-        "Stop watching all keys",
+        "UNWATCH", 1, _TRANSACTION, unwatch, "transactions", "2.2.0", "Stop watching all keys",
+        min_format=FIRST,
     ),
 )
 # fmt: on

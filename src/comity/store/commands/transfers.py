@@ -6,9 +6,11 @@ Nodes log them since cluster format 9.
 from __future__ import annotations
 
 from comity.formats.resp import OK
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_PART, delete_migrated, import_part
 from comity.store.compat.arguments import integer
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 
 DEPART = b"COMITY.DEPART"
@@ -46,15 +48,21 @@ def arrive(ctx: CommandContext, args: list[bytes]) -> bytes:
     return OK
 
 
+def _arrive_events(change: KeyChange) -> list[str]:
+    is_new = change.before[0] is None and change.now[0] is not None
+    return [*filter(None, ("new" if is_new else "", change.args[5].decode("latin-1")))]
+
+
 # fmt: off
 COMMANDS = (
     command(
         "COMITY.DEPART key", 2, "write internal", delete_migrated, "comity", "7.0.0",
-        "Delete a key that moves to another database", key=(1, 1, 1),
+        "Delete a key that moves to another database", key=(1, 1, 1), min_format=FIRST,
+        event=lambda _: ["move_from"],
     ),
     command(
         "COMITY.ARRIVE key expires data string|part event", 6, "write internal", arrive, "comity", "7.0.0",
-        "Store a value from another database", key=(1, 1, 1),
+        "Store a value from another database", key=(1, 1, 1), min_format=FIRST, event=_arrive_events,
     ),
 )
 # fmt: on

@@ -11,6 +11,7 @@ import msgspec
 
 from comity.formats.resp import OK, bulk
 from comity.formats.versions import (
+    FIRST,
     WITH_ENTRY_FORMATS,
     WITH_GROUP_LOCKS,
     WITH_RUN_FORMATS,
@@ -323,27 +324,27 @@ def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.VERSIONS version key...", -3, "readonly internal", versions, "transactions", "7.0.0",
-        "Return the versions of keys", key=(2, -1, 1),
+        "Return the versions of keys", key=(2, -1, 1), min_format=FIRST,
     ),
     command(
-        "COMITY.PREPARE name version watches commands", 5, "write internal", prepare,
-        "transactions", "7.0.0", "Vote on a cross-shard transaction",
+        "COMITY.PREPARE name version watches commands", 5, "write internal", prepare, "transactions", "7.0.0",
+        "Vote on a cross-shard transaction", min_format=FIRST,
     ),
     command(
-        "COMITY.KEEP name protocol answers [part]", -4, "write internal", store_replies,
-        "transactions", "7.0.0", "Store the replies of an exactly-once transaction",
+        "COMITY.KEEP name protocol answers [part]", -4, "write internal", store_replies, "transactions",
+        "7.0.0", "Store the replies of an exactly-once transaction", min_format=FIRST,
     ),
     command(
         "COMITY.ASK name", 2, "write internal", query_vote, "transactions", "7.0.0",
-        "Return this group's vote, or vote no",
+        "Return this group's vote, or vote no", min_format=FIRST,
     ),
     command(
         "COMITY.DECIDE name committed floor", 4, "write internal", decide, "transactions", "7.0.0",
-        "Commit or abort a prepared transaction",
+        "Commit or abort a prepared transaction", min_format=FIRST,
     ),
     command(
         "COMITY.FORGET name exactly", 3, "write internal", forget, "transactions", "7.0.0",
-        "Garbage-collect the outcome of a transaction",
+        "Garbage-collect the outcome of a transaction", min_format=FIRST,
     ),
 )
 # fmt: on

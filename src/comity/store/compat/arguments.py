@@ -36,6 +36,15 @@ recurring_integer = lru_cache(maxsize=256)(integer)
 """Does what `integer` does, faster for an argument that seldom varies, such as a TTL, a count or a limit."""
 
 
+def is_integer(text: bytes) -> bool:
+    """Return whether `integer` accepts the text."""
+    try:
+        integer(text)
+    except CommandError:
+        return False
+    return True
+
+
 def integer_at_least(text: bytes, error_text: bytes, minimum: int = 0) -> int:
     """Parse an integer that is at least `minimum`, or raise `CommandError` with the text `error_text`."""
     try:

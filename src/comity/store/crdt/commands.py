@@ -19,9 +19,10 @@ from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS
 from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
-from comity.store.limits import ReplicatedLimits
+from comity.store.limits import ENCODING_LIMITS, ReplicatedLimits
 from comity.store.state.context import WRONG_TYPE, CommandContext, check_length
 from comity.store.types.elements import HASH_BYTES
+from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.write_options import COMPARISONS
 from comity.store.values.value import Kind, Value
 
@@ -73,18 +74,6 @@ _FIELD_EXPIRY_REASON = "only whole keys can expire"
 
 _REMOVES = frozenset({*REMOVE_HANDLERS, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
 """Commands that remove elements. A range is evaluated against this replica's state."""
-
-_UNSUPPORTED_GROUPS = {
-    "list": (
-        "concurrent pushes to a list have no defined order",
-        "ZADD with timestamps as scores",
-    ),
-    "stream": (
-        "stream IDs must increase, and no replica knows the latest ID",
-        "ZADD with timestamps as scores",
-    ),
-}
-"""Unsupported command groups, each with the reason and an alternative."""
 
 _UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
     {
@@ -155,11 +144,12 @@ def rejection(name: bytes) -> str | None:
         return None
     entry = TABLE.get(name)
     found = _UNSUPPORTED_COMMANDS.get(name)
-    if found is None and entry is not None and entry.group in _UNSUPPORTED_GROUPS:
-        reason, instead = _UNSUPPORTED_GROUPS[entry.group]
+    data_type = TYPE_BY_GROUP.get(entry.group) if entry else None
+    if found is None and data_type and data_type.gossip_rejection:
+        reason, instead = data_type.gossip_rejection
         found = reason, f"use {instead}, or {_USE_STRONG_KEYSPACE}"
     if found is None and entry is not None and entry.first_key and "readonly" in entry.flags:
-        if entry.format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
+        if entry.min_format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
             return None
         found = _MULTI_KEY_READ_REASON, f"read each key separately, or {_USE_STRONG_KEYSPACE}"
     reason, instead = found or ("it needs a total order of writes", _USE_STRONG_KEYSPACE)
@@ -193,6 +183,7 @@ class CrdtContext:
     """
 
     has_fixed_format = False
+    encoding_limits = ENCODING_LIMITS
     made_deadline = False
     """Whether a command has given the key a TTL."""
     format = FIRST

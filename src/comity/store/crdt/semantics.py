@@ -10,6 +10,7 @@ from comity.formats.versions import SUPPORTED
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.commands import CrdtContext, rejection
+from comity.store.limits import ENCODING_LIMITS
 from comity.store.payloads.reclaim import Marker, Reclaim
 
 MAX_CACHE_BYTES, CACHED_STATE_OVERHEAD_BYTES = 128 << 10, 128
@@ -53,8 +54,12 @@ class CrdtSemantics:
     as long as their clocks differ.
     """
 
-    def __init__(self, cluster_format: Callable[[], int] = lambda: SUPPORTED.newest) -> None:
-        self._cluster_format = cluster_format
+    def __init__(
+        self,
+        cluster_format: Callable[[], int] = lambda: SUPPORTED.newest,
+        encodings: Mapping[str, int] = ENCODING_LIMITS,
+    ) -> None:
+        self._cluster_format, self._encodings = cluster_format, encodings
         self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
         self._cache_bytes = 0
@@ -108,6 +113,7 @@ class CrdtSemantics:
     def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
         protocol, commands = payload
         key = CrdtContext(changes, protocol, held_bytes, self._cluster_format(), writable=writable)
+        key.encoding_limits = self._encodings
         reply = key.run(commands[0]) if len(commands) == 1 else b"".join([key.run(args) for args in commands])
         if key.made_deadline:
             self.made_deadline = True

@@ -7,11 +7,9 @@ from types import MappingProxyType
 
 from comity.store.command import Command
 from comity.store.command_table import TABLE
+from comity.store.types.registry import TYPES
 
-_DATA_TYPE_GROUPS = (
-    *("set", "sorted-set", "list", "hash", "string", "bitmap", "hyperloglog", "geo", "stream"),
-)
-"""Command groups that are also ACL categories."""
+_CATEGORY_BY_GROUP = {group.name: group.acl_category for each in TYPES for group in each.groups}
 
 
 def categories_of(entry: Command) -> list[str]:
@@ -22,7 +20,7 @@ def categories_of(entry: Command) -> list[str]:
         "keyspace": data and entry.group in ("generic", "server"),
         "read": "readonly" in flags and "script" not in flags,
         "write": "write" in flags,
-        entry.group.replace("-", ""): entry.group in _DATA_TYPE_GROUPS,
+        _CATEGORY_BY_GROUP.get(entry.group, ""): entry.group in _CATEGORY_BY_GROUP,
         "admin": "admin" in flags,
         "fast": "fast" in flags,
         "slow": "fast" not in flags,
@@ -38,7 +36,7 @@ def categories_of(entry: Command) -> list[str]:
 
 
 def _commands_by_category() -> dict[str, tuple[str, ...]]:
-    names = ["keyspace", "read", "write", *(group.replace("-", "") for group in _DATA_TYPE_GROUPS)]
+    names = ["keyspace", "read", "write", *_CATEGORY_BY_GROUP.values()]
     names += ["pubsub", "admin", "fast", "slow", "blocking", "dangerous", "connection", "transaction"]
     found: dict[str, list[str]] = {name: [] for name in (*names, "scripting")}
     for entry in TABLE.values():

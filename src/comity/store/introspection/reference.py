@@ -12,17 +12,10 @@ from collections.abc import Iterable
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 from comity.store.crdt import merge_rule
+from comity.store.types.registry import TYPES
 
 _GROUPS = {
-    "string": "Strings",
-    "hash": "Hashes",
-    "list": "Lists",
-    "set": "Sets",
-    "sorted-set": "Sorted sets",
-    "stream": "Streams",
-    "bitmap": "Bitmaps",
-    "hyperloglog": "HyperLogLog",
-    "geo": "Geospatial indexes",
+    **{group.name: group.title for each in TYPES for group in each.groups},
     "generic": "Generic",
     "server": "Server management",
     "transactions": "Transactions",

@@ -9,7 +9,7 @@ Only values are replicated. A payload stays on the node that received the reques
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from struct import Struct
 
@@ -20,7 +20,7 @@ from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute_guarded, execute_nested
-from comity.store.limits import ReplicatedLimits
+from comity.store.limits import ENCODING_LIMITS, ReplicatedLimits
 from comity.store.payloads.reclaim import Reclaim
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
@@ -31,13 +31,13 @@ from comity.store.types.write_options import READING_SET_OPTIONS
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms, last_expiry_ms
 from comity.store.values.records import KIND_STRING
 from comity.store.values.rows import Rows
-from comity.store.values.value import HASH, KINDS, Value, decode_collection
+from comity.store.values.value import KINDS, Value, decode_collection
 
 _HEADER = Struct(">BQQ")
 """A register's type number, the time of its last change, and its expiry time."""
 _BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX"})
 """The commands besides SET that overwrite a key without depending on its old value."""
-_HASH = bytes((HASH.number,))
+_WITH_FIELD_TTLS = frozenset(bytes((number,)) for number, kind in KINDS.items() if kind.has_field_ttls)
 _METADATA = 3
 """The position of `Value.metadata` in `Value.record`."""
 _decode_parts = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
@@ -98,7 +98,7 @@ def first_deadline(value: bytes) -> int:
     the fields.
     """
     expires = expires_ms(value)
-    if value[:1] != _HASH:
+    if value[:1] not in _WITH_FIELD_TTLS:
         return expires
     try:
         field_ms = _decode_deadline(_decode_parts(memoryview(value)[_HEADER.size :])[_METADATA])
@@ -133,7 +133,11 @@ class _NullCreatedKeys(CreatedKeys):
 class Registers:
     """Implements `replica.RegisterSemantics` with the Redis commands. Not thread-safe."""
 
-    def __init__(self, cluster_format: Callable[[], int] = lambda: SUPPORTED.newest) -> None:
+    def __init__(
+        self,
+        cluster_format: Callable[[], int] = lambda: SUPPORTED.newest,
+        encodings: Mapping[str, int] = ENCODING_LIMITS,
+    ) -> None:
         self._cluster_format = cluster_format
         limits, engine = ReplicatedLimits(), MemoryEngine()
         self._context = CommandContext(
@@ -141,7 +145,7 @@ class Registers:
         )
         self._context.expiry = self._context.field_expiry = _NullExpiryIndex()
         self._context.created_keys = _NullCreatedKeys()
-        self._context.execute = execute_nested
+        self._context.execute, self._context.encoding_limits = execute_nested, encodings
         self._context.rows.set_inline_limit(0)
         self.made_deadline = False
         """Whether a command has ever left a key or a hash field with a TTL."""
@@ -182,7 +186,7 @@ class Registers:
         if expires_ms:
             self.made_deadline = True
         if data.__class__ is Value:
-            if data.kind is HASH and data.metadata:
+            if data.kind.has_field_ttls and data.metadata:
                 self.made_deadline = True
             kind, data = data.kind.number, data.record()
         if len(data) > MAX_REGISTER_BYTES:
@@ -202,14 +206,14 @@ class Registers:
         drop_expired(held, before_ms, len(held.trees[0]))
         held.metadata = first_expiry_ms(held)
         record: bytes = held.record()
-        return _HEADER.pack(HASH.number, max(changed_ms, before_ms), expires) + record
+        return _HEADER.pack(value[0], max(changed_ms, before_ms), expires) + record
 
     def expiry(self, value: bytes | None) -> tuple[int, int]:
         """Return when a value first loses data to expiry (the key or a hash field), and when all of it has
         expired. Each is 0 for never.
         """
         first = last = expires_ms(value)
-        if value and value[0] == HASH.number:
+        if value and value[:1] in _WITH_FIELD_TTLS:
             with suppress(ValueError, TypeError, IndexError):
                 held = _decode_register(value, self._context.rows)[1][0]
                 first = min(filter(None, (first, first_expiry_ms(held))), default=0)

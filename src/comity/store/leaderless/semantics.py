@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from comity.formats.versions import SUPPORTED
 from comity.store.command_table import INTERNAL, find
@@ -21,6 +21,7 @@ from comity.store.leaderless.registers import (
     payload_of,
     type_of,
 )
+from comity.store.limits import ENCODING_LIMITS
 from comity.store.types.write_options import READING_SET_OPTIONS
 
 OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
@@ -54,10 +55,15 @@ class Semantics:
     the protocol core. `cluster_format` returns the active cluster format version.
     """
 
-    def __init__(self, kind: str, cluster_format: Callable[[], int] = lambda: SUPPORTED.newest) -> None:
+    def __init__(
+        self,
+        kind: str,
+        cluster_format: Callable[[], int] = lambda: SUPPORTED.newest,
+        encodings: Mapping[str, int] = ENCODING_LIMITS,
+    ) -> None:
         self.kind = kind
-        self.implementation: Registers | CrdtSemantics = (
-            Registers(cluster_format) if kind == "register" else CrdtSemantics(cluster_format)
+        self.implementation: Registers | CrdtSemantics = (Registers if kind == "register" else CrdtSemantics)(
+            cluster_format, encodings
         )
         register = kind == "register"
         self.first_deadline: Callable[[bytes], int] = (

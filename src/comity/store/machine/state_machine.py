@@ -22,6 +22,7 @@ from comity.formats.versions import (
     WITH_TRANSACTIONS,
 )
 from comity.replica import Committed
+from comity.store.command_table import names_with_flag
 from comity.store.commands.two_phase import PREPARE
 from comity.store.engines import Engine, layout
 from comity.store.engines.memory import MemoryEngine
@@ -176,6 +177,8 @@ class StateMachine:
         context.txns = TxnTable(meta.ledger)
         context.speculate = speculate
         context.execute, context.keys_in = execute_nested, keys_in
+        context.unpredictable_commands = names_with_flag("unpredictable")
+        context.encoding_limits = self.limits.encodings
         context.flush_all = self._flush_all
         context.blocked_keys = self.blocked_keys
         context.changes = self.changes

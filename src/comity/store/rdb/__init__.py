@@ -1,5 +1,5 @@
 """The RDB serialization of Redis and Valkey, for DUMP, RESTORE, import and export.
 
-`reading` decodes the value encodings of Redis 2.8 to 8 and Valkey 7 to 9, and `writing` produces one encoding
-per type and flavor. `listpack` handles the packed containers, and `files` iterates over an RDB file.
+This package has the framing: lengths, strings, packed containers, payloads and files. The encodings of a
+type's values are in its own `transfer` module, under `store/types`.
 """

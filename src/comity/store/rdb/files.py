@@ -12,7 +12,15 @@ from typing import NamedTuple
 from comity.formats.errors import FormatError
 from comity.store.rdb.file_reader import FileReader, OverBudgetError
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.skipping import MODULE, skip_module_fields, skip_module_value, skip_string, skip_value
+from comity.store.rdb.reading import Reader
+from comity.store.rdb.skipping import (
+    MODULE,
+    module_name,
+    skip_module_fields,
+    skip_module_value,
+    skip_string,
+    skip_value,
+)
 
 MAGIC = re.compile(rb"REDIS(\d{4})|VALKEY(\d{3})")
 HEAD_BYTES = 9
@@ -109,15 +117,12 @@ class RdbFile:
         for database, key, expires_ms, rdb_type in self._heads():
             if rdb_type == FUNCTIONS:
                 yield Entry(database, b"", reader.string(), 0, rdb_type)
-            elif rdb_type == MODULE:
-                yield Entry(database, key, b"", expires_ms, rdb_type, skip_module_value(reader))
-            elif dump := self._small_payload(rdb_type, small_bytes):
-                yield Entry(database, key, dump, expires_ms, rdb_type)
-            else:
-                start = reader.position
-                yield Entry(database, key, b"", expires_ms, rdb_type)
-                if reader.position == start:
-                    skip_value(reader, rdb_type, self.flavor)
+                continue
+            module = module_name(Reader(reader.peek(9)).number()) if rdb_type == MODULE else ""
+            dump, start = self._small_payload(rdb_type, small_bytes), reader.position
+            yield Entry(database, key, dump, expires_ms, rdb_type, module)
+            if not dump and reader.position == start:
+                skip_value(reader, rdb_type, self.flavor)
         self._read_checksum()
 
     def version_of(self, rdb_type: int) -> bytes:

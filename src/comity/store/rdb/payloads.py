@@ -2,17 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor, flavor_of_version
-from comity.store.rdb.reading import EXPIRING_HASH, decode_value, encoding_of, expiring_fields
-from comity.store.rdb.writing import expiring_hash_pieces
 
 FOOTER_BYTES = 10
 """The length of the footer: 2 bytes for the RDB version, and 8 for the checksum."""
+MAX_DUMP_BYTES = 8 << 20
+"""The size limit of a dump. From cluster format 9 on, RESTORE and the DUMP of a string accept as much as a
+string may hold, if that is more.
+"""
+BAD_FORMAT = b"ERR Bad data format"
+
+_VERSION_BY_TYPE = {21: 11, Flavor.VALKEY.field_ttl_type: Flavor.VALKEY.field_ttl_version}
+"""The first RDB version of the newer types that DUMP writes. The rest get 9, which Redis 5 can read."""
 
 
-def with_footer(value: bytes, version: int) -> bytes:
-    """Return the DUMP payload of an encoded value."""
+def joined(pieces: Iterable[bytes], max_bytes: int) -> bytes:
+    """Join the pieces of an encoded value. The result ends one byte past `max_bytes` if there are more."""
+    data = bytearray()
+    for piece in pieces:
+        data += piece
+        if len(data) > max_bytes:
+            break
+    return bytes(data[: max_bytes + 1])
+
+
+def with_footer(value: bytes, version: int | None = None) -> bytes:
+    """Return the DUMP payload of an encoded value, by default with the version that DUMP writes."""
+    version = _VERSION_BY_TYPE.get(value[0], 9) if version is None else version
     value += version.to_bytes(2, "little")
     return value + crc64(value).to_bytes(8, "little")
 
@@ -20,18 +39,3 @@ def with_footer(value: bytes, version: int) -> bytes:
 def flavor_of_payload(payload: bytes) -> Flavor:
     """Return the flavor that a payload's footer names."""
     return flavor_of_version(int.from_bytes(payload[-FOOTER_BYTES:-8], "little"))
-
-
-def convert_payload(payload: bytes, flavor: Flavor) -> bytes:
-    """Re-encode a hash with field TTLs for a server of `flavor`, and return any other payload unchanged.
-
-    Raise `FormatError` if such a hash is malformed.
-    """
-    source = flavor_of_payload(payload)
-    encoding = encoding_of(payload[0], source)
-    if source is flavor or encoding is None or encoding.kind != EXPIRING_HASH:
-        return payload
-    fields = expiring_fields(decode_value(payload[:-FOOTER_BYTES], source)[1])
-    first_ms = min([at_ms for _, _, at_ms in fields if at_ms], default=0)
-    pieces = expiring_hash_pieces([fields], len(fields), first_ms, flavor)
-    return with_footer(b"".join(pieces), flavor.field_ttl_version)

@@ -8,10 +8,10 @@ from string import ascii_lowercase, ascii_uppercase, digits
 from comity.formats.errors import FormatError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.reading import skip_producers, stream_revision
+from comity.store.rdb.reading import STREAM_REVISIONS, skip_producers
 
 MODULE, ARRAY = 7, 28
-"""The RDB types that can be skipped, but have no counterpart in comity."""
+"""The RDB types of every module's values, and of the arrays of Redis, which comity does not have."""
 COMPRESSED = 3
 _MODULE_NAME_ALPHABET = ascii_uppercase + ascii_lowercase + digits + "-_"
 
@@ -44,10 +44,14 @@ def skip_module_fields(reader: FileReader) -> None:
             raise FormatError(f"invalid tag {tag} in a module's data")
 
 
-def skip_module_value(reader: FileReader) -> str:
-    """Skip the data of a module, and return the name of its type."""
-    identifier = reader.number()
+def skip_module_value(reader: FileReader) -> None:
+    """Skip the identifier and the data of a module."""
+    reader.number()
     skip_module_fields(reader)
+
+
+def module_name(identifier: int) -> str:
+    """Return the type name in a module's identifier, whose low 10 bits are the version of its encoding."""
     return "".join(_MODULE_NAME_ALPHABET[identifier >> shift & 63] for shift in range(58, 9, -6))
 
 
@@ -129,7 +133,7 @@ def skip_value(reader: FileReader, rdb_type: int, flavor: Flavor) -> int:
         for part in layout:
             part(reader)
         return 0
-    revision = stream_revision(rdb_type, flavor)
+    revision = STREAM_REVISIONS[flavor].get(rdb_type)
     if not revision:
         raise FormatError(f"unknown RDB type {rdb_type}")
     _skip_stream_nodes(reader)

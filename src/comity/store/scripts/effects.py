@@ -12,6 +12,7 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.formats.versions import (
+    WITH_COLLECTIONS,
     WITH_LONG_SCRIPTS,
     WITH_RUN_FORMATS,
     WITH_SCRIPT_CLOCKS,
@@ -159,7 +160,7 @@ def execute_as_of(
 COMMANDS = (
     command(
         "COMITY.EFFECTS reads commands time", 4, "write internal", effects, "scripting", "7.0.0",
-        "Commit the writes of a speculative run",
+        "Commit the writes of a speculative run", min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

@@ -22,7 +22,7 @@ from comity.store.scripts.overlay import (
 from comity.store.scripts.shortcuts import MAX_REPLY_BYTES, SHORTCUTS, Shortcut
 
 _ORDINARY_FLAGS = frozenset(
-    {"write", "readonly", "fast", "denyoom", "elements", "removes", "basic", "per_key"}
+    {"write", "readonly", "fast", "denyoom", "unpredictable", "removes", "basic", "per_key"}
 )
 """The flags that need no special handling in a script."""
 
@@ -58,6 +58,7 @@ def _is_ordinary(command: Command) -> bool:
         (command.name in SINGLE_KEY_COMMANDS or command.name in _KEY_LISTS | _MOVES)
         and command.name not in {b"MOVE", *COMMANDS_READING_UNDECLARED_KEYS}
         and command.flags <= _ORDINARY_FLAGS
+        and command.min_format < WITH_REDIS_8_COMMANDS
         and abs(command.arity) > 1
     )
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from heapq import merge
 from typing import NamedTuple
 
@@ -163,14 +163,15 @@ Outcome = list[tuple[bytes, Read, list[list[bytes]]]]
 class FetchedDatabases(dict[int, FetchedKeys]):
     """The keys that one request has fetched, by database. A database is added when it is first used."""
 
-    def __init__(self, now_ms: int, draw: int, cluster_format: int) -> None:
+    def __init__(self, now_ms: int, draw: int, cluster_format: int, encodings: Mapping[str, int]) -> None:
         self.now_ms = now_ms
-        self.format = cluster_format
+        self.format, self.encoding_limits = cluster_format, encodings
         self._draw = draw
         """The seed for the random choices of commands, see `FetchedKeys.index`."""
 
     def __missing__(self, database: int) -> FetchedKeys:
         fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
+        fetched.encoding_limits = self.encoding_limits
         return fetched
 
     def keys_to_fetch(self) -> list[tuple[int, bytes]]:

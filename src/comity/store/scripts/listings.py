@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 from xxhash import xxh3_64
 
+from comity.formats.versions import FIRST
 from comity.store.command import command
 from comity.store.commands.keys import scan_options, type_of
 from comity.store.commands.migration import MALFORMED, MOVED
@@ -157,7 +158,7 @@ def list_keys(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.LIST bytes version listing", 4, "readonly internal", list_keys, "comity", "7.0.0",
-        "Return the names of keys to a node that runs a script across shards",
+        "Return the names of keys to a node that runs a script across shards", min_format=FIRST,
     ),
 )
 # fmt: on

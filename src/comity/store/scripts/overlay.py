@@ -135,7 +135,7 @@ class Overlay(CommandContext):
         self.rows = _OverlayRows(below.rows)
         self.now_ms = below.now_ms
         self.index = below.index + 1
-        self.format = below.format
+        self.format, self.encoding_limits = below.format, below.encoding_limits
         self.has_fixed_format = below.has_fixed_format
         self.keys = self.initial_key_count = below.keys
         """The number of keys."""

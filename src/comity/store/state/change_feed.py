@@ -6,6 +6,7 @@ The feed is not replicated state. Each node collects it while applying entries, 
 from __future__ import annotations
 
 from collections.abc import Callable
+from typing import NamedTuple
 
 from comity.store.engines.layout import Cell
 from comity.store.state.probe_keys import is_probe_key
@@ -15,6 +16,24 @@ Touched = dict[bytes, tuple[Cell, Cell]]
 
 EXPIRED = [b"COMITY.EXPIRED"]
 """The pseudo-command reported for deletions caused by expiry."""
+
+
+class KeyChange(NamedTuple):
+    """What a command did to one key, from which its keyspace notifications follow."""
+
+    args: list[bytes]
+    key: bytes
+    before: Cell
+    now: Cell
+
+    def events(self, name: str, then: str = "") -> list[str]:
+        """Return the event `name` with those that it implies, and `then` if the key still exists."""
+        existed = self.before[0] is not None
+        if self.now[0] is not None:
+            then = "expire" if name == "set" and self.now[2] else then
+            return [*([] if existed else ["new"]), *filter(None, (name, then))]
+        only_deletes = name in ("set", "del", "expire") or name.endswith("store")
+        return [*([] if only_deletes else [name]), *(["del"] if existed and name != "rename_from" else [])]
 
 
 class ChangeFeed:

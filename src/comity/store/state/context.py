@@ -12,7 +12,7 @@ from comity.store.compat import replies
 from comity.store.engines import Engine
 from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, Cell
 from comity.store.errors import CommandError, LimitError
-from comity.store.limits import MAX_STRING_BYTES
+from comity.store.limits import ENCODING_LIMITS, MAX_STRING_BYTES
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
 from comity.store.state.ordered_index import OrderedIndex
@@ -20,7 +20,7 @@ from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.txn_table import TxnTable
 from comity.store.state.write_back_cache import WriteBackCache
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms
-from comity.store.values.value import HASH, Kind, Value, new_value
+from comity.store.values.value import Kind, Value, new_value
 
 WATCH_BUCKETS = 1024
 """WATCH tracks deletions per hash bucket. If a watched key is absent, deleting another key in its bucket
@@ -80,6 +80,7 @@ class CommandContext(WriteBackCache):
         "catalogue",
         "catalogue_version",
         "clients",
+        "encoding_limits",
         "evicted_key_count",
         "execute",
         "expired_key_count",
@@ -111,6 +112,7 @@ class CommandContext(WriteBackCache):
         "scanned_count",
         "speculate",
         "txns",
+        "unpredictable_commands",
     )
 
     has_all_keys = True
@@ -142,6 +144,7 @@ class CommandContext(WriteBackCache):
         """The numbers of keys expired and evicted since this replica started."""
         self.random_counter = 0
         self.limits = clients.limits
+        self.encoding_limits = ENCODING_LIMITS
         self.rows.set_inline_limit(self.limits.node_entries)
         self.reply_budget = self.limits.answer_bytes
         """The bytes left for read replies."""
@@ -167,6 +170,7 @@ class CommandContext(WriteBackCache):
         self.execute: Callable[[CommandContext, list[bytes]], bytes]
         self.keys_in: Callable[[list[bytes], int], list[bytes]]
         """Returns the keys of a command."""
+        self.unpredictable_commands: frozenset[bytes]
         self.flush_all: Callable[[], None]
         self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
         """Runs commands without applying them; see `scripts.overlay.speculate`."""
@@ -326,7 +330,7 @@ class CommandContext(WriteBackCache):
             if before.kind.may_be_empty:
                 self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
         if data.__class__ is not bytes and before is not data:
-            if data.kind is HASH and data.metadata:
+            if data.kind.has_field_ttls and data.metadata:
                 self.field_expiry.add(data.metadata, key)
             self.signal_ready(key)
         if old_expires_ms != expires_ms:
@@ -368,7 +372,7 @@ class CommandContext(WriteBackCache):
             raise CommandError(WRONG_TYPE)
         if value.epoch != self.rows.epoch:
             value = value.writable()
-        if value.metadata and kind is HASH and value.metadata <= self.now_ms:
+        if value.metadata and kind.has_field_ttls and value.metadata <= self.now_ms:
             drop_expired(value, self.now_ms, len(value.trees[2]))
             self.save(key, value)
             return self.for_update(key, kind)
@@ -388,7 +392,7 @@ class CommandContext(WriteBackCache):
             self._remove(key, forgets=False)
             self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
             return
-        if value.kind is HASH and len(value.trees) > 1:
+        if value.kind.has_field_ttls and len(value.trees) > 1:
             self._update_field_expiry_index(key, value, first_expiry_ms(value))
         if before is not value:
             self.store(key, (value, self.index, expires_ms))
@@ -424,7 +428,7 @@ class CommandContext(WriteBackCache):
         """
         if value.rows.collection_id:
             self.rows.delete_value(value.rows.collection_id)
-        if value.kind is HASH and value.metadata:
+        if value.kind.has_field_ttls and value.metadata:
             self.field_expiry.remove(value.metadata, key)
 
     def detach(self, key: bytes) -> Cell:
@@ -432,7 +436,7 @@ class CommandContext(WriteBackCache):
         nodes, so that RENAME can store it under another key.
         """
         cell = self._remove(key, forgets=False)
-        if cell[0].__class__ is Value and cell[0].kind is HASH and cell[0].metadata:
+        if cell[0].__class__ is Value and cell[0].kind.has_field_ttls and cell[0].metadata:
             self.field_expiry.remove(cell[0].metadata, key)
         self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
         return cell

@@ -65,6 +65,11 @@ def member_keys(members: Sequence[bytes]) -> list[bytes]:
     return list(map(add, map(xxh3_64_digest, members), members))
 
 
+def members_of(places: Iterable[bytes]) -> list[bytes]:
+    """Return the member in each tree key."""
+    return [place[HASH_BYTES:] for place in places]
+
+
 def check_count(count: int) -> int:
     """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
     if count > MAX_ELEMENTS:

@@ -18,24 +18,30 @@ OVERHEAD_BYTES = 64
 
 
 class Kind(NamedTuple):
-    """A collection type. `valued` says, for each of its trees, whether the entries have values."""
+    """How a collection type is stored. `valued` says, for each tree, whether the entries have values."""
 
     number: int
     """The type number in stored records, from 2 to 127."""
     name: bytes
     """The name that TYPE reports."""
     valued: tuple[bool, ...]
+    first: int
+    """The number of trees in a new value. The rest are added on demand."""
+    min_format: int
+    """The first cluster format that can store it."""
     may_be_empty: bool = False
     """Whether the key continues to exist after its last element is removed."""
-    first: int = 9
-    """The maximum number of trees in a new value. The rest are added on demand."""
+    is_sequence: bool = False
+    """Whether its one tree has no keys, so that entries are addressed by position."""
+    has_field_ttls: bool = False
+    """Whether entries can expire. `field_ttl` then owns the metadata, and all trees but the first."""
 
 
-HASH = Kind(2, b"hash", (True, True, False), first=1)
-LIST = Kind(3, b"list", (True,))
-SET = Kind(4, b"set", (False,))
-SORTED_SET = Kind(5, b"zset", (True, False))
-STREAM = Kind(6, b"stream", (True, True), may_be_empty=True)
+HASH = Kind(2, b"hash", (True, True, False), 1, WITH_COLLECTIONS, has_field_ttls=True)
+LIST = Kind(3, b"list", (True,), 1, WITH_COLLECTIONS, is_sequence=True)
+SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS)
+SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS)
+STREAM = Kind(6, b"stream", (True, True), 2, WITH_COLLECTIONS, may_be_empty=True)
 
 KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM)}
 
@@ -60,8 +66,8 @@ _root_of = attrgetter("root")
 
 
 class Value:
-    """A hash, list, set, sorted set or stream. Its `len` is the approximate bytes of its key's record, which
-    holds only the tree roots, and is never 0.
+    """A value of any type but string. Its `len` is the approximate bytes of its key's record, which holds
+    only the tree roots, and is never 0.
     """
 
     __slots__ = ("charged_weight", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
@@ -182,7 +188,7 @@ def _deep_copy_node(tree: Tree, node: Node, rows: ValueRows) -> Node:
 
 def new_value(kind: Kind, rows: Rows) -> Value:
     """Create an empty collection of the given kind."""
-    rows.format = WITH_COLLECTIONS
+    rows.format = max(rows.format, kind.min_format)
     held, epoch = ValueRows(rows), rows.epoch
     trees: tuple[Tree, ...] = ()
     for valued in kind.valued[: kind.first]:

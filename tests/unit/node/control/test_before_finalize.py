@@ -46,7 +46,7 @@ def call(cluster, text):
 
 
 def test_every_command_of_format_9_is_listed_for_acl_rules():
-    names = {each.name.decode().lower() for each in TABLE.values() if each.format == WITH_DATABASES}
+    names = {each.name.decode().lower() for each in TABLE.values() if each.min_format == WITH_DATABASES}
     known_to_the_release = {"move", "swapdb", "sync", "psync", "replconf", "pfdebug", "pfselftest"}
     assert names & ALL_ACL_NAMES - known_to_the_release <= COMMANDS_SINCE_FORMAT_9 <= ALL_ACL_NAMES
 

@@ -326,7 +326,7 @@ def test_unsupported_key_commands_are_rejected_with_reason_and_alternative() -> 
     for name, entry in TABLE.items():
         if entry.first_key:
             reason = rejection(name)
-            assert reason is None or "readonly" not in entry.flags or entry.format > 1
+            assert reason is None or "readonly" not in entry.flags or entry.min_format > 1
             assert reason is None or ("; " in reason and name.decode() in reason)
 
 

@@ -6,7 +6,6 @@ import os
 from collections.abc import Iterable, Iterator
 from itertools import chain, count
 
-from comity.ops.importer.elements import element_commands
 from comity.ops.importer.rdb_values import Command, Sink, write_entries
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.engines.rocksdb import RocksEngine
@@ -18,11 +17,9 @@ from comity.store.payloads.batches import encode_proposal
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import DATABASE, END, MILLISECONDS, NO_CHECKSUM, RdbFile
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.writing import length, string, value_pieces
+from comity.store.rdb.writing import length, string
 from comity.store.scripts.libraries import LibraryError, name_of
-from comity.store.types.elements import MAX_ELEMENTS
-from comity.store.types.streams.dumping import encode_stream_chunks
-from comity.store.values.value import STREAM
+from comity.store.types.registry import type_of
 
 REPLAY_CLOCK_MS = 1
 """The time in the store, except while a stream command runs.
@@ -83,12 +80,7 @@ class ScratchDatabase:
     def rdb_pieces(self, key: bytes, cell: Cell) -> Iterator[bytes]:
         """Encode a key as in an RDB file of Valkey. A `CommandError` comes before the first piece."""
         value, _, expires_ms = cell
-        if value.__class__ is not bytes and value.kind is STREAM:
-            pieces = encode_stream_chunks(value)
-            if len(value.trees[1]) > MAX_ELEMENTS:  # A group may have too many pending entries to encode.
-                pieces = iter(list(pieces))
-        else:
-            pieces = value_pieces(value, REPLAY_CLOCK_MS, Flavor.VALKEY)
+        pieces = type_of(value).to_rdb(value, REPLAY_CLOCK_MS, Flavor.VALKEY)
         expiry = b"%c%b" % (MILLISECONDS, expires_ms.to_bytes(8, "little")) if expires_ms else b""
         yield expiry + next(pieces) + string(key)
         context = self.machine.context
@@ -180,13 +172,6 @@ class ScratchStore:
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload."""
         self.put_commands(database, key, expires_ms, [(b"RESTORE", key, b"0", dump)])
-
-    def put_elements(
-        self, database: int, key: bytes, expires_ms: int, kind: str, elements: Iterable[bytes]
-    ) -> None:
-        """Replace a key with a value of type `kind`."""
-        commands = [(b"SET", key, *elements)] if kind == "string" else element_commands(key, kind, elements)
-        self.put_commands(database, key, expires_ms, commands)
 
     def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]) -> None:
         """Replace a key with the value that the commands build."""

@@ -4,16 +4,11 @@
 // values as escaped text, and this module puts them only into text nodes.
 
 import { element, formatBytes, formatCount, styledText, table } from "./page.js";
+import { TYPES } from "./types.js";
 
-/** For each data type, what its length counts and the columns of its value. */
-const TYPES = new Map([
-  ["string", { unit: "byte" }],
-  ["hash", { unit: "field", columns: [["Field", ({ field }) => data(field)], ["Value", ({ value }) => data(value)]] }],
-  ["list", { unit: "element", columns: [["Index", ({ index }) => `${index}`], ["Value", ({ value }) => data(value)]] }],
-  ["set", { unit: "member", columns: [["Member", ({ member }) => data(member)]] }],
-  ["zset", { unit: "member", columns: [["Rank", ({ index }) => `${index}`], ["Member", ({ member }) => data(member)], ["Score", ({ score }) => score, true]] }],
-  ["stream", { unit: "entry", plural: "entries", columns: [["ID", ({ id }) => element("code", { class: "command" }, id)], ["Fields", entryFields]] }],
-]);
+/** Draws a cell, for each style of column that a data type can name. */
+const CELLS = { data, text: String, number: String, code: (text) => element("code", { class: "command" }, text), fields: (_, row) => entryFields(row) };
+const column = ([title, style]) => [title, (row) => CELLS[style](row[title === "Rank" ? "index" : title.toLowerCase()], row), style === "number"];
 const SEARCH_FIELDS = ["db", "match", "type"];
 const UNAVAILABLE = "–";
 
@@ -79,7 +74,7 @@ function entryFields({ fields, omitted_fields: omitted }) {
 
 function formatLength({ type, length }) {
   if (length === null) return UNAVAILABLE;
-  const { unit, plural = `${unit}s` } = TYPES.get(type);
+  const [unit, plural] = TYPES.get(type).units;
   return `${formatCount(length)} ${length === 1 ? unit : plural}`;
 }
 
@@ -122,14 +117,14 @@ function keyValue(parameters, page) {
   const heading = element("h2", {}, data(page.key));
   if (page.type === "none") return [heading, element("p", { class: "faint" }, "This key does not exist.")];
   const facts = element("dl", { class: "key-facts" }, DETAILS.map(([name, format]) => element("div", {}, element("dt", {}, name), element("dd", {}, format(page)))));
-  const { columns } = TYPES.get(page.type);
+  const columns = Object.entries(TYPES.get(page.type).columns).map(column);
   const isWhole = !parameters.at && page.cursor === null;
-  const part = columns ? `${formatLength({ ...page, length: page.rows.length })} on this page.` : `From byte ${formatCount(page.rows[0].offset)}.`;
+  const part = columns.length ? `${formatLength({ ...page, length: page.rows.length })} on this page.` : `From byte ${formatCount(page.rows[0].offset)}.`;
   return [
     heading,
     facts,
     !isWhole && pager(parameters, "at", page.cursor, part),
-    columns ? table(columns, page.rows) : element("div", { class: "string-value" }, data(page.rows[0].value)),
+    columns.length ? table(columns, page.rows) : element("div", { class: "string-value" }, data(page.rows[0].value)),
   ];
 }
 

@@ -8,7 +8,7 @@ from operator import itemgetter
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_PARSING
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_PARSING
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -261,74 +261,79 @@ COMMANDS = (
     command(
         "HSET key {field value}...", -4, "write denyoom fast", hset, "hash", "2.0.0", "Set fields of a hash",
         key=ONE_KEY, access=("RW update",), complexity="O(N) in the number of fields given",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "HMSET key {field value}...", -4, "write denyoom fast", hmset, "hash", "2.0.0",
         "Deprecated form of HSET", key=ONE_KEY, access=("RW update",),
-        complexity="O(N) in the number of fields given",
+        complexity="O(N) in the number of fields given", min_format=WITH_COLLECTIONS, event="hset",
     ),
     command(
         "HSETNX key field value", 4, "write denyoom fast", hsetnx, "hash", "2.0.0",
         "Set a hash field if it does not exist", key=ONE_KEY, access=INSERT_ACCESS,
+        min_format=WITH_COLLECTIONS, event="hset",
     ),
     command(
         "HGET key field", 3, "readonly fast", hget, "hash", "2.0.0", "Return the value of a field",
-        key=ONE_KEY, access=READ_ACCESS,
+        key=ONE_KEY, access=READ_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "HMGET key field...", -3, "readonly fast", hmget, "hash", "2.0.0",
         "Return the values of several fields", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the number of fields given",
+        complexity="O(N) in the number of fields given", min_format=WITH_COLLECTIONS,
     ),
     command(
         "HDEL key field...", -3, "write fast removes", hdel, "hash", "2.0.0", "Remove fields of a hash",
         key=ONE_KEY, access=("RW delete",), complexity="O(N) in the number of fields given",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
-        "HLEN key", 2, "readonly fast", hlen, "hash", "2.0.0", "Count the fields of a hash",
-        key=ONE_KEY, access=METADATA_ACCESS,
+        "HLEN key", 2, "readonly fast", hlen, "hash", "2.0.0", "Count the fields of a hash", key=ONE_KEY,
+        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "HEXISTS key field", 3, "readonly fast", hexists, "hash", "2.0.0",
-        "Check whether a hash field exists",
-        key=ONE_KEY, access=METADATA_ACCESS,
+        "Check whether a hash field exists", key=ONE_KEY, access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "HSTRLEN key field", 3, "readonly fast", hstrlen, "hash", "3.2.0",
         "Return the length of the value of a field", key=ONE_KEY, access=METADATA_ACCESS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "HKEYS key", 2, "readonly", hkeys, "hash", "2.0.0", "List the fields of a hash", key=ONE_KEY,
         access=READ_ACCESS, complexity="O(N) in the size of the hash", slow_on=SLOW_ON_LARGE_HASH,
-        tips="nondeterministic_output_order",
+        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
         "HVALS key", 2, "readonly", hvals, "hash", "2.0.0", "List the values of a hash", key=ONE_KEY,
         access=READ_ACCESS, complexity="O(N) in the size of the hash", slow_on=SLOW_ON_LARGE_HASH,
-        tips="nondeterministic_output_order",
+        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
         "HGETALL key", 2, "readonly", hgetall, "hash", "2.0.0", "List the fields of a hash with their values",
         key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the size of the hash",
-        slow_on=SLOW_ON_LARGE_HASH, tips="nondeterministic_output_order",
+        slow_on=SLOW_ON_LARGE_HASH, tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
         "HINCRBY key field increment", 4, "write denyoom fast", hincrby, "hash", "2.0.0",
         "Increment the integer in a hash field", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "HINCRBYFLOAT key field increment", 4, "write denyoom fast", hincrbyfloat, "hash", "2.6.0",
         "Increment the floating-point number in a hash field", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
-        "HRANDFIELD key [count [WITHVALUES]]", -2, "readonly", hrandfield, "hash", "6.2.0",
+        "HRANDFIELD key [count [WITHVALUES]]", -2, "readonly unpredictable", hrandfield, "hash", "6.2.0",
         "Return random fields of a hash", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the count",
-        tips="nondeterministic_output",
+        tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]", -3, "readonly", hscan, "hash", "2.8.0",
-        "Iterate over the fields of a hash", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in COUNT", tips="nondeterministic_output",
+        "HSCAN key cursor [MATCH pattern] [COUNT count] [NOVALUES]", -3, "readonly unpredictable", hscan,
+        "hash", "2.8.0", "Iterate over the fields of a hash", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in COUNT", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

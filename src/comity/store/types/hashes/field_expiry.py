@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, Apply, Command, command
 from comity.store.compat.arguments import INTEGER_MAX, expiry_error, integer
 from comity.store.errors import CommandError
@@ -152,7 +153,17 @@ def hpexpiretime(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _expire_command(name: str, time: str, apply: Apply, summary: str) -> Command:
     usage = f"{name} key {time} [NX|XX|GT|LT] FIELDS numfields field..."
     return command(
-        usage, -6, "write fast removes", apply, "hash", "7.4.0", summary, key=ONE_KEY, access=UPDATE_ACCESS
+        usage,
+        -6,
+        "write fast removes",
+        apply,
+        "hash",
+        "7.4.0",
+        summary,
+        key=ONE_KEY,
+        access=UPDATE_ACCESS,
+        min_format=WITH_COLLECTIONS,
+        event="hexpire",
     )
 
 
@@ -160,7 +171,18 @@ def _fields_command(
     name: str, apply: Apply, summary: str, flags: str = "readonly fast", access: tuple[str, ...] = READ_ACCESS
 ) -> Command:
     usage = f"{name} key FIELDS numfields field..."
-    return command(usage, -5, flags, apply, "hash", "7.4.0", summary, key=ONE_KEY, access=access)
+    return command(
+        usage,
+        -5,
+        flags,
+        apply,
+        "hash",
+        "7.4.0",
+        summary,
+        key=ONE_KEY,
+        access=access,
+        min_format=WITH_COLLECTIONS,
+    )
 
 
 COMMANDS = (

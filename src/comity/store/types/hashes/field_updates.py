@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 from comity.formats.resp import array
+from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import INTEGER_MAX, expiry_error, integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, member_key
 from comity.store.types.hashes.commands import unexpired_field_tree
@@ -127,24 +130,38 @@ def hsetex(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ONE
 
 
+def _options(change: KeyChange) -> set[bytes]:
+    """Return the upper-case words between the key and FIELDS."""
+    return set(takewhile(b"FIELDS".__ne__, map(bytes.upper, change.args[2:])))
+
+
+def _hgetex_events(change: KeyChange) -> list[str]:
+    return change.events("hpersist" if b"PERSIST" in _options(change) else "hexpire")
+
+
+def _hsetex_events(change: KeyChange) -> list[str]:
+    return change.events("hset", "" if EXPIRY_OPTIONS.isdisjoint(_options(change)) else "hexpire")
+
+
 # fmt: off
 _COMPLEXITY = "O(N) in the number of fields given"
 COMMANDS = (
     command(
-        "HGETDEL key FIELDS numfields field...", -5, "write fast removes format_9", hgetdel, "hash", "8.0.0",
+        "HGETDEL key FIELDS numfields field...", -5, "write fast removes", hgetdel, "hash", "8.0.0",
         "Return the values of fields and remove the fields", key=ONE_KEY, access=("RW access delete",),
-        complexity=_COMPLEXITY,
+        complexity=_COMPLEXITY, min_format=WITH_REDIS_8_COMMANDS, event="hdel",
     ),
     command(
-        f"HGETEX key [{EXPIRY_SYNTAX}|PERSIST] FIELDS numfields field...", -5, "write fast format_9", hgetex,
-        "hash", "8.0.0", "Return the values of fields and change their expiration time", key=ONE_KEY,
-        access=READ_UPDATE_ACCESS, complexity=_COMPLEXITY,
+        f"HGETEX key [{EXPIRY_SYNTAX}|PERSIST] FIELDS numfields field...", -5, "write fast", hgetex, "hash",
+        "8.0.0", "Return the values of fields and change their expiration time", key=ONE_KEY,
+        access=READ_UPDATE_ACCESS, complexity=_COMPLEXITY, min_format=WITH_REDIS_8_COMMANDS,
+        event=_hgetex_events,
     ),
     command(
         f"HSETEX key [NX|XX] [FNX|FXX] [{EXPIRY_SYNTAX}|KEEPTTL] FIELDS numfields {{field value}}...", -6,
-        "write denyoom fast format_9", hsetex, "hash", "8.0.0",
+        "write denyoom fast", hsetex, "hash", "8.0.0",
         "Set fields of a hash, with optional conditions and a time to live", key=ONE_KEY,
-        access=UPDATE_ACCESS, complexity=_COMPLEXITY,
+        access=UPDATE_ACCESS, complexity=_COMPLEXITY, min_format=WITH_REDIS_8_COMMANDS, event=_hsetex_events,
     ),
 )
 # fmt: on

@@ -1,1 +1,22 @@
-"""Lists."""
+"""Lists: one B-tree of elements by position."""
+
+from comity.store.types.data_type import CommandGroup, DataType
+from comity.store.types.lists import blocking, commands, transfer
+from comity.store.values.value import LIST
+
+DATA_TYPE = DataType(
+    kind=LIST,
+    plural="lists",
+    commands=(*commands.COMMANDS, *blocking.COMMANDS),
+    groups=(CommandGroup("list", "Lists", "list"),),
+    event_class="l",
+    encoding_name=transfer.encoding_name,
+    to_rdb=transfer.to_rdb,
+    rdb_codecs=transfer.RDB_CODECS,
+    rebuild=transfer.ELEMENTS.rebuild,
+    source_reader=transfer.SOURCE_READER,
+    preview=transfer.PREVIEW,
+    sortable=lambda value: (value.trees[0].span_values(), True, False),
+    gossip_command=None,
+    gossip_rejection=("concurrent pushes to a list have no defined order", "ZADD with timestamps as scores"),
+)

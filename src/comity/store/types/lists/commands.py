@@ -8,7 +8,12 @@ from operator import eq
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_ENTRY_FORMATS, WITH_WHOLE_REQUESTS
+from comity.formats.versions import (
+    WITH_COLLECTIONS,
+    WITH_CORRECTED_REPLIES,
+    WITH_ENTRY_FORMATS,
+    WITH_WHOLE_REQUESTS,
+)
 from comity.store.command import (
     INSERT_ACCESS,
     METADATA_ACCESS,
@@ -17,6 +22,8 @@ from comity.store.command import (
     TWO_KEYS,
     UPDATE_ACCESS,
     command,
+    move_events,
+    mpop_events,
 )
 from comity.store.compat.arguments import (
     NO_SUCH_KEY,
@@ -27,6 +34,7 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     MAX_ELEMENTS,
@@ -402,92 +410,98 @@ def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ctx.null_array
 
 
+def lmove_events(change: KeyChange) -> list[str]:
+    """The `Command.event` of LMOVE and BLMOVE."""
+    source, destination = (side.lower()[:1].decode() for side in change.args[3:5])
+    return move_events(f"{source}pop", f"{destination}push")(change)
+
+
 # fmt: off
 COMMANDS = (
     command(
         "LPUSH key element...", -3, "write denyoom fast", lpush, "list", "1.0.0",
         "Prepend elements to a list", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given",
+        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "RPUSH key element...", -3, "write denyoom fast", rpush, "list", "1.0.0",
-        "Append elements to a list", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given",
+        "RPUSH key element...", -3, "write denyoom fast", rpush, "list", "1.0.0", "Append elements to a list",
+        key=ONE_KEY, access=INSERT_ACCESS, complexity="O(N) in the number of elements given",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "LPUSHX key element...", -3, "write denyoom fast", lpushx, "list", "2.2.0",
         "Prepend elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given",
+        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, event="lpush",
     ),
     command(
         "RPUSHX key element...", -3, "write denyoom fast", rpushx, "list", "2.2.0",
         "Append elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given",
+        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, event="rpush",
     ),
     command(
         "LPOP key [count]", -2, "write fast removes", lpop, "list", "1.0.0",
-        "Remove and return the first elements of a list",
-        key=ONE_KEY, access=("RW access delete",), complexity="O(N) in the count",
+        "Remove and return the first elements of a list", key=ONE_KEY, access=("RW access delete",),
+        complexity="O(N) in the count", min_format=WITH_COLLECTIONS,
     ),
     command(
         "RPOP key [count]", -2, "write fast removes", rpop, "list", "1.0.0",
-        "Remove and return the last elements of a list",
-        key=ONE_KEY, access=("RW access delete",), complexity="O(N) in the count",
+        "Remove and return the last elements of a list", key=ONE_KEY, access=("RW access delete",),
+        complexity="O(N) in the count", min_format=WITH_COLLECTIONS,
     ),
     command(
         "LLEN key", 2, "readonly fast", llen, "list", "1.0.0", "Count the elements of a list", key=ONE_KEY,
-        access=METADATA_ACCESS,
+        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "LINDEX key index", 3, "readonly", lindex, "list", "1.0.0", "Return the element at a position",
         key=ONE_KEY, access=READ_ACCESS, complexity="O(log N) in the length of the list",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "LSET key index element", 4, "write denyoom", lset, "list", "1.0.0",
         "Replace the element at a position", key=ONE_KEY, access=UPDATE_ACCESS,
-        complexity="O(log N) in the length of the list",
+        complexity="O(log N) in the length of the list", min_format=WITH_COLLECTIONS,
     ),
     command(
         "LRANGE key start end", 4, "readonly", lrange, "list", "1.0.0",
         "List the elements between two positions", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(log N + M), M the elements listed",
+        complexity="O(log N + M), M the elements listed", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "LTRIM key start end", 4, "write removes", ltrim, "list", "1.0.0",
-        "Trim a list to a range", key=ONE_KEY, access=("RW delete",),
-        complexity="O(N) in the elements removed",
+        "LTRIM key start end", 4, "write removes", ltrim, "list", "1.0.0", "Trim a list to a range",
+        key=ONE_KEY, access=("RW delete",), complexity="O(N) in the elements removed",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "LREM key count element", 4, "write removes", lrem, "list", "1.0.0",
         "Remove the elements that equal a value", key=ONE_KEY, access=("RW delete",),
-        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST,
+        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST, min_format=WITH_COLLECTIONS,
     ),
     command(
         "LINSERT key {BEFORE|AFTER} pivot element", 5, "write denyoom", linsert, "list", "2.2.0",
         "Insert an element before or after another", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST,
+        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST, min_format=WITH_COLLECTIONS,
     ),
     command(
         "LPOS key element [RANK rank] [COUNT count] [MAXLEN len]", -3, "readonly", lpos, "list", "6.0.6",
         "Return the index of matching elements", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the length of the list",
-        slow_on=SLOW_ON_LONG_LIST,
+        complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST, min_format=WITH_COLLECTIONS,
     ),
     command(
         "LMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT}", 5, "write denyoom", lmove, "list", "6.2.0",
         "Pop an element from one list and push it to another", key=TWO_KEYS,
-        access=("RW access delete", "RW insert"),
+        access=("RW access delete", "RW insert"), min_format=WITH_COLLECTIONS, event=lmove_events,
     ),
     command(
         "RPOPLPUSH source destination", 3, "write denyoom", rpoplpush, "list", "1.2.0",
         "Move the last element of a list to the beginning of another", key=TWO_KEYS,
-        access=("RW access delete", "RW insert"),
+        access=("RW access delete", "RW insert"), min_format=WITH_COLLECTIONS,
+        event=move_events("rpop", "lpush"),
     ),
     command(
-        "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes",
-        lmpop, "list", "7.0.0",
-        "Pop elements from the first non-empty list", numkeys_at=1, access=("RW access delete",),
-        complexity="O(N+M), N keys and M elements",
+        "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes", lmpop, "list",
+        "7.0.0", "Pop elements from the first non-empty list", numkeys_at=1, access=("RW access delete",),
+        complexity="O(N+M), N keys and M elements", min_format=WITH_COLLECTIONS, event=mpop_events,
     ),
 )
 # fmt: on

@@ -1,1 +1,22 @@
-"""Sets."""
+"""Sets: one B-tree of members, in the order of their hashes."""
+
+from comity.store.types.data_type import CommandGroup, DataType
+from comity.store.types.sets import commands, transfer
+from comity.store.values.value import SET
+
+DATA_TYPE = DataType(
+    kind=SET,
+    plural="sets",
+    commands=commands.COMMANDS,
+    groups=(CommandGroup("set", "Sets", "set"),),
+    event_class="s",
+    encoding_name=transfer.encoding_name,
+    to_rdb=transfer.to_rdb,
+    rdb_codecs=transfer.RDB_CODECS,
+    rebuild=transfer.ELEMENTS.rebuild,
+    source_reader=transfer.ELEMENTS.scanner(b"SSCAN"),
+    preview=transfer.PREVIEW,
+    sortable=transfer.sortable,
+    gossip_command=transfer.ELEMENTS.gossip_command,
+    gossip_rejection=None,
+)

@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import (
     ALL_KEYS,
     INSERT_ACCESS,
@@ -14,6 +15,7 @@ from comity.store.command import (
     READ_ACCESS,
     TWO_KEYS,
     command,
+    move_events,
 )
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
@@ -279,84 +281,90 @@ COMMANDS = (
     command(
         "SADD key member...", -3, "write denyoom fast", sadd, "set", "1.0.0", "Add members to a set",
         key=ONE_KEY, access=INSERT_ACCESS, complexity="O(N) in the number of members given",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "SREM key member...", -3, "write fast removes", srem, "set", "1.0.0", "Remove members from a set",
         key=ONE_KEY, access=("RW delete",), complexity="O(N) in the number of members given",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SCARD key", 2, "readonly fast", scard, "set", "1.0.0", "Count the members of a set",
-        key=ONE_KEY, access=METADATA_ACCESS,
+        "SCARD key", 2, "readonly fast", scard, "set", "1.0.0", "Count the members of a set", key=ONE_KEY,
+        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "SISMEMBER key member", 3, "readonly fast", sismember, "set", "1.0.0",
         "Check whether a value is a member of a set", key=ONE_KEY, access=METADATA_ACCESS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "SMISMEMBER key member...", -3, "readonly fast", smismember, "set", "6.2.0",
         "Check whether each value is a member of a set", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the number of members given",
+        complexity="O(N) in the number of members given", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SMEMBERS key", 2, "readonly", smembers, "set", "1.0.0", "List all members of a set",
-        key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the size of the set", slow_on=SLOW_ON_LARGE_SET,
-        tips="nondeterministic_output_order",
+        "SMEMBERS key", 2, "readonly", smembers, "set", "1.0.0", "List all members of a set", key=ONE_KEY,
+        access=READ_ACCESS, complexity="O(N) in the size of the set", slow_on=SLOW_ON_LARGE_SET,
+        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SRANDMEMBER key [count]", -2, "readonly", srandmember, "set", "1.0.0",
+        "SRANDMEMBER key [count]", -2, "readonly unpredictable", srandmember, "set", "1.0.0",
         "Return random members of a set", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the count",
-        tips="nondeterministic_output",
+        tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
         "SPOP key [count]", -2, "write fast removes", spop, "set", "1.0.0",
         "Remove and return random members of a set", key=ONE_KEY, access=("RW access delete",),
-        complexity="O(N) in the count", tips="nondeterministic_output",
+        complexity="O(N) in the count", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
         "SMOVE source destination member", 4, "write fast", smove, "set", "1.0.0",
         "Move a member from one set to another", key=TWO_KEYS, access=("RW access delete", "RW insert"),
+        min_format=WITH_COLLECTIONS, event=move_events("srem", "sadd"),
     ),
     command(
-        "SUNION key...", -2, "readonly", sunion, "set", "1.0.0", "Return the union of sets",
-        key=ALL_KEYS, access=READ_ACCESS, complexity="O(N) in the members of all inputs",
-        slow_on=SLOW_ON_LARGE_SET, tips="nondeterministic_output_order",
+        "SUNION key...", -2, "readonly", sunion, "set", "1.0.0", "Return the union of sets", key=ALL_KEYS,
+        access=READ_ACCESS, complexity="O(N) in the members of all inputs", slow_on=SLOW_ON_LARGE_SET,
+        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
         "SINTER key...", -2, "readonly", sinter, "set", "1.0.0", "Return the intersection of sets",
         key=ALL_KEYS, access=READ_ACCESS, complexity="O(N*M), N members of the smallest of M sets",
-        slow_on=SLOW_ON_LARGE_SET, tips="nondeterministic_output_order",
+        slow_on=SLOW_ON_LARGE_SET, tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SDIFF key...", -2, "readonly", sdiff, "set", "1.0.0",
-        "Return the difference of sets", key=ALL_KEYS, access=READ_ACCESS,
-        complexity="O(N*M), N members of the first of M sets", slow_on=SLOW_ON_LARGE_SET,
-        tips="nondeterministic_output_order",
+        "SDIFF key...", -2, "readonly", sdiff, "set", "1.0.0", "Return the difference of sets", key=ALL_KEYS,
+        access=READ_ACCESS, complexity="O(N*M), N members of the first of M sets", slow_on=SLOW_ON_LARGE_SET,
+        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
     ),
     command(
         "SUNIONSTORE destination key...", -3, "write denyoom", sunionstore, "set", "1.0.0",
         "Store the union of sets", key=ALL_KEYS, access=("OW update", "RO access"),
         complexity="O(N) in the members of all inputs", slow_on=SLOW_ON_LARGE_SET,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "SINTERSTORE destination key...", -3, "write denyoom", sinterstore, "set", "1.0.0",
         "Store the intersection of sets", key=ALL_KEYS, access=("OW update", "RO access"),
         complexity="O(N*M), N members of the smallest of M sets", slow_on=SLOW_ON_LARGE_SET,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "SDIFFSTORE destination key...", -3, "write denyoom", sdiffstore, "set", "1.0.0",
-        "Store the difference of sets", key=ALL_KEYS,
-        access=("OW update", "RO access"), complexity="O(N*M), N members of the first of M sets",
-        slow_on=SLOW_ON_LARGE_SET,
+        "Store the difference of sets", key=ALL_KEYS, access=("OW update", "RO access"),
+        complexity="O(N*M), N members of the first of M sets", slow_on=SLOW_ON_LARGE_SET,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "SINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", sintercard, "set", "7.0.0",
         "Count the members of the intersection of sets", numkeys_at=1, access=READ_ACCESS,
         complexity="O(N*M), N members of the smallest of M sets", slow_on=SLOW_ON_LARGE_SET,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
-        "SSCAN key cursor [MATCH pattern] [COUNT count]", -3, "readonly", sscan, "set", "2.8.0",
-        "Iterate over the members of a set", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in COUNT", tips="nondeterministic_output",
+        "SSCAN key cursor [MATCH pattern] [COUNT count]", -3, "readonly unpredictable", sscan, "set", "2.8.0",
+        "Iterate over the members of a set", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in COUNT",
+        tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

@@ -1,7 +1,26 @@
 """Sorted sets: one B-tree from member to score, and a second in score order that provides ranks."""
 
-from comity.store.types.sorted_sets import changes, combined, reads
+from comity.store.types.data_type import CommandGroup, DataType
+from comity.store.types.element_transfer import listpack_or
+from comity.store.types.sorted_sets import blocking, changes, combined, geo, reads, transfer
+from comity.store.values.value import SORTED_SET
 
-COMMANDS = (*changes.COMMANDS, *reads.COMMANDS, *combined.COMMANDS)
-
-__all__ = ["COMMANDS"]
+DATA_TYPE = DataType(
+    kind=SORTED_SET,
+    plural="sorted sets",
+    commands=(*changes.COMMANDS, *reads.COMMANDS, *combined.COMMANDS, *blocking.COMMANDS, *geo.COMMANDS),
+    groups=(
+        CommandGroup("sorted-set", "Sorted sets", "sortedset"),
+        CommandGroup("geo", "Geospatial indexes", "geo"),
+    ),
+    event_class="z",
+    encoding_name=listpack_or(b"skiplist"),
+    to_rdb=transfer.to_rdb,
+    rdb_codecs=transfer.RDB_CODECS,
+    rebuild=transfer.ELEMENTS.rebuild,
+    source_reader=transfer.ELEMENTS.scanner(b"ZSCAN"),
+    preview=transfer.PREVIEW,
+    sortable=transfer.sortable,
+    gossip_command=transfer.ELEMENTS.gossip_command,
+    gossip_rejection=None,
+)

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command
+from comity.formats.versions import WITH_COLLECTIONS
+from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command, mpop_events
 from comity.store.compat.arguments import arity_error, integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     charge_returned_elements,
@@ -223,6 +225,10 @@ def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ctx.null_array
 
 
+def _zadd_events(change: KeyChange) -> list[str]:
+    return change.events("zincr" if b"INCR" in map(bytes.upper, change.args[2:7]) else "zadd")
+
+
 # fmt: off
 _PER_MEMBER_COMPLEXITY = "O(log N) in the size of the set, for each member"
 _RANGE_COMPLEXITY = "O(log N + M), M the members removed"
@@ -230,48 +236,49 @@ COMMANDS = (
     command(
         "ZADD key [NX|XX] [GT|LT] [CH] [INCR] {score member}...", -4, "write denyoom fast", zadd,
         "sorted-set", "1.2.0", "Add members to a sorted set, or change their scores", key=ONE_KEY,
-        access=("RW update",), complexity=_PER_MEMBER_COMPLEXITY,
+        access=("RW update",), complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        event=_zadd_events,
     ),
     command(
         "ZINCRBY key increment member", 4, "write denyoom fast", zincrby, "sorted-set", "1.2.0",
         "Increment the score of a member", key=ONE_KEY, access=READ_UPDATE_ACCESS,
-        complexity=_PER_MEMBER_COMPLEXITY,
+        complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS, event="zincr",
     ),
     command(
         "ZREM key member...", -3, "write fast removes", zrem, "sorted-set", "1.2.0",
         "Remove members from a sorted set", key=ONE_KEY, access=("RW delete",),
-        complexity=_PER_MEMBER_COMPLEXITY,
+        complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREMRANGEBYRANK key start end", 4, "write removes", zremrangebyrank, "sorted-set", "2.0.0",
         "Remove the members between two ranks", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREMRANGEBYSCORE key min max", 4, "write removes", zremrangebyscore, "sorted-set", "1.2.0",
         "Remove the members between two scores", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREMRANGEBYLEX key min max", 4, "write removes", zremrangebylex, "sorted-set", "2.8.9",
-        "Remove the members in a lexicographical range", key=ONE_KEY,
-        access=("RW delete",), complexity=_RANGE_COMPLEXITY,
+        "Remove the members in a lexicographical range", key=ONE_KEY, access=("RW delete",),
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZPOPMIN key [count]", -2, "write fast removes", zpopmin, "sorted-set", "5.0.0",
         "Remove and return the members with the lowest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZPOPMAX key [count]", -2, "write fast removes", zpopmax, "sorted-set", "5.0.0",
         "Remove and return the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
-        "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes",
-        zmpop, "sorted-set", "7.0.0",
-        "Pop members from the first non-empty sorted set", numkeys_at=1, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY,
+        "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes", zmpop, "sorted-set",
+        "7.0.0", "Pop members from the first non-empty sorted set", numkeys_at=1,
+        access=("RW access delete",), complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        event=mpop_events,
     ),
 )
 # fmt: on

@@ -7,7 +7,12 @@ from functools import reduce
 from itertools import zip_longest
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_ENTRY_FORMATS, WITH_REDIS_8_COMMANDS
+from comity.formats.versions import (
+    WITH_COLLECTIONS,
+    WITH_CORRECTED_REPLIES,
+    WITH_ENTRY_FORMATS,
+    WITH_REDIS_8_COMMANDS,
+)
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
@@ -208,38 +213,39 @@ COMMANDS = (
     command(
         f"ZUNION numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zunion,
         "sorted-set", "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
     ),
     command(
         f"ZINTER numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zinter,
         "sorted-set", "6.2.0", "Return the intersection of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZDIFF numkeys key... [WITHSCORES]", -3, "readonly movablekeys", zdiff, "sorted-set", "6.2.0",
         "Return the difference of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
     ),
     command(
         f"ZUNIONSTORE destination numkeys key... {_OPTIONS_SYNTAX}", -4, "write denyoom movablekeys",
         zunionstore, "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), numkeys_at=2,
         access=_STORE_ACCESS, complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         f"ZINTERSTORE destination numkeys key... {_OPTIONS_SYNTAX}", -4, "write denyoom movablekeys",
-        zinterstore,
-        "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1), numkeys_at=2,
-        access=_STORE_ACCESS, complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        zinterstore, "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1),
+        numkeys_at=2, access=_STORE_ACCESS, complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZDIFFSTORE destination numkeys key...", -4, "write denyoom movablekeys", zdiffstore, "sorted-set",
-        "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1),
-        numkeys_at=2, access=_STORE_ACCESS, complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1), numkeys_at=2, access=_STORE_ACCESS,
+        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", zintercard, "sorted-set",
         "7.0.0", "Count the members of the intersection of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

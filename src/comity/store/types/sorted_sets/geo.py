@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_GEO_POLYGONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_GEO_POLYGONS
 from comity.store.command import ONE_KEY, READ_ACCESS, TWO_KEYS, command
 from comity.store.compat.arguments import INTEGER_MIN, integer, integer_at_least, syntax_error
 from comity.store.compat.replies import bulk
@@ -276,8 +276,8 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
 class _Options:
     """The parsed options of a geospatial search."""
 
-    def __init__(self, order: Tree | None, members: Tree | None, cluster_format: int) -> None:
-        self.allows_polygon = cluster_format >= WITH_GEO_POLYGONS
+    def __init__(self, order: Tree | None, members: Tree | None, allows_polygon: bool) -> None:
+        self.allows_polygon = allows_polygon
         self.polygon: Polygon | None = None
         self.order, self.members = order, members
         self.center: tuple[float, float] | None = None
@@ -415,7 +415,7 @@ def _search_options(ctx: CommandContext, args: list[bytes], key: int) -> _Option
     """Parse GEOSEARCH or GEOSEARCHSTORE. `key` is the position of the source key in `args`."""
     trees = sorted_set(ctx, args[key])
     members, order = trees or (None, None)
-    options = _Options(order, members, ctx.format)
+    options = _Options(order, members, ctx.format >= WITH_GEO_POLYGONS)
     options.parse_options(args[key + 1 :], stores=key == 2, old=False)
     name = args[0] if options.allows_polygon else args[0].lower()
     if options.center is None:
@@ -440,7 +440,7 @@ def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
     trees = sorted_set(ctx, args[1])
     members, order = trees or (None, None)
-    options = _Options(order, members, ctx.format)
+    options = _Options(order, members, allows_polygon=False)
     at = 3 if by_member else 4
     if len(args) < at + 2:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
@@ -482,55 +482,54 @@ _AREA_SYNTAX = (
 )
 COMMANDS = (
     command(
-        "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo",
-        "3.2.0", "Add or update members of a geospatial index", key=ONE_KEY, access=("RW update",),
-        complexity="O(log N) for each member",
+        "GEOADD key [NX|XX] [CH] {longitude latitude member}...", -5, "write denyoom", geoadd, "geo", "3.2.0",
+        "Add or update members of a geospatial index", key=ONE_KEY, access=("RW update",),
+        complexity="O(log N) for each member", min_format=WITH_COLLECTIONS, event="zadd",
     ),
     command(
         "GEOPOS key [member...]", -2, "readonly", geopos, "geo", "3.2.0", "Return the coordinates of members",
-        key=ONE_KEY, access=READ_ACCESS,
+        key=ONE_KEY, access=READ_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
-        "GEOHASH key [member...]", -2, "readonly", geohash, "geo", "3.2.0",
-        "Return the geohashes of members", key=ONE_KEY, access=READ_ACCESS,
+        "GEOHASH key [member...]", -2, "readonly", geohash, "geo", "3.2.0", "Return the geohashes of members",
+        key=ONE_KEY, access=READ_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "GEODIST key member1 member2 [unit]", -4, "readonly", geodist, "geo", "3.2.0",
         "Return the distance between two members", key=ONE_KEY, access=READ_ACCESS,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         f"GEOSEARCH key {_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [WITHCOORD] [WITHDIST] [WITHHASH]", -7,
         "readonly", geosearch, "geo", "6.2.0", "List the members within an area", key=ONE_KEY,
-        access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY,
+        access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         f"GEOSEARCHSTORE destination source {_AREA_SYNTAX} [ASC|DESC] [COUNT count [ANY]] [STOREDIST]", -8,
         "write denyoom", geosearchstore, "geo", "6.2.0", "Store the members within an area", key=TWO_KEYS,
-        access=("OW update", "RO access"), complexity=_SEARCH_COMPLEXITY,
+        access=("OW update", "RO access"), complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         f"GEORADIUS key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6,
-        "write denyoom movablekeys stores",
-        georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_SEARCH_COMPLEXITY,
+        "write denyoom movablekeys stores", georadius, "geo", "3.2.0", "Deprecated form of GEOSEARCH",
+        key=ONE_KEY, access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        event="georadiusstore",
     ),
     command(
         f"GEORADIUSBYMEMBER key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5,
-        "write denyoom movablekeys stores",
-        georadiusbymember, "geo", "3.2.0", "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY,
-        access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY,
+        "write denyoom movablekeys stores", georadiusbymember, "geo", "3.2.0",
+        "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS, event="georadiusstore",
     ),
     command(
-        f"GEORADIUS_RO key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "readonly",
-        georadius, "geo",
-        "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_SEARCH_COMPLEXITY,
+        f"GEORADIUS_RO key longitude latitude radius unit {_REPLY_OPTIONS_SYNTAX}", -6, "readonly", georadius,
+        "geo", "3.2.10", "Read-only variant of GEORADIUS", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         f"GEORADIUSBYMEMBER_RO key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "readonly",
-        georadiusbymember, "geo",
-        "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_SEARCH_COMPLEXITY,
+        georadiusbymember, "geo", "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY,
+        access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, command
 from comity.store.compat.arguments import integer, recurring_integer, syntax_error
 from comity.store.compat.replies import ZERO, bulk
@@ -278,81 +279,82 @@ _STORE_ACCESS = ("OW update", "RO access")
 COMMANDS = (
     command(
         "ZCARD key", 2, "readonly fast", zcard, "sorted-set", "1.2.0", "Count the members of a sorted set",
-        key=ONE_KEY, access=METADATA_ACCESS,
+        key=ONE_KEY, access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZSCORE key member", 3, "readonly fast", zscore, "sorted-set", "1.2.0",
         "Return the score of a member", key=ONE_KEY, access=READ_ACCESS, complexity=_LOOKUP_COMPLEXITY,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZMSCORE key member...", -3, "readonly fast", zmscore, "sorted-set", "6.2.0",
         "Return the scores of several members", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY,
+        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZRANK key member [WITHSCORE]", -3, "readonly fast", zrank, "sorted-set", "2.0.0",
         "Return the rank of a member, by ascending score", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY,
+        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREVRANK key member [WITHSCORE]", -3, "readonly fast", zrevrank, "sorted-set", "2.0.0",
         "Return the rank of a member, by descending score", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY,
+        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZCOUNT key min max", 4, "readonly fast", zcount, "sorted-set", "2.0.0",
         "Count the members between two scores", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY,
+        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZLEXCOUNT key min max", 4, "readonly fast", zlexcount, "sorted-set", "2.8.9",
         "Count the members in a lexicographical range", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY,
+        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZRANGE key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", -4, "readonly",
         zrange, "sorted-set", "1.2.0", "Return a range of members by rank, score or lexicographical order",
-        key=ONE_KEY,
-        access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
+        key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREVRANGE key start stop [WITHSCORES]", -4, "readonly", zrevrange, "sorted-set", "1.2.0",
         "Deprecated form of ZRANGE with REV", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrangebyscore,
         "sorted-set", "1.0.5", "Deprecated form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrevrangebyscore,
         "sorted-set", "2.2.0", "Deprecated form of ZRANGE with BYSCORE and REV", key=ONE_KEY,
-        access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
+        access=READ_ACCESS, complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZRANGEBYLEX key min max [LIMIT offset count]", -4, "readonly", zrangebylex, "sorted-set", "2.8.9",
         "Deprecated form of ZRANGE with BYLEX", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZREVRANGEBYLEX key max min [LIMIT offset count]", -4, "readonly", zrevrangebylex, "sorted-set",
         "2.8.9", "Deprecated form of ZRANGE with BYLEX and REV", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", -5,
         "write denyoom", zrangestore, "sorted-set", "6.2.0", "Store a range of members", key=TWO_KEYS,
-        access=_STORE_ACCESS, complexity=_RANGE_COMPLEXITY,
+        access=_STORE_ACCESS, complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
-        "ZRANDMEMBER key [count [WITHSCORES]]", -2, "readonly", zrandmember, "sorted-set", "6.2.0",
-        "Return random members of a sorted set", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the count", tips="nondeterministic_output",
+        "ZRANDMEMBER key [count [WITHSCORES]]", -2, "readonly unpredictable", zrandmember, "sorted-set",
+        "6.2.0", "Return random members of a sorted set", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in the count", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]", -3, "readonly", zscan, "sorted-set",
-        "2.8.0",
-        "Iterate over the members of a sorted set", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in COUNT", tips="nondeterministic_output",
+        "ZSCAN key cursor [MATCH pattern] [COUNT count] [NOSCORES]", -3, "readonly unpredictable", zscan,
+        "sorted-set", "2.8.0", "Iterate over the members of a sorted set", key=ONE_KEY, access=READ_ACCESS,
+        complexity="O(N) in COUNT", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

@@ -1,7 +1,34 @@
 """Streams: one B-tree of entries by ID, and a second for the pending entries of consumer groups."""
 
-from comity.store.types.streams import entries, groups, pending, references, xinfo
+from comity.store.types.data_type import CommandGroup, DataType
+from comity.store.types.streams import (
+    dumping,
+    entries,
+    groups,
+    pending,
+    references,
+    source_reader,
+    transfer,
+    xinfo,
+)
+from comity.store.values.value import STREAM
 
-COMMANDS = (*entries.COMMANDS, *groups.COMMANDS, *pending.COMMANDS, *references.COMMANDS, *xinfo.COMMANDS)
-
-__all__ = ["COMMANDS"]
+DATA_TYPE = DataType(
+    kind=STREAM,
+    plural="streams",
+    commands=(*entries.COMMANDS, *groups.COMMANDS, *pending.COMMANDS, *references.COMMANDS, *xinfo.COMMANDS),
+    groups=(CommandGroup("stream", "Streams", "stream"),),
+    event_class="t",
+    encoding_name=lambda *_: b"stream",
+    to_rdb=dumping.to_rdb,
+    rdb_codecs=transfer.RDB_CODECS,
+    rebuild=transfer.rebuild,
+    source_reader=source_reader.SOURCE_READER,
+    preview=transfer.PREVIEW,
+    sortable=None,
+    gossip_command=None,
+    gossip_rejection=(
+        "stream IDs must increase, and no replica knows the latest ID",
+        "ZADD with timestamps as scores",
+    ),
+)

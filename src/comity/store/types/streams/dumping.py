@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.formats.errors import FormatError
+from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import MAX_ELEMENTS
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
     UNKNOWN_READ_COUNT,
@@ -23,12 +25,8 @@ from comity.store.types.streams.state import (
 )
 from comity.store.values.value import STREAM, Value, new_value
 
-STREAM_RDB_TYPES = (15, 19, 21, 26, 27)
-"""The RDB types of streams. Only Redis has the last two."""
 RDB_STREAM_V3 = 21
 """The RDB type in which streams are written."""
-VERSION = 11
-"""The RDB version of that type, which Redis 7.2 and later can read."""
 
 ENTRIES_PER_LISTPACK = 100
 """The number of entries written to each listpack."""
@@ -67,14 +65,11 @@ def _signed(number: int) -> int:
     return (number + INT64_LIMIT) % (2 * INT64_LIMIT) - INT64_LIMIT
 
 
-def encode_stream(value: Value) -> bytes:
-    """Encode a stream as a DUMP payload without the footer."""
-    return b"".join(encode_stream_chunks(value))
-
-
-def encode_stream_chunks(value: Value) -> Iterator[bytes]:
-    """Encode a stream one listpack at a time. The first piece is the RDB type byte alone."""
+def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
+    """See `DataType.to_rdb`."""
     tree, metadata = value.trees[0], metadata_of(value)
+    for group in metadata.groups.values() if len(value.trees[1]) > MAX_ELEMENTS else ():
+        PendingEntries(value, group).ids_of_group()  # Fails now if the group has too many pending entries.
     starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
     yield from (bytes((RDB_STREAM_V3,)), length(len(starts)))
     for start in starts:
@@ -144,10 +139,10 @@ class _StreamReader(Reader):
 
 
 def decode_stream(ctx: CommandContext, data: bytes, revision: int) -> Value:
-    """Decode a stream from a DUMP payload without its footer, or raise `FormatError`."""
+    """Decode a stream from a DUMP payload without its type and footer, or raise `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
-        return _read_stream(value, _StreamReader(data[1:]), revision)
+        return _read_stream(value, _StreamReader(data), revision)
     except (FormatError, ValueError, OverflowError, StopIteration, RuntimeError, KeyError) as error:
         ctx.discard(value)
         raise FormatError(f"a stream that is none: {error!r}") from None
@@ -174,8 +169,7 @@ def _read_stream(value: Value, reader: _StreamReader, revision: int) -> Value:
         metadata = _read_group(reader, value, metadata, revision)
     if revision >= 4:
         skip_producers(reader)
-    if reader.offset != len(reader.data):
-        raise FormatError("more than a stream")
+    reader.expect_end()
     value.metadata = metadata
     return value
 

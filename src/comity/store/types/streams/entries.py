@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_REDIS_8_COMMANDS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES, WITH_REDIS_8_COMMANDS
 from comity.store.command import ALL_KEYS, METADATA_ACCESS, ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import (
     INTEGER_MIN,
@@ -452,48 +452,48 @@ _RANGE_COMPLEXITY = "O(log N + M), M the entries listed"
 COMMANDS = (
     command(
         "XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [{MAXLEN|MINID} [=|~] threshold [LIMIT count]] id "
-        "{field value}...", -5,
-        "write denyoom fast", xadd, "stream", "5.0.0", "Add an entry to a stream", key=ONE_KEY,
-        access=UPDATE_ACCESS, complexity=_LOOKUP_COMPLEXITY, tips="nondeterministic_output",
+        "{field value}...", -5, "write denyoom fast", xadd, "stream", "5.0.0", "Add an entry to a stream",
+        key=ONE_KEY, access=UPDATE_ACCESS, complexity=_LOOKUP_COMPLEXITY, tips="nondeterministic_output",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]", -4, "write removes",
-        xtrim, "stream", "5.0.0",
-        "Remove the oldest entries of a stream", key=ONE_KEY, access=("RW delete",),
-        complexity="O(N) in the entries removed", tips="nondeterministic_output",
+        xtrim, "stream", "5.0.0", "Remove the oldest entries of a stream", key=ONE_KEY, access=("RW delete",),
+        complexity="O(N) in the entries removed", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
     command(
         "XDEL key id...", -3, "write fast removes", xdel, "stream", "5.0.0", "Remove entries of a stream",
-        key=ONE_KEY, access=("RW delete",), complexity=_LOOKUP_COMPLEXITY,
+        key=ONE_KEY, access=("RW delete",), complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", -3,
         "write denyoom fast", xsetid, "stream", "5.0.0", "Set the last ID of a stream", key=ONE_KEY,
-        access=("RW update",),
+        access=("RW update",), min_format=WITH_COLLECTIONS,
     ),
     command(
-        "XLEN key", 2, "readonly fast", xlen, "stream", "5.0.0", "Count the entries of a stream",
-        key=ONE_KEY, access=METADATA_ACCESS,
+        "XLEN key", 2, "readonly fast", xlen, "stream", "5.0.0", "Count the entries of a stream", key=ONE_KEY,
+        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "XRANGE key start end [COUNT count]", -4, "readonly", xrange_, "stream", "5.0.0",
         "Return the entries between two IDs", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "XREVRANGE key end start [COUNT count]", -4, "readonly", xrevrange, "stream", "5.0.0",
         "Return the entries between two IDs, in reverse order", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(
         "COMITY.LASTID key...", -2, "readonly fast", last_ids, "stream", "7.0.0",
         "Return the last ID of each stream", key=ALL_KEYS, access=METADATA_ACCESS,
-        complexity="O(N) in the streams",
+        complexity="O(N) in the streams", min_format=WITH_COLLECTIONS,
     ),
     command(
         "XREAD [COUNT count] [BLOCK milliseconds] STREAMS key... id...", -4,
-        "readonly blocking movablekeys streams", xread, "stream",
-        "5.0.0", "Read the entries after the given IDs from streams", key=(1, -1, 1), access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY,
+        "readonly blocking movablekeys streams", xread, "stream", "5.0.0",
+        "Read the entries after the given IDs from streams", key=(1, -1, 1), access=READ_ACCESS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

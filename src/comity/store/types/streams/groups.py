@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import arity_error, integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements
 from comity.store.types.streams.entries import ReadArguments, parse_read_arguments, streams_reply
@@ -310,18 +311,23 @@ def _deliver_pending(
     return array([entry_reply(place, tree.get(place), ctx) for place in places])
 
 
+def _xgroup_events(change: KeyChange) -> list[str]:
+    return change.events(f"xgroup-{change.args[1].decode('latin-1').lower()}")
+
+
 # fmt: off
 COMMANDS = (
     command(
         "XGROUP subcommand key...", -2, "write denyoom", xgroup, "stream", "5.0.0",
         "Create, change or delete consumer groups and consumers", key=(2, 2, 1), access=("RW insert",),
+        min_format=WITH_COLLECTIONS, event=_xgroup_events,
     ),
     command(
         "XREADGROUP GROUP group consumer [COUNT count] [BLOCK milliseconds] [CLAIM min-idle-time] [NOACK] "
-        "STREAMS key... id...", -7,
-        "write blocking movablekeys streams", xreadgroup, "stream", "5.0.0",
+        "STREAMS key... id...", -7, "write blocking movablekeys streams", xreadgroup, "stream", "5.0.0",
         "Read entries as a consumer in a group", key=(1, -1, 1), access=READ_ACCESS,
         complexity="O(M) in the entries delivered; with CLAIM, also in the pending entries",
+        min_format=WITH_COLLECTIONS, event="",
     ),
 )
 # fmt: on

@@ -7,7 +7,12 @@ from contextlib import suppress
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_ENTRY_FORMATS, WITH_NONNEGATIVE_IDLE_TIMES
+from comity.formats.versions import (
+    WITH_COLLECTIONS,
+    WITH_CORRECTED_REPLIES,
+    WITH_ENTRY_FORMATS,
+    WITH_NONNEGATIVE_IDLE_TIMES,
+)
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ZERO, bulk
@@ -244,24 +249,25 @@ COMMANDS = (
     command(
         "XACK key group id...", -4, "write fast removes", xack, "stream", "5.0.0",
         "Acknowledge entries for a consumer group", key=ONE_KEY, access=UPDATE_ACCESS,
-        complexity=_PER_ID_COMPLEXITY,
+        complexity=_PER_ID_COMPLEXITY, min_format=WITH_COLLECTIONS, event="",
     ),
     command(
         "XPENDING key group [[IDLE min-idle-time] start end count [consumer]]", -3, "readonly timed",
         xpending, "stream", "5.0.0", "List the entries that were delivered but not acknowledged", key=ONE_KEY,
         access=READ_ACCESS, complexity="O(N) in the entries listed", tips="nondeterministic_output",
+        min_format=WITH_COLLECTIONS,
     ),
     command(
         "XCLAIM key group consumer min-idle-time id... [IDLE ms] [TIME unix-time-milliseconds] "
         "[RETRYCOUNT count] [FORCE] [JUSTID] [LASTID lastid]", -6, "write fast", xclaim, "stream", "5.0.0",
         "Transfer idle pending entries to a consumer", key=ONE_KEY, access=UPDATE_ACCESS,
-        complexity=_PER_ID_COMPLEXITY,
-        tips="nondeterministic_output",
+        complexity=_PER_ID_COMPLEXITY, tips="nondeterministic_output", min_format=WITH_COLLECTIONS, event="",
     ),
     command(
         "XAUTOCLAIM key group consumer min-idle-time start [COUNT count] [JUSTID]", -6, "write fast",
         xautoclaim, "stream", "6.2.0", "Scan for idle pending entries and transfer them to a consumer",
         key=ONE_KEY, access=("RW delete",), complexity=_PER_ID_COMPLEXITY, tips="nondeterministic_output",
+        min_format=WITH_COLLECTIONS, event="",
     ),
 )
 # fmt: on

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
+from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import ONE_KEY, command
 from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.errors import CommandError
@@ -140,14 +141,15 @@ def xackdel(ctx: CommandContext, args: list[bytes]) -> bytes:
 _COMPLEXITY = "O(log N) for each ID and consumer group"
 COMMANDS = (
     command(
-        "XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id...", -5, "write fast removes format_9", xdelex,
+        "XDELEX key [KEEPREF|DELREF|ACKED] IDS numids id...", -5, "write fast removes unpredictable", xdelex,
         "stream", "8.2.0", "Remove entries of a stream, with a policy for the references of consumer groups",
-        key=ONE_KEY, access=("RW delete",), complexity=_COMPLEXITY,
+        key=ONE_KEY, access=("RW delete",), complexity=_COMPLEXITY, min_format=WITH_REDIS_8_COMMANDS,
+        event="xdel",
     ),
     command(
-        "XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id...", -6, "write fast removes format_9",
+        "XACKDEL key group [KEEPREF|DELREF|ACKED] IDS numids id...", -6, "write fast removes unpredictable",
         xackdel, "stream", "8.2.0", "Acknowledge entries for a consumer group and remove them", key=ONE_KEY,
-        access=("RW update delete",), complexity=_COMPLEXITY,
+        access=("RW update delete",), complexity=_COMPLEXITY, min_format=WITH_REDIS_8_COMMANDS, event="xdel",
     ),
 )
 # fmt: on

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import array, mapping, simple
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
 from comity.store.compat.replies import bulk
@@ -195,5 +195,6 @@ COMMANDS = (
         key=(2, 2, 1),
         access=READ_ACCESS,
         tips="nondeterministic_output",
+        min_format=WITH_COLLECTIONS,
     ),
 )

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_CORRECTED_PARSING, WITH_REDIS_8_COMMANDS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_PARSING, WITH_REDIS_8_COMMANDS
 from comity.store.command import ONE_KEY, READ_ACCESS, READ_UPDATE_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
@@ -290,40 +290,41 @@ def bitfield_ro(ctx: CommandContext, args: list[bytes]) -> bytes:
 _SLOW_ON_LONG_STRING = "the string is long"
 COMMANDS = (
     command(
-        "SETBIT key offset value", 4, "write denyoom", setbit, "bitmap", "2.2.0", "Set or clear a bit",
-        key=ONE_KEY, access=READ_UPDATE_ACCESS, slow_on="the string is long, because it is copied",
+        "SETBIT key offset value", 4, "write denyoom unpredictable", setbit, "bitmap", "2.2.0",
+        "Set or clear a bit", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        slow_on="the string is long, because it is copied", min_format=WITH_COLLECTIONS,
     ),
     command(
         "GETBIT key offset", 3, "readonly fast", getbit, "bitmap", "2.2.0", "Return a bit", key=ONE_KEY,
-        access=READ_ACCESS,
+        access=READ_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "BITCOUNT key [start [end [BYTE|BIT]]]", -2, "readonly", bitcount, "bitmap", "2.6.0",
         "Count the bits that are set", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the bytes",
-        slow_on=_SLOW_ON_LONG_STRING,
+        slow_on=_SLOW_ON_LONG_STRING, min_format=WITH_COLLECTIONS,
     ),
     command(
         "BITPOS key bit [start [end [BYTE|BIT]]]", -3, "readonly", bitpos, "bitmap", "2.8.7",
-        "Find the first set or clear bit", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,
+        "Find the first set or clear bit", key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the bytes",
+        slow_on=_SLOW_ON_LONG_STRING, min_format=WITH_COLLECTIONS,
     ),
     command(
         "BITOP {AND|OR|XOR|NOT|DIFF|DIFF1|ANDOR|ONE} destination key...", -4, "write denyoom", bitop,
-        "bitmap", "2.6.0",
-        "Perform a bitwise operation on strings, and store the result", key=(2, -1, 1), access=("OW update",
-        "RO access"),
-        complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,
+        "bitmap", "2.6.0", "Perform a bitwise operation on strings, and store the result", key=(2, -1, 1),
+        access=("OW update",
+        "RO access"), complexity="O(N) in the bytes", slow_on=_SLOW_ON_LONG_STRING,
+        min_format=WITH_COLLECTIONS, event="set",
     ),
     command(
-        "BITFIELD key operation...", -2, "write denyoom", bitfield, "bitmap", "3.2.0",
+        "BITFIELD key operation...", -2, "write denyoom unpredictable", bitfield, "bitmap", "3.2.0",
         "Get, set and increment integer fields in a string", key=ONE_KEY,
-        access=("RW access update variable_flags",),
-        complexity="O(N) in the operations",
+        access=("RW access update variable_flags",), complexity="O(N) in the operations",
+        min_format=WITH_COLLECTIONS, event="setbit",
     ),
     command(
         "BITFIELD_RO key operation...", -2, "readonly fast", bitfield_ro, "bitmap", "6.0.0",
         "Get integer fields in a string", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the operations",
+        complexity="O(N) in the operations", min_format=WITH_COLLECTIONS,
     ),
 )
 # fmt: on

@@ -17,6 +17,7 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.strings.commands import expiry_time
 from comity.store.types.write_options import EXPIRY_OPTIONS
@@ -150,3 +151,10 @@ def increx(ctx: CommandContext, args: list[bytes]) -> bytes:
     if total is not None:
         ctx.put(args[1], total, expires_ms)
     return reply
+
+
+def increx_events(change: KeyChange) -> list[str]:
+    """The `Command.event` of INCREX."""
+    name = "incrbyfloat" if b"BYFLOAT" in map(bytes.upper, change.args[2:]) else "incrby"
+    ttl_event = "expire" if change.now[2] else "persist"
+    return change.events(name, "" if change.now[2] == change.before[2] else ttl_event)

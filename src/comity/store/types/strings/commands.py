@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_REDIS_8_COMMANDS
+from comity.formats.versions import FIRST, WITH_REDIS_8_COMMANDS
 from comity.store.command import (
     ALL_KEYS,
     ALL_SUCCEEDED_TIP,
@@ -34,6 +34,7 @@ from comity.store.compat.arguments import (
 from comity.store.compat.replies import EMPTY, ONE, ZERO, bulk
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import COPY_COST_DIVISOR
+from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext, check_length
 from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds
 
@@ -376,103 +377,113 @@ def _decimal(text: bytes) -> long_double.Value | None:
         return None
 
 
+def _getex_events(change: KeyChange) -> list[str]:
+    return change.events("expire" if change.now[2] else "persist")
+
+
 # fmt: off
 COMMANDS = (
     command(
-        "GET key", 2, "readonly fast basic", get, "string", "1.0.0", "Return the value of a key",
-        key=ONE_KEY, access=READ_ACCESS,
+        "GET key", 2, "readonly fast basic", get, "string", "1.0.0", "Return the value of a key", key=ONE_KEY,
+        access=READ_ACCESS, min_format=FIRST,
     ),
     command(
         "SET key value [NX|XX|IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest] [GET] "
-        "[EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]",
-        -3, "write denyoom basic", set_, "string", "1.0.0",
-        "Set the value of a key, with an optional condition and time to live",
-        key=ONE_KEY, access=("RW access update variable_flags",),
+        "[EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]", -3,
+        "write denyoom basic", set_, "string", "1.0.0",
+        "Set the value of a key, with an optional condition and time to live", key=ONE_KEY,
+        access=("RW access update variable_flags",), min_format=FIRST,
     ),
     command(
         "SETNX key value", 3, "write denyoom fast", setnx, "string", "1.0.0",
-        "Set a key to a value if the key does not exist", key=ONE_KEY, access=CREATE_ACCESS,
+        "Set a key to a value if the key does not exist", key=ONE_KEY, access=CREATE_ACCESS, min_format=FIRST,
+        event="set",
     ),
     command(
         "SETEX key seconds value", 4, "write denyoom", setex, "string", "2.0.0",
-        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
+        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE_ACCESS, min_format=FIRST,
+        event="set",
     ),
     command(
         "PSETEX key milliseconds value", 4, "write denyoom", psetex, "string", "2.6.0",
         "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
+        min_format=FIRST, event="set",
     ),
     command(
         "GETSET key value", 3, "write denyoom fast", getset, "string", "1.0.0",
         "Set the value of a key and return the old value", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        min_format=FIRST, event="set",
     ),
     command(
         "GETDEL key", 2, "write fast removes", getdel, "string", "6.2.0",
         "Return the value of a key and delete the key", key=ONE_KEY, access=("RW access delete",),
+        min_format=FIRST, event="del",
     ),
     command(
         "GETEX key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         -2, "write fast", getex, "string", "6.2.0",
         "Return the value of a key and change its expiration time", key=ONE_KEY, access=READ_UPDATE_ACCESS,
-        slow_on=SLOW_ON_LARGE_VALUE + ", when the time to live changes",
+        slow_on=SLOW_ON_LARGE_VALUE + ", when the time to live changes", min_format=FIRST,
+        event=_getex_events,
     ),
     command(
         "MGET key...", -2, "readonly fast per_key", mget, "string", "1.0.0",
         "Return the values of several keys", key=ALL_KEYS, access=READ_ACCESS,
-        complexity="O(N) in the number of keys", tips=MULTI_SHARD_TIP,
+        complexity="O(N) in the number of keys", tips=MULTI_SHARD_TIP, min_format=FIRST,
     ),
     command(
         "MSET {key value}...", -3, "write denyoom per_key", mset, "string", "1.0.1",
         "Set several keys atomically", key=KEY_VALUE_PAIRS, access=OVERWRITE_ACCESS,
         complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {ALL_SUCCEEDED_TIP}",
+        min_format=FIRST, event="set",
     ),
     command(
         "MSETNX {key value}...", -3, "write denyoom", msetnx, "string", "1.0.1",
         "Set several keys atomically if none of them exists", key=KEY_VALUE_PAIRS, access=CREATE_ACCESS,
         complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} response_policy:agg_min",
+        min_format=FIRST, event="set",
     ),
     command(
-        "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0",
-        "Append to a string", key=ONE_KEY, access=("RW insert",),
-        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE,
+        "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0", "Append to a string",
+        key=ONE_KEY, access=("RW insert",), complexity="O(N) in the length of the whole value",
+        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
     ),
     command(
-        "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0",
-        "Return the length of a value in bytes", key=ONE_KEY, access=METADATA_ACCESS,
+        "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0", "Return the length of a value in bytes",
+        key=ONE_KEY, access=METADATA_ACCESS, min_format=FIRST,
     ),
     command(
-        "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0",
-        "Return a substring", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the length of the part",
+        "GETRANGE key start end", 4, "readonly", getrange, "string", "2.4.0", "Return a substring",
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the length of the part", min_format=FIRST,
     ),
     command(
-        "SUBSTR key start end", 4, "readonly", getrange, "string", "1.0.0",
-        "Deprecated alias of GETRANGE", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the length of the part",
+        "SUBSTR key start end", 4, "readonly", getrange, "string", "1.0.0", "Deprecated alias of GETRANGE",
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the length of the part", min_format=FIRST,
     ),
     command(
-        "SETRANGE key offset value", 4, "write denyoom", setrange, "string", "2.2.0",
+        "SETRANGE key offset value", 4, "write denyoom unpredictable", setrange, "string", "2.2.0",
         "Overwrite part of a string", key=ONE_KEY, access=UPDATE_ACCESS,
-        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE,
+        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
     ),
     command(
-        "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0",
-        "Increment an integer by one", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0", "Increment an integer by one",
+        key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST, event="incrby",
     ),
     command(
-        "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0",
-        "Decrement an integer by one", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0", "Decrement an integer by one",
+        key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST, event="incrby",
     ),
     command(
-        "INCRBY key increment", 3, "write denyoom fast", incrby, "string", "1.0.0",
-        "Increment an integer", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        "INCRBY key increment", 3, "write denyoom fast", incrby, "string", "1.0.0", "Increment an integer",
+        key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST,
     ),
     command(
-        "DECRBY key decrement", 3, "write denyoom fast", decrby, "string", "1.0.0",
-        "Decrement an integer", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        "DECRBY key decrement", 3, "write denyoom fast", decrby, "string", "1.0.0", "Decrement an integer",
+        key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST, event="incrby",
     ),
     command(
         "INCRBYFLOAT key increment", 3, "write denyoom fast", incrbyfloat, "string", "2.6.0",
-        "Increment a floating-point number", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        "Increment a floating-point number", key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST,
     ),
 )
 # fmt: on

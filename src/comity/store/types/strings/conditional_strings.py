@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from comity.formats.versions import WITH_REDIS_8_COMMANDS
 from comity.store.command import (
     DELETE_ACCESS,
     ONE_KEY,
@@ -15,7 +16,7 @@ from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.state.context import CommandContext
-from comity.store.types.strings.bounded_increments import increx
+from comity.store.types.strings.bounded_increments import increx, increx_events
 from comity.store.types.strings.commands import compare, expiry_time
 from comity.store.types.write_options import (
     COMPARISONS,
@@ -79,30 +80,32 @@ def msetex(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "DIGEST key", 2, "readonly fast format_9", digest, "string", "8.4.0",
-        "Return the XXH3 hash of a string", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the length of the value",
+        "DIGEST key", 2, "readonly fast", digest, "string", "8.4.0", "Return the XXH3 hash of a string",
+        key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the length of the value",
+        min_format=WITH_REDIS_8_COMMANDS,
     ),
     command(
-        "DELIFEQ key value", 3, "write fast removes format_9", delifeq, "string", "9.0.0",
+        "DELIFEQ key value", 3, "write fast removes", delifeq, "string", "9.0.0",
         "Delete a string if it has the given value", key=ONE_KEY, access=DELETE_ACCESS,
+        min_format=WITH_REDIS_8_COMMANDS, event="del",
     ),
     command(
         "DELEX key [IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest]", -2,
-        "write fast removes format_9", delex, "string", "8.4.0",
+        "write fast removes", delex, "string", "8.4.0",
         "Delete a key, with an optional condition on its string", key=ONE_KEY,
-        access=("RW delete variable_flags",),
+        access=("RW delete variable_flags",), min_format=WITH_REDIS_8_COMMANDS, event="del",
     ),
     command(
-        f"MSETEX numkeys {{key value}}... [NX|XX] [{EXPIRY_SYNTAX}|KEEPTTL]", -4,
-        "write denyoom format_9", msetex, "string", "8.4.0",
-        "Set several keys atomically, with an optional condition and time to live", key=(2, -1, 2),
-        numkeys_at=1, access=OVERWRITE_ACCESS, complexity="O(N) in the number of keys",
+        f"MSETEX numkeys {{key value}}... [NX|XX] [{EXPIRY_SYNTAX}|KEEPTTL]", -4, "write denyoom", msetex,
+        "string", "8.4.0", "Set several keys atomically, with an optional condition and time to live",
+        key=(2, -1, 2), numkeys_at=1, access=OVERWRITE_ACCESS, complexity="O(N) in the number of keys",
+        min_format=WITH_REDIS_8_COMMANDS, event="set",
     ),
     command(
         "INCREX key [BYFLOAT float|BYINT integer] [SATURATE] [LBOUND lowerbound] [UBOUND upperbound] "
-        f"[{EXPIRY_SYNTAX}|PERSIST] [ENX]", -2, "write denyoom fast format_9", increx, "string", "8.8.0",
+        f"[{EXPIRY_SYNTAX}|PERSIST] [ENX]", -2, "write denyoom fast", increx, "string", "8.8.0",
         "Increment a number within bounds, and set its time to live", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        min_format=WITH_REDIS_8_COMMANDS, event=increx_events,
     ),
 )
 # fmt: on

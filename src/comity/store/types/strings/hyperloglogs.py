@@ -15,7 +15,7 @@ from itertools import chain, compress
 
 from comity.formats.resp import OK, array, simple
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_SPARSE_HYPERLOGLOGS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_REDIS_8_COMMANDS, WITH_SPARSE_HYPERLOGLOGS
 from comity.store.command import ALL_KEYS, INSERT_ACCESS, ONE_KEY, command
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
@@ -270,23 +270,24 @@ def pfdebug(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "PFADD key [element...]", -2, "write denyoom fast", pfadd, "hyperloglog", "2.8.9",
+        "PFADD key [element...]", -2, "write denyoom fast unpredictable", pfadd, "hyperloglog", "2.8.9",
         "Add elements to a HyperLogLog", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the elements given",
+        complexity="O(N) in the elements given", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "PFCOUNT key...", -2, "readonly", pfcount, "hyperloglog", "2.8.9",
+        "PFCOUNT key...", -2, "readonly unpredictable", pfcount, "hyperloglog", "2.8.9",
         "Estimate the number of distinct elements", key=ALL_KEYS, access=("RW access",),
-        complexity="O(N) in the number of keys",
+        complexity="O(N) in the number of keys", min_format=WITH_COLLECTIONS,
     ),
     command(
-        "PFMERGE destination [source...]", -2, "write denyoom", pfmerge, "hyperloglog", "2.8.9",
+        "PFMERGE destination [source...]", -2, "write denyoom unpredictable", pfmerge, "hyperloglog", "2.8.9",
         "Store the union of HyperLogLogs", key=ALL_KEYS, access=("RW access insert", "RO access"),
-        complexity="O(N) in the number of keys",
+        complexity="O(N) in the number of keys", min_format=WITH_COLLECTIONS, event="pfadd",
     ),
     command(
-        "PFDEBUG subcommand key", 3, "write denyoom admin dangerous format_9", pfdebug, "hyperloglog",
+        "PFDEBUG subcommand key", 3, "write denyoom admin dangerous unpredictable", pfdebug, "hyperloglog",
         "2.8.9", "Inspect a HyperLogLog, or make it dense", key=(2, 2, 1), access=("RW access",),
+        min_format=WITH_REDIS_8_COMMANDS, event="",
     ),
 )
 # fmt: on

@@ -1,0 +1,83 @@
+"""The blocking variants of the list commands; see `comity.store.types.blocking`."""
+
+from __future__ import annotations
+
+from comity.formats.resp import array
+from comity.formats.versions import WITH_COLLECTIONS
+from comity.store.command import command, move_events, mpop_events
+from comity.store.compat.replies import bulk
+from comity.store.state.context import CommandContext
+from comity.store.types.blocking import parse_timeout_seconds
+from comity.store.types.lists import commands as lists
+from comity.store.types.lists.commands import lmove_events
+
+
+def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
+    parse_timeout_seconds(args[-1], ctx.format)
+    for key in args[1:-1]:
+        if lists.list_tree(ctx, key) is not None:
+            return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
+    return ctx.null_array
+
+
+def blpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """BLPOP: blocking variant of LPOP."""
+    return _pop(ctx, args, left=True)
+
+
+def brpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """BRPOP: blocking variant of RPOP."""
+    return _pop(ctx, args, left=False)
+
+
+def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """BLMOVE: blocking variant of LMOVE."""
+    parse_timeout_seconds(args[5], ctx.format)
+    return lists.lmove(ctx, args[:5])
+
+
+def brpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """BRPOPLPUSH: blocking variant of RPOPLPUSH."""
+    parse_timeout_seconds(args[3], ctx.format)
+    return lists.rpoplpush(ctx, args[:3])
+
+
+def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """BLMPOP: blocking variant of LMPOP."""
+    parse_timeout_seconds(args[1], ctx.format)
+    return lists.lmpop(ctx, [args[0], *args[2:]])
+
+
+# fmt: off
+_POP_ACCESS = ("RW access delete",)
+_MOVE_ACCESS = ("RW access delete", "RW insert")
+_KEYS_BEFORE_TIMEOUT = (1, -2, 1)
+COMMANDS = (
+    command(
+        "BLPOP key... timeout", -3, "write blocking removes", blpop, "list", "2.0.0",
+        "Blocking variant of LPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
+        complexity="O(N) in the number of keys", timeout_at=-1, min_format=WITH_COLLECTIONS, event="lpop",
+    ),
+    command(
+        "BRPOP key... timeout", -3, "write blocking removes", brpop, "list", "2.0.0",
+        "Blocking variant of RPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
+        complexity="O(N) in the number of keys", timeout_at=-1, min_format=WITH_COLLECTIONS, event="rpop",
+    ),
+    command(
+        "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking", blmove,
+        "list", "6.2.0", "Blocking variant of LMOVE", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,
+        min_format=WITH_COLLECTIONS, event=lmove_events,
+    ),
+    command(
+        "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", brpoplpush, "list", "2.2.0",
+        "Blocking variant of RPOPLPUSH", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,
+        min_format=WITH_COLLECTIONS, event=move_events("rpop", "lpush"),
+    ),
+    command(
+        "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys removes",
+        blmpop, "list", "7.0.0", "Blocking variant of LMPOP", numkeys_at=2, access=_POP_ACCESS,
+        complexity="O(N+M), N keys and M elements", timeout_at=1, min_format=WITH_COLLECTIONS,
+        event=mpop_events,
+    ),
+)
+# fmt: on

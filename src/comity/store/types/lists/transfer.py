@@ -1,0 +1,79 @@
+"""How lists are encoded, rebuilt and shown outside the store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from itertools import count
+
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.listpack import listpack, ziplist
+from comity.store.rdb.reading import Reader, counted, packed
+from comity.store.rdb.writing import length, string
+from comity.store.state.context import CommandContext
+from comity.store.types.data_type import PAGE_ELEMENTS, Call, Page, Preview, Source, SourceReader, Words
+from comity.store.types.element_transfer import Elements
+from comity.store.types.previews import indexed_page, position, shown
+from comity.store.values.value import LIST, Value, new_value
+
+LISTPACK_BYTES_BY_SETTING = {-1: 4096, -2: 8192, -3: 16384, -4: 32768, -5: 65536}
+"""The byte limit of a listpack for each negative value of `list-max-listpack-size`."""
+
+
+def encoding_name(value: Value, limits: Mapping[str, int]) -> bytes:
+    """See `DataType.encoding_name`."""
+    tree, limit = value.trees[0], max(-5, limits["list-max-listpack-size"]) or 1
+    if limit > 0:
+        return b"listpack" if len(tree) <= limit else b"quicklist"
+    room = LISTPACK_BYTES_BY_SETTING[limit]
+    for _, values in tree.spans():
+        room -= sum([len(each) + 2 for each in values])
+        if room < 0:
+            return b"quicklist"
+    return b"listpack"
+
+
+def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
+    """See `DataType.to_rdb`."""
+    yield from (b"\1", length(len(value.trees[0])))
+    yield from (b"".join(map(string, values)) for _, values in value.trees[0].spans())
+
+
+def _read_quicklist_node(reader: Reader) -> list[bytes]:
+    is_plain = reader.number() == 1
+    return [reader.string()] if is_plain else listpack(reader.string())
+
+
+def new_list(ctx: CommandContext, found: list[bytes]) -> Value:
+    """Return a list of the elements."""
+    return new_value(LIST, ctx.rows).fill(([], found))
+
+
+def _range(key: bytes, start: int, size: int = PAGE_ELEMENTS) -> Words:
+    return b"LRANGE", key, b"%d" % start, b"%d" % (start + size - 1)
+
+
+def _source_commands(source: Source, key: bytes) -> Iterator[Words]:
+    for start in count(0, PAGE_ELEMENTS):
+        page = source.call(_range(key, start))
+        yield from ELEMENTS.commands(key, page)
+        if len(page) < PAGE_ELEMENTS:
+            return
+
+
+async def _read_page(call: Call, key: bytes, cursor: bytes, size: int) -> Page:
+    start = position(cursor)
+    found = await call(*_range(key, start, size + 1))
+    return indexed_page([{"value": shown(element)} for element in found], start, size)
+
+
+ELEMENTS = Elements(1, lambda _, values: values, lambda key, found: [b"RPUSH", key, *found], new_list, list)
+RDB_CODECS = ELEMENTS.codecs(
+    {
+        1: counted(lambda reader: [reader.string()]),
+        10: packed(ziplist),
+        14: counted(lambda reader: ziplist(reader.string())),
+        18: counted(_read_quicklist_node),
+    }
+)
+SOURCE_READER = SourceReader(lambda key, replies: None if replies else _range(key, 0), _source_commands)
+PREVIEW = Preview(b"LLEN", ("element", "elements"), {"Index": "text", "Value": "data"}, _read_page)

@@ -1,0 +1,42 @@
+"""The data types. Code outside their packages finds a type here, and never tests which one it has."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.formats.errors import FormatError
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
+from comity.store.rdb.reading import Reader
+from comity.store.rdb.skipping import MODULE, module_name
+from comity.store.types import hashes, lists, sets, sorted_sets, streams, strings
+from comity.store.types.data_type import DataType, RdbCodec, RdbType
+
+TYPES = tuple(package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams))
+
+TYPE_BY_KIND: dict[Any, DataType] = {each.kind: each for each in TYPES}
+TYPE_BY_NAME: dict[str, DataType] = {each.name: each for each in TYPES}
+TYPE_BY_GROUP: dict[str, DataType] = {group.name: each for each in TYPES for group in each.groups}
+
+_CODECS = {rdb_type: (each, codec) for each in TYPES for rdb_type, codec in each.rdb_codecs.items()}
+
+
+def type_of(data: Any) -> DataType:
+    """Return the type of a stored value. Raise `KeyError` if its `Kind` is not registered."""
+    return TYPE_BY_KIND[None if data.__class__ is bytes else data.kind]
+
+
+def find_codec(number: int, flavor: Flavor, module: str) -> tuple[DataType, RdbCodec] | None:
+    """Return the data type and the codec of an RDB type, or None if comity does not have it."""
+    return _CODECS.get(RdbType(number, None, module)) or _CODECS.get(RdbType(number, flavor, module))
+
+
+def open_payload(payload: bytes) -> tuple[DataType, RdbCodec, Reader]:
+    """Return the data type and the codec of a DUMP payload, and a reader of its value, or raise
+    `FormatError`. The checksum is not verified.
+    """
+    value = payload[1:-FOOTER_BYTES]
+    module = module_name(Reader(value).number()) if payload[0] == MODULE else ""
+    if (found := find_codec(payload[0], flavor_of_payload(payload), module)) is None:
+        raise FormatError(f"unsupported RDB value type {payload[0]}")
+    return *found, Reader(value)

@@ -1,0 +1,55 @@
+"""How sets are encoded, rebuilt and shown outside the store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from comity.store.compat.arguments import is_integer
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.listpack import decode_intset, listpack
+from comity.store.rdb.reading import counted, packed
+from comity.store.rdb.writing import length, string
+from comity.store.state.context import CommandContext
+from comity.store.types.data_type import Call, Page, Preview
+from comity.store.types.element_transfer import Elements, distinct, listpack_or
+from comity.store.types.elements import check_bytes, member_keys, members_of
+from comity.store.types.previews import scan_page, shown
+from comity.store.values.value import SET, Value, new_value
+
+
+def encoding_name(value: Value, limits: Mapping[str, int]) -> bytes:
+    """See `DataType.encoding_name`."""
+    tree = value.trees[0]
+    if len(tree) <= limits["set-max-intset-entries"] and all(map(is_integer, members_of(tree.span_keys()))):
+        return b"intset"
+    return listpack_or(b"hashtable")(value, limits)
+
+
+def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
+    """See `DataType.to_rdb`."""
+    yield from (b"\2", length(len(value.trees[0])))
+    yield from (b"".join(map(string, members_of(places))) for places, _ in value.trees[0].spans())
+
+
+def sortable(value: Value) -> tuple[list[bytes], bool, bool]:
+    """See `DataType.sortable`."""
+    return members_of(check_bytes(value.trees[0].span_keys())), False, False
+
+
+def _build(ctx: CommandContext, found: list[bytes]) -> Value:
+    places = sorted(member_keys(distinct(found)))
+    return new_value(SET, ctx.rows).fill((places, []))
+
+
+async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
+    found, following = await scan_page(call, b"SSCAN", key, cursor, count)
+    return [{"member": shown(member)} for member in sorted(found)], following
+
+
+ELEMENTS = Elements(
+    1, lambda places, _: members_of(places), lambda key, found: [b"SADD", key, *found], _build, sorted
+)
+RDB_CODECS = ELEMENTS.codecs(
+    {2: counted(lambda reader: [reader.string()]), 11: packed(decode_intset), 20: packed(listpack)}
+)
+PREVIEW = Preview(b"SCARD", ("member", "members"), {"Member": "data"}, _read_page)

@@ -1,0 +1,83 @@
+"""How sorted sets are encoded, rebuilt and shown outside the store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+from struct import Struct
+
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.listpack import listpack, ziplist
+from comity.store.rdb.payloads import BAD_FORMAT
+from comity.store.rdb.reading import Reader, counted, packed
+from comity.store.rdb.writing import length, string
+from comity.store.state.context import CommandContext
+from comity.store.types.data_type import Call, Page, Preview
+from comity.store.types.element_transfer import Elements, distinct
+from comity.store.types.elements import HASH_BYTES, check_bytes, parse_double
+from comity.store.types.previews import indexed_page, pairs, position, shown
+from comity.store.types.sorted_sets.order import SCORE_BYTES, tree_contents
+from comity.store.values.value import SORTED_SET, Value, new_value
+
+_double = Struct("<d")
+
+
+def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
+    """See `DataType.to_rdb`."""
+    yield from (b"\5", length(len(value.trees[0])))
+    for span in value.trees[0].spans():
+        items = zip(*span, strict=True)
+        yield b"".join(string(place[HASH_BYTES:]) + _double.pack(score) for place, score in items)
+
+
+def sortable(value: Value) -> tuple[list[bytes], bool, bool]:
+    """See `DataType.sortable`."""
+    return [place[SCORE_BYTES:] for place in check_bytes(value.trees[1].span_keys())], True, True
+
+
+def _read_member_and_text_score(reader: Reader) -> list[bytes]:
+    member, size = reader.string(), reader.take(1)[0]
+    return [member, {253: b"nan", 254: b"inf", 255: b"-inf"}.get(size) or reader.take(size)]
+
+
+def _read_member_and_score(reader: Reader) -> list[bytes]:
+    return [reader.string(), repr(_double.unpack(reader.take(8))[0]).encode()]
+
+
+def _of_entries(places: list[bytes], scores: list[float]) -> list[bytes]:
+    items = zip(places, scores, strict=True)
+    return [element for place, score in items for element in (place[HASH_BYTES:], repr(score).encode())]
+
+
+def _zadd(key: bytes, found: list[bytes]) -> list[bytes]:
+    return [b"ZADD", key, *chain.from_iterable(zip(found[1::2], found[::2], strict=True))]
+
+
+def _build(ctx: CommandContext, found: list[bytes]) -> Value:
+    members, scores = distinct(found[::2]), [parse_double(text, BAD_FORMAT) for text in found[1::2]]
+    return new_value(SORTED_SET, ctx.rows).fill(*tree_contents(list(zip(members, scores, strict=True))))
+
+
+def _comparable(found: list[bytes]) -> object:
+    return sorted((member, float(score)) for member, score in pairs(found))
+
+
+async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
+    start = position(cursor)
+    found = await call(b"ZRANGE", key, b"%d" % start, b"%d" % (start + count), b"WITHSCORES")
+    rows = [{"member": shown(member), "score": score.decode()} for member, score in pairs(found)]
+    return indexed_page(rows, start, count)
+
+
+ELEMENTS = Elements(2, _of_entries, _zadd, _build, _comparable)
+RDB_CODECS = ELEMENTS.codecs(
+    {
+        3: counted(_read_member_and_text_score),
+        5: counted(_read_member_and_score),
+        12: packed(ziplist),
+        17: packed(listpack),
+    }
+)
+PREVIEW = Preview(
+    b"ZCARD", ("member", "members"), {"Rank": "text", "Member": "data", "Score": "number"}, _read_page
+)

@@ -1,0 +1,66 @@
+"""How strings are encoded, rebuilt and shown outside the store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Final
+
+from comity.formats.versions import FIRST
+from comity.store.compat.arguments import is_integer
+from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.reading import Reader
+from comity.store.rdb.writing import length
+from comity.store.state.context import CommandContext
+from comity.store.types.data_type import Call, Page, Preview, RdbType, RdbValue, Words
+from comity.store.types.previews import character_start, position, shown
+
+MAX_EMBSTR_BYTES = 44
+"""The length of the longest string that Redis reports as `embstr`."""
+MAX_PIECE_BYTES = 15 << 20
+"""Longer strings are rebuilt in pieces, because a request is limited to 16 MB."""
+PAGE_STRING_BYTES = 16 << 10
+
+
+def encoding_name(data: bytes, limits: Mapping[str, int]) -> bytes:
+    """See `DataType.encoding_name`."""
+    return b"int" if is_integer(data) else b"embstr" if len(data) <= MAX_EMBSTR_BYTES else b"raw"
+
+
+def to_rdb(data: bytes, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
+    """See `DataType.to_rdb`."""
+    yield from (b"\0", length(len(data)), data)
+
+
+class _Codec:
+    min_format = FIRST
+    route: Final = "either"
+
+    def restore(self, ctx: CommandContext, reader: Reader) -> bytes:
+        data = reader.string()
+        reader.expect_end()
+        return data
+
+    def commands(self, value: RdbValue) -> Iterator[Words]:
+        yield b"SET", value.key, value.reader.string()
+
+    def comparable(self, reader: Reader, horizon_ms: float) -> object:
+        return reader.string()
+
+
+def rebuild(key: bytes, data: bytes) -> Iterator[Words]:
+    """See `DataType.rebuild`."""
+    if len(data) <= MAX_PIECE_BYTES:
+        return iter([(b"SET", key, data)])
+    return ((b"APPEND", key, data[at : at + MAX_PIECE_BYTES]) for at in range(0, len(data), MAX_PIECE_BYTES))
+
+
+async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
+    start = position(cursor)
+    # Read one extra byte, to learn whether the string is longer.
+    data = await call(b"GETRANGE", key, b"%d" % start, b"%d" % (start + PAGE_STRING_BYTES))
+    end = character_start(data, PAGE_STRING_BYTES)
+    return [{"offset": start, "value": shown(data[:end], end)}], str(start + end) if len(data) > end else None
+
+
+RDB_CODECS = {RdbType(0): _Codec()}
+PREVIEW = Preview(b"STRLEN", ("byte", "bytes"), {}, _read_page)
