@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 import msgspec
 
@@ -180,6 +181,12 @@ class KeyspaceCommands(Commands):
             url=options.get("url", "") if spec.replication == ENGINE else "",
         )
 
+    def _with_migration(self, catalogue: Catalogue, name: str, after: DesiredState) -> Catalogue:
+        """Return the catalogue with a keyspace's new desired state, and its migration begun if it can."""
+        updated = migrations.with_desired_state(catalogue, name, after)
+        nodes = self.reconciler.controller.candidate_nodes
+        return begin_if_ready(updated, name, nodes, self.metadata.local_migration_worker)
+
     def _begin_change(
         self,
         connection: Connection,
@@ -310,16 +317,7 @@ class KeyspaceCommands(Commands):
         moved = as_it_is != before or not can_change_replicas(protocol)
         if name in self.metadata.catalogue.desired or (moved and after != before):
             _check_enough_nodes(name, replicas, allowed_nodes, voters)
-
-            def edit(catalogue: Catalogue) -> Catalogue:
-                updated = migrations.with_desired_state(catalogue, name, after)
-                return begin_if_ready(
-                    updated,
-                    name,
-                    self.reconciler.controller.candidate_nodes,
-                    self.metadata.local_migration_worker,
-                )
-
+            edit = partial(self._with_migration, name=name, after=after)
             url = chosen["url"] if replication == ENGINE else ""
             return self._begin_change(connection, name, edit, f"the change to keyspace '{name}'", url=url)
         return self._alter_in_place(connection, name, after)
@@ -458,13 +456,7 @@ class KeyspaceCommands(Commands):
 
         def edit(catalogue: Catalogue) -> Catalogue:
             definition.find(catalogue, name)
-            updated = migrations.with_desired_state(catalogue, name, after)
-            return begin_if_ready(
-                updated,
-                name,
-                self.reconciler.controller.candidate_nodes,
-                self.metadata.local_migration_worker,
-            )
+            return self._with_migration(catalogue, name, after)
 
         return self._begin_change(
             connection, name, edit, f"the removal of keyspace '{name}'", deletes_keys=not is_kept

@@ -16,13 +16,19 @@ from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.payloads import BAD_FORMAT, FOOTER_BYTES, MAX_DUMP_BYTES, joined, with_footer
+from comity.store.rdb.payloads import (
+    BAD_FORMAT,
+    FOOTER_BYTES,
+    MAX_DUMP_BYTES,
+    MAX_VERSION,
+    joined,
+    version_of_payload,
+    with_footer,
+)
 from comity.store.state.context import TOO_LONG, CommandContext
 from comity.store.types.registry import open_payload, type_of
 from comity.store.values.value import Value
 
-MAX_VERSION = 80
-"""The highest RDB version that RESTORE accepts."""
 FLAVOR = Flavor.VALKEY
 """The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both Redis and
 Valkey.
@@ -86,7 +92,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR Invalid TTL value, must be >= 0")
     if expires_ms and not absolute:
         expires_ms += ctx.now_ms
-    version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
+    version = version_of_payload(data)
     limit = _max_dump_bytes(ctx) + FOOTER_BYTES
     if len(data) > limit and ctx.format >= WITH_LARGE_REQUESTS:
         raise CommandError(TOO_LONG)

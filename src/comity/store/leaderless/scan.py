@@ -27,6 +27,8 @@ LISTING_OR_COUNTING_COMMANDS = LISTING_COMMANDS | {"dbsize", "randomkey"}
 
 MAX_REPLY_BYTES = ReplicatedLimits().answer_bytes
 
+HASH_SPACE_SIZE = 1 << 64
+"""The number of possible key hashes. Keys are stored, and so scanned, in the order of their hash."""
 GOLDEN_RATIO_STEP = 0x9E37_79B9_7F4A_7C15
 """Successive multiples of this, modulo 2**64, are evenly spread (Knuth, TAOCP 3, 6.4)."""
 

@@ -9,6 +9,8 @@ from comity.store.rdb.flavors import Flavor, flavor_of_version
 
 FOOTER_BYTES = 10
 """The length of the footer: 2 bytes for the RDB version, and 8 for the checksum."""
+MAX_VERSION = 80
+"""The highest RDB version that RESTORE and FUNCTION RESTORE accept."""
 MAX_DUMP_BYTES = 8 << 20
 """The size limit of a dump. From cluster format 9 on, RESTORE and the DUMP of a string accept as much as a
 string may hold, if that is more.
@@ -36,6 +38,11 @@ def with_footer(value: bytes, version: int | None = None) -> bytes:
     return value + crc64(value).to_bytes(8, "little")
 
 
+def version_of_payload(payload: bytes) -> int:
+    """Return the RDB version in a payload's footer."""
+    return int.from_bytes(payload[-FOOTER_BYTES:-8], "little")
+
+
 def flavor_of_payload(payload: bytes) -> Flavor:
     """Return the flavor that a payload's footer names."""
-    return flavor_of_version(int.from_bytes(payload[-FOOTER_BYTES:-8], "little"))
+    return flavor_of_version(version_of_payload(payload))

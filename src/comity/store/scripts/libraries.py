@@ -8,16 +8,13 @@ from typing import NamedTuple
 
 from comity.formats.errors import FormatError
 from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.payloads import FOOTER_BYTES, MAX_VERSION, version_of_payload, with_footer
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.writing import string
 
 ENGINE = "LUA"
 VERSION = 10
 """The RDB version that FUNCTION DUMP writes, which Redis 7 and later can read."""
-MAX_VERSION = 80
-"""The highest RDB version that FUNCTION RESTORE accepts."""
-FOOTER_BYTES = 10
-"""The length of a dump's footer: 2 bytes for the RDB version, and 8 for the checksum."""
 FUNCTION_OPCODE = 0xF5
 """The RDB opcode that precedes each library."""
 BAD_NAME = (
@@ -73,16 +70,14 @@ def name_of(code: bytes) -> str:
 def encode_dump(codes: Mapping[str, bytes]) -> bytes:
     """Serialize libraries as FUNCTION DUMP does."""
     data = b"".join([bytes((FUNCTION_OPCODE,)) + string(code) for code in codes.values()])
-    data += VERSION.to_bytes(2, "little")
-    return data + crc64(data).to_bytes(8, "little")
+    return with_footer(data, VERSION)
 
 
 def decode_dump(data: bytes) -> list[bytes]:
     """Return the source of each library in a FUNCTION DUMP payload, or raise `FormatError`."""
-    version = int.from_bytes(data[-FOOTER_BYTES:-8], "little")
     if (
         len(data) < FOOTER_BYTES
-        or version > MAX_VERSION
+        or version_of_payload(data) > MAX_VERSION
         or crc64(data[:-8]) != int.from_bytes(data[-8:], "little")
     ):
         raise FormatError("DUMP payload version or checksum are wrong")

@@ -17,13 +17,11 @@ from comity.store.compat.cursors import Cursor, bucket_start
 from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
 from comity.store.leaderless.registers import type_of
-from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT
+from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, HASH_SPACE_SIZE, MAX_EXACT_COUNT
 from comity.store.state.probe_keys import is_probe_key
 
 PAGE_ROWS = 1000
 MAX_REPLY_BYTES = 16 << 20
-HASH_SPACE_SIZE = 1 << 64
-"""The number of possible key hashes. Rows are stored, and so scanned, in the order of their key's hash."""
 TOO_MANY_KEYS = resp.error("ERR the external backend has too many keys to list at once: use SCAN")
 
 

@@ -9,9 +9,8 @@ from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
 from comity.store.compat.cursors import Cursor
 from comity.store.compat.glob import matcher
-from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, MAX_EXACT_COUNT, MAX_REPLY_BYTES
+from comity.store.leaderless.scan import GOLDEN_RATIO_STEP, HASH_SPACE_SIZE, MAX_EXACT_COUNT, MAX_REPLY_BYTES
 
-HASH_SPACE_SIZE = 1 << 64
 RANDOMKEY_PAGE_RECORDS = 16
 
 
