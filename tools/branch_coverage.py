@@ -63,7 +63,7 @@ def report(folder: Path) -> float:
     ran = total = 0
     for package, path in zip(PACKAGES, _folders(), strict=True):
         ran_before, total_before = ran, total
-        for file in sorted(path.glob("*.py")):
+        for file in sorted(path.rglob("*.py")):
             counts = measurement.branch_stats(str(file))
             total += sum(exits for exits, _ in counts.values())
             ran += sum(taken for _, taken in counts.values())
@@ -73,7 +73,7 @@ def report(folder: Path) -> float:
                 if taken < exits
             ]
             if missing:
-                print(f"  {package}/{file.name}: {' '.join(missing)}")
+                print(f"  {package}/{file.relative_to(path)}: {' '.join(missing)}")
         print(f"{package}: {ran - ran_before} of {total - total_before} branches")
     print(f"all: {ran} of {total} branches, {100 * ran / total:.1f} %")
     return ran / total

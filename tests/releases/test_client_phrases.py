@@ -5,7 +5,8 @@ from tests.releases import sources
 
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.node.clients.wording import reworded
-from comity.node.txn import coordinator, multi
+from comity.node.txn import participants
+from comity.node.txn.route.exec import ONCE_UNSUPPORTED
 from comity.store.sessions import client_sessions
 
 
@@ -14,9 +15,9 @@ from comity.store.sessions import client_sessions
     [
         (b"this client id is not known", b"-%b\r\n" % client_sessions.UNKNOWN_CLIENT),
         (b"clients that number their requests", b"-%b\r\n" % client_sessions.TOO_MANY_FORGOTTEN),
-        (b"in no transaction", coordinator.LEADERLESS_UNSUPPORTED),
-        (b"in no transaction", coordinator.LOSSY_UNSUPPORTED),
-        (b"CLIENT ", multi.ONCE_UNSUPPORTED),
+        (b"in no transaction", participants.LEADERLESS_UNSUPPORTED),
+        (b"in no transaction", participants.LOSSY_UNSUPPORTED),
+        (b"CLIENT ", ONCE_UNSUPPORTED),
         (b"once every node", REQUIRES_FINALIZE.encode()),
     ],
 )
@@ -33,7 +34,7 @@ def test_the_error_that_a_client_receives_has_the_phrase(phrase, error):
         ("a session token is at most", "node/commands/sessions.py"),
         ("cannot be used with CLIENT ONCE", "node/dispatch/admission.py"),
         ("'client|once'", "node/dispatch/admission.py"),
-        ("in no transaction", "node/txn/multi.py"),
+        ("in no transaction", "node/txn/route/exec.py"),
     ],
 )
 def test_an_error_that_is_built_in_place_has_the_phrase(phrase, module):

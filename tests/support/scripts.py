@@ -23,7 +23,7 @@ def send_together(*pipelines):
         host.set_time(client.cluster.now_ns, client.cluster.wall_ms)
         host.client_input.on_data(client.connection, b"".join(map(encode, commands)))
     for client, _ in pipelines:
-        client.cluster.hosts[client.node].scripts.tick()
+        client.cluster.hosts[client.node].speculator.tick()
     for client, _ in pipelines:
         client.cluster.turn(client.node)
 

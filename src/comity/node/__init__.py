@@ -8,7 +8,7 @@ Each layer imports only from those below it, which `make lint` checks:
     commands/    handlers of the commands that the node answers itself
     status/      cluster status, alerts, trace collection
     control/     catalogue reconciliation, controller, rebalancer, migration
-    txn/         MULTI, two-phase commit, scripts
+    txn/         the stages of MULTI, scripts and commands on several groups
     dispatch/    client input, admission, dispatcher, scatter-gather, blocking commands, proxying
     auth/        ACLs
     groups/      replicas, key router, peers

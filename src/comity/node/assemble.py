@@ -92,15 +92,22 @@ from comity.node.status.readiness import Readiness
 from comity.node.status.trace_collector import TraceCollector
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
-from comity.node.txn.coordinator import TxnCoordinator
-from comity.node.txn.cross_shard import CrossShardExecutor
-from comity.node.txn.long_scripts import LongScripts
-from comity.node.txn.multi import MultiExec
-from comity.node.txn.node_commands import NestedNodeCommands
-from comity.node.txn.publisher import ScriptPublisher
-from comity.node.txn.read_only import ReadOnlyTxns
-from comity.node.txn.script_statuses import ScriptStatuses
-from comity.node.txn.scripts import ScriptExecutor
+from comity.node.txn.commit.coordinator import TxnCoordinator
+from comity.node.txn.commit.one_group import GroupCommitter
+from comity.node.txn.execute.fetched import FetchedKeysExecutor
+from comity.node.txn.execute.replica import ReplicaExecutor
+from comity.node.txn.lua.long_scripts import LongScripts
+from comity.node.txn.lua.runner import ScriptRunner
+from comity.node.txn.lua.statuses import ScriptStatuses
+from comity.node.txn.reply.node_commands import NestedNodeCommands
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import Retries
+from comity.node.txn.route.cross_shard import CrossShardRouter
+from comity.node.txn.route.exec import ExecRouter
+from comity.node.txn.route.multi import MultiQueue
+from comity.node.txn.route.scripts import ScriptRouter
+from comity.node.txn.route.watch import WatchCommands
+from comity.node.txn.validate.lock_free import LockFreeReads
 from comity.replica import (
     NodeId,
 )
@@ -149,6 +156,7 @@ class Components:
         self._build_clients(upcalls)
         self._build_groups(engine, limits, seed, hooks)
         self._build_executors(upcalls)
+        self._build_transactions(upcalls)
         self._build_control_and_status(seed, hooks)
         self._build_commands(upcalls, hooks.process)
         self._build_input()
@@ -215,7 +223,7 @@ class Components:
         self.byzantine_replicas = [self.factory.create_chartered(charter) for charter in config.charters]
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
-        common, control = self._common_arguments, self.metadata_group
+        common = self._common_arguments
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
         self.databases = Databases(
             *common, upcalls.create_database, upcalls.refresh_catalogue, self.scatter_gather
@@ -223,44 +231,36 @@ class Components:
         self.catalogue_lease = CatalogueLease(*common, upcalls.refresh_catalogue, upcalls.local_reply)
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
-        self.coordinator = TxnCoordinator(*common, control.was_dropped)
-        read_only = ReadOnlyTxns(*common, self.coordinator)
         self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
-        publisher = ScriptPublisher(
-            self.admission.command_index, upcalls.local_reply, self.pubsub.count_receivers
-        )
+
+    def _build_transactions(self, upcalls: _Upcalls) -> None:
+        """Build the stages of `comity.node.txn`, from the last to the first."""
+        common, control, databases = self._common_arguments, self.metadata_group, self.databases
+        order, lease = ReplyOrder(*common), self.catalogue_lease
+        nested = NestedNodeCommands(*common, upcalls.local_reply, self.pubsub.count_receivers)
+        stage = *common, order, Retries(self.context, order, lease)
+        committer = GroupCommitter(*stage, nested)
+        self.coordinator = TxnCoordinator(*stage, control.was_dropped)
+        lock_free = LockFreeReads(*stage, self.coordinator)
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
         self.long_scripts = LongScripts(self.context, self.peers, statuses)
-        self.cross_shard = CrossShardExecutor(
-            *common,
-            self.coordinator,
-            read_only,
-            publisher.publish,
-            self.long_scripts,
-            self.databases,
-            self.catalogue_lease,
-        )
-        nested = NestedNodeCommands(*common, upcalls.local_reply)
-        self.scripts = ScriptExecutor(
+        self.scripts = runner = ScriptRunner(
             *common,
             self.peers,
-            nested.run_in_script,
-            self.cross_shard,
-            publisher,
+            nested,
+            databases,
             lambda: control.catalogue.libraries,
             self.long_scripts,
-            self.blocked_clients,
+            lease,
         )
-        self.multi = MultiExec(
-            *common,
-            upcalls.local_reply,
-            self.scripts,
-            self.coordinator,
-            read_only,
-            self.cross_shard,
-            nested,
-            self.databases,
+        fetcher = FetchedKeysExecutor(
+            *stage, databases, nested, self.long_scripts, lock_free, self.coordinator
         )
+        self.speculator = ReplicaExecutor(*stage, runner, fetcher, committer, self.blocked_clients)
+        self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
+        self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
+        execs = ExecRouter(*stage, databases, nested, runner, self.speculator, committer, self.cross_shard)
+        self.multi, self.watches = MultiQueue(*common, order, execs), WatchCommands(*stage)
 
     def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
         context, config, control, peers = self.context, self.config, self.metadata_group, self.peers
@@ -276,7 +276,7 @@ class Components:
             seed,
             self.admission,
             hooks.cpu_time_ns,
-            self.scripts.committer.requeue_pending,
+            self.speculator.requeue_pending,
         )
         self.database_creator = DatabaseCreator(
             control,
@@ -339,6 +339,7 @@ class Components:
             saves,
             SyncCommands(*common, self.exports),
             self.multi,
+            self.watches,
             ConnectionCommands(*common, config.version, self.authenticator, self.databases),
             users,
             self.client_commands,
@@ -394,10 +395,9 @@ class Components:
             local=self.local_commands,
             multi=self.multi,
             subscribed=self.pubsub,
-            scripts=self.scripts,
+            scripts=self.script_router,
             blocking=self.blocked_clients,
             cross_shard=self.cross_shard,
-            can_commit_across_shards=lambda: self.coordinator.is_enabled,
             scatter_gather=self.scatter_gather,
             databases=self.databases,
         )

@@ -331,8 +331,8 @@ class Host(Components):
             self.jobs.tick()
         if context.reconcile_due or self.default.machine.catalogue[0] != context.catalogue_version:
             self.reconciler.tick()
-        if self.scripts.has_pending_work:
-            self.scripts.tick()
+        if self.speculator.dirty_groups:
+            self.speculator.tick()
         if self.blocked_clients.waiters:
             self.blocked_clients.tick()
 

@@ -13,8 +13,7 @@ from comity.node.auth.acl import LEASE_EXPIRED
 from comity.node.clients.wording import reworded
 from comity.node.runtime import errors
 from comity.node.runtime.errors import LOADING_ERROR
-from comity.node.txn.coordinator import CONTENTION_ERROR
-from comity.node.txn.script_committer import SCRIPT_CONTENTION_ERROR
+from comity.node.txn.retries import CONTENTION_ERROR, SCRIPT_CONTENTION_ERROR
 
 REJECTIONS = [
     *(errors.NO_QUORUM, errors.OVERLOADED, errors.NOT_A_MEMBER, errors.LOADING, errors.STOPPING),

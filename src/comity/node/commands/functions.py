@@ -12,7 +12,7 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.txn.scripts import ScriptExecutor
+from comity.node.txn.lua.runner import ScriptRunner
 from comity.store.compat import replies
 from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
@@ -35,7 +35,7 @@ class FunctionCommands(Commands):
     """The FUNCTION subcommands, which load, list and delete the cluster's function libraries."""
 
     updates: CatalogueUpdates
-    scripts: ScriptExecutor
+    scripts: ScriptRunner
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {

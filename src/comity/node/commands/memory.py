@@ -13,7 +13,7 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.node.runtime.process_info import ProcessInfo
-from comity.node.txn.scripts import ScriptExecutor
+from comity.node.txn.lua.runner import ScriptRunner
 from comity.store.compat.arguments import arity_error
 
 HELP = (
@@ -69,7 +69,7 @@ LARGE_BYTES = 128 << 20
 class MemoryCommands(Commands):
     """The handler of MEMORY STATS, DOCTOR, PURGE, MALLOC-STATS and HELP. A group answers MEMORY USAGE."""
 
-    scripts: ScriptExecutor
+    scripts: ScriptRunner
     traffic: TrafficMeter
     process: ProcessInfo | None
     metadata: MetadataGroup

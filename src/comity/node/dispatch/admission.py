@@ -132,6 +132,11 @@ def is_client_once(args: list[bytes]) -> bool:
     return len(args) > 1 and args[1].upper() == b"ONCE"
 
 
+def is_exec_once(args: list[bytes]) -> bool:
+    """Return whether a CLIENT command is a CLIENT ONCE around EXEC."""
+    return len(args) == 5 and is_client_once(args) and args[4].upper() == b"EXEC"
+
+
 def client_once_error(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
     """Return the error for a malformed CLIENT ONCE, or None if it is valid."""
     if len(args) < 5:

@@ -7,12 +7,13 @@ commands that `DirectDispatch` accepts are not queued, and so bypass the dispatc
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from dataclasses import dataclass
 from operator import itemgetter
 
 from comity.formats import resp
 from comity.formats.skipped_requests import SkippedRequest
+from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandInfo
 from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
 from comity.node.dispatch.additions import adds_data
@@ -59,8 +60,6 @@ class Executors:
     """Runs the commands that may block, such as BLPOP."""
     cross_shard: Executor
     """Runs, atomically, a command whose keys are in several groups."""
-    can_commit_across_shards: Callable[[], bool]
-    """Whether the cluster's format supports two-phase commit."""
     scatter_gather: ScatterGather
     """Splits a command or a pipeline into independent parts, one for each group."""
     databases: Databases
@@ -147,7 +146,7 @@ class Dispatcher:
                 if (
                     group is self.router.multi_group_placeholder
                     and info.first_key
-                    and self.executors.can_commit_across_shards()
+                    and self.context.format >= WITH_TRANSACTIONS
                 ):
                     return self._dequeue_alone(connection, self.executors.cross_shard, info)
                 if group.admission_epoch != self.context.admission_epoch:
@@ -334,7 +333,7 @@ class Dispatcher:
         if (
             several
             and info.name == "mset"
-            and self.executors.can_commit_across_shards()
+            and self.context.format >= WITH_TRANSACTIONS
             and not group.is_leaderless_shard
         ):
             return self.router.multi_group_placeholder

@@ -68,7 +68,7 @@ class LocalCommands:
             args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b""
         )
         try:
-            handler = self.handlers.get(info.name) or self._subcommand(info.command, args)
+            handler = self.handlers.get(info.name) or self._subcommand(info, args)
             return handler(connection, args)
         except CommandError as error:
             return replies.error(error.text)
@@ -76,18 +76,30 @@ class LocalCommands:
             self.clients.context.report_internal_error(error, command=info.name, address=connection.address)
             return INTERNAL_ERROR
 
-    def _subcommand(self, container: Command, args: list[bytes]) -> Handler:
-        """Return the handler of a subcommand, or raise `CommandError` if it is unknown or has the wrong
-        arity.
-        """
-        entry = find_subcommand(container, args[1])
-        if entry is None:
-            raise CommandError(unknown_subcommand(container, args[1])[1:-2])
-        if not arity_fits(entry, len(args)):
-            raise CommandError(wrong_arity(entry)[1:-2])
-        if entry.name.endswith(b"|HELP"):
-            return ignoring_arguments(lambda: help_reply(container))
-        return self.handlers[entry.name.decode().lower()]
+    def _subcommand(self, info: CommandInfo, args: list[bytes]) -> Handler:
+        """Return the handler of a subcommand, or raise its `subcommand_error` as a `CommandError`."""
+        if error := subcommand_error(info, args):
+            raise CommandError(error[1:-2])
+        name = entry_of(info, args).name
+        if name.endswith(b"|HELP"):
+            return ignoring_arguments(lambda: help_reply(info.command))
+        return self.handlers[name.decode().lower()]
+
+
+def entry_of(info: CommandInfo, args: list[bytes]) -> Command:
+    """Return the table entry of a command's subcommand if it has a known one, otherwise of the command."""
+    command = info.command
+    return (find_subcommand(command, args[1]) if command.subcommands and len(args) > 1 else None) or command
+
+
+def subcommand_error(info: CommandInfo, args: list[bytes]) -> bytes | None:
+    """Return the error for an unknown subcommand, or for one with the wrong number of arguments."""
+    if not info.command.subcommands or len(args) < 2:
+        return None
+    entry = entry_of(info, args)
+    if entry is info.command:
+        return unknown_subcommand(entry, args[1])
+    return None if arity_fits(entry, len(args)) else wrong_arity(entry)
 
 
 def ignoring_arguments(make: Callable[[], bytes]) -> Handler:

@@ -9,7 +9,7 @@ invalidated as soon as they are read.
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from comity.formats import resp
@@ -196,3 +196,9 @@ def keys_read(args: list[bytes]) -> list[bytes]:
         return []
     reads = "readonly" in command.flags and "script" not in command.flags
     return keys_of(command, args) if reads else []
+
+
+def track_reads(connection: Connection, commands: Iterable[list[bytes]]) -> None:
+    """If a client has tracking on, note the keys that commands inside its transaction or script read."""
+    if connection.tracking is not None:
+        connection.tracking.script_reads.update(key for args in commands for key in keys_read(args))

@@ -211,6 +211,6 @@ class FastPath:
             or node.jobs.at_unflushed_limit
             or node.clients.has_work
             or node.coordinator.has_pending_work
-            or node.scripts.has_pending_work
+            or node.speculator.dirty_groups
             or node.peers.own_state_loss_report
         )

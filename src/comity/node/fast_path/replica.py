@@ -45,7 +45,7 @@ class StableReplica:
         self.jobs = node.jobs
         self.scheduler = node.scheduler
         self.coordinator = node.coordinator
-        self.committer = node.scripts.committer
+        self.speculator = node.speculator
         self.machine = replica.machine
         self.writes = replica.writes
         self.replica = replica
@@ -134,7 +134,7 @@ class StableReplica:
             or not context.timers.cached_deadline_ns
             or self.clients.has_other_work
             or self.coordinator.has_pending_work
-            or self.committer.dirty_groups
+            or self.speculator.dirty_groups
         )
 
     def apply_ordinary(self, entries: Iterable[Committed]) -> bool:

@@ -6,7 +6,8 @@ therefore fill a group that clients cannot reach yet.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import chain
 
 from comity.formats import resp
@@ -98,6 +99,35 @@ def submit_or_fail(
     """
     if error := submit(group, commands, done, new_session(group.context, protocol)):
         done([error])
+
+
+def read_from_groups(
+    reads: Sequence[tuple[GroupHandle, list[list[bytes]], OnReplies]], done: OnReplies, protocol: int = 2
+) -> None:
+    """Send each group its commands, of which the first must return a bulk string, and pass the replies to the
+    group's callback. Once all groups have answered, call `done` with the errors of those that failed.
+    """
+    pending = set(range(len(reads)))
+    errors: list[bytes] = []
+
+    def on_replies(position: int, replies: list[bytes]) -> None:
+        if position not in pending:
+            return
+        pending.remove(position)
+        _, commands, on_success = reads[position]
+        if len(replies) != len(commands):  # A proxy has split the commands.
+            errors.append(OVERLOADED)
+        elif replies[0][:1] != b"$":
+            errors.append(replies[0])
+        else:
+            on_success(replies)
+        if not pending:
+            done(errors)
+
+    for position, (group, commands, _) in enumerate(reads):
+        submit_or_fail(group, commands, partial(on_replies, position), protocol)
+    if not reads:
+        done(errors)
 
 
 def submit_one_batch(group: GroupHandle, writes: list[list[bytes]], done: OnReplies) -> int:

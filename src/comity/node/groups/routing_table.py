@@ -126,6 +126,13 @@ class RoutingTable:
             start, end
         )
 
+    def split_keys(self, keys: Iterable[bytes]) -> dict[GroupHandle, list[bytes]]:
+        """Return the keys by the group that owns them."""
+        found: dict[GroupHandle, list[bytes]] = {}
+        for key in keys:
+            found.setdefault(self.route_key(key), []).append(key)
+        return found
+
     def route_in_transaction(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the group for a command inside a transaction. There, a command without keys, such as DBSIZE,
         covers only the keys of `default_owner`, unless its pattern names a keyspace. FLUSHALL covers the same

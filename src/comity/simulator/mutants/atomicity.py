@@ -12,8 +12,8 @@ from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.base import GroupHandle
-from comity.node.txn.script_memory import OomCheck
-from comity.node.txn.speculation import SpeculativeRequest
+from comity.node.txn.lua.memory import OomCheck
+from comity.node.txn.validate import read_sets
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.store.command import Command
 from comity.store.command_table import keys_of
@@ -73,7 +73,7 @@ MUTANTS = (
         "watch-misses-own-batch",
         "A transaction with a script ignores the writes of earlier scripts in its batch",
         "EXEC fails if a watched key has changed",
-        (SpeculativeRequest, "watches_writes_of", always(False)),
+        (read_sets, "watches_writes", always(False)),
     ),
     _mutant(
         "scripts-share-parser",

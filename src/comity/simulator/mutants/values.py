@@ -11,7 +11,7 @@ from comity.node.commands.pubsub import PubSub
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.runtime.errors import NO_QUORUM
-from comity.node.txn.script_committer import ScriptCommitter
+from comity.node.txn.validate import read_sets
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import BRIEF_PARTITIONS, bad_links, often, quick, world
 from comity.simulator.settings import Settings
@@ -88,7 +88,7 @@ def invalidate_first_only(self: TrackingTable) -> None:
     _tracking_on_change(self)
 
 
-def empty_read_set(self: ScriptCommitter, trial: Any, group: Any) -> list[Any]:
+def empty_read_set(overlay: Any, conflict_set: Any) -> list[Any]:
     """Report an empty read set, so that a script's writes ignore concurrent changes."""
     return []
 
@@ -143,7 +143,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="script-over-changed-reads",
         wrong="a script's writes are applied although the keys it read have changed",
         rule="scripts run atomically",
-        replacements=((ScriptCommitter, "_read_set", empty_read_set),),
+        replacements=((read_sets, "of_batch", empty_read_set),),
         plan=world(bad_links(), BRIEF_PARTITIONS),
     ),
     mutant(

@@ -155,7 +155,7 @@ class Overlay(CommandContext):
         self.has_publications = False
         """Whether any of the `effects` so far has been a command such as PUBLISH."""
         self.needs_memory = False
-        """Whether `maxmemory` applies to the commit of a cross-shard request; see `script_memory`."""
+        """Whether `maxmemory` applies to the commit of a cross-shard request; see `txn.lua.memory`."""
         self.drafts: dict[bytes, Draft] = {}
         """The keys that shortcuts are using. A command handler must not access one before `settle`."""
         self.touched_keys: set[bytes] = set()

@@ -9,7 +9,7 @@ from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log import reads
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY_EXECUTED
-from comity.node.txn.multi import ALL_KEYS_UNSUPPORTED
+from comity.node.txn.route.exec import ALL_KEYS_UNSUPPORTED
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.leaderless.registers import MAX_REGISTER_BYTES, TOO_LARGE
 from comity.store.leaderless.semantics import KEY_TOO_LONG, MAX_KEY_BYTES

@@ -68,14 +68,14 @@ def test_change_back_is_not_skipped_by_a_follower_that_missed_the_first(pair):
 def test_queued_call_does_not_run_new_code_while_another_node_may_run_the_old(pair):
     admin, user = pair
     cluster, caller = admin.cluster, Client(admin.cluster, admin.node)
-    committer = cluster.hosts[admin.node].scripts.committer
+    speculator = cluster.hosts[admin.node].speculator
     assert call(caller, FCALL) == 1
     cluster.cut.add((admin.node, user.node))
-    committer.tick = committer.dirty_groups.clear
+    speculator.tick = speculator.dirty_groups.clear
     cluster.send(caller.node, caller.connection, FCALL)
     cluster.send(admin.node, admin.connection, load(2))
-    del committer.tick
-    committer._schedule(0)
+    del speculator.tick
+    speculator._schedule(0)
     cluster.turn(admin.node)
     assert caller.receive(within_ms=20) == []
     assert caller.receive() == [2]
@@ -83,7 +83,7 @@ def test_queued_call_does_not_run_new_code_while_another_node_may_run_the_old(pa
 
 def test_steady_calls_do_not_wait_for_the_lease(pair, monkeypatch):
     _, user = pair
-    monkeypatch.setattr(user.cluster.hosts[user.node].scripts.runner.lease, "defer", pytest.fail)
+    monkeypatch.setattr(user.cluster.hosts[user.node].scripts.lease, "defer", pytest.fail)
     assert [call(user, FCALL) for _ in range(50)] == [1] * 50
 
 

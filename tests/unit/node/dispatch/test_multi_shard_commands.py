@@ -11,7 +11,7 @@ from tests.support.memory_cluster import Cluster
 from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch import scatter_gather
-from comity.node.txn.multi import ALL_KEYS_UNSUPPORTED
+from comity.node.txn.route.exec import ALL_KEYS_UNSUPPORTED
 from comity.replica import NEVER
 
 OK = b"+OK\r\n"

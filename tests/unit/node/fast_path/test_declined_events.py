@@ -102,7 +102,7 @@ NODE_CONDITIONS = [
     ("jobs.at_unflushed_limit", True),
     ("clients.has_work", True),
     ("coordinator.has_pending_work", True),
-    ("scripts.has_pending_work", True),
+    ("speculator.dirty_groups", True),
     ("peers.own_state_loss_report", True),
     ("default.leader", 9),
     ("default.installing_snapshot", True),
@@ -312,7 +312,7 @@ def test_entries_that_something_observes_are_not_applied_as_ordinary(unchanged, 
         ("context.timers.cached_deadline_ns", 0),
         ("clients.has_other_work", True),
         ("coordinator.has_pending_work", True),
-        ("scripts.committer.dirty_groups", True),
+        ("speculator.dirty_groups", True),
     ],
 )
 def test_step_that_causes_other_work_ends_with_a_turn(unchanged, monkeypatch, path, value):
@@ -376,13 +376,13 @@ def test_deposed_leader_takes_no_step_for_a_command(cluster, monkeypatch, comman
         ("context.background_due", True, False),
         ("context.dirty_groups", {0: None, 1: None}, False),
         ("context.timers.cached_deadline_ns", 0, False),
-        ("scripts.committer.dirty_groups", True, True),
+        ("speculator.dirty_groups", True, False),
+        ("speculator.dirty_groups", True, True),
     ],
 )
 def test_command_is_left_to_a_turn_if_other_work_waits(cluster, monkeypatch, path, value, is_entering):
     host = on_fast_path(cluster, "follower")
     host.context.on_fast_path = not is_entering
-    monkeypatch.setattr(type(host.scripts), "has_pending_work", False)
     output = offer(cluster, host, "INCR k", partial(replace, monkeypatch, host, path, value))
     assert (output.frames, host.context.on_fast_path) == ([], False)
     assert 0 in host.context.dirty_groups

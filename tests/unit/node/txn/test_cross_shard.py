@@ -11,7 +11,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import FIRST
-from comity.node.txn.wait_queue import YIELD_NS, QueuedTxn, TxnWaitQueue
+from comity.node.txn.commit.wait_queue import YIELD_NS, QueuedTxn, TxnWaitQueue
 from comity.protocols.two_phase import Request, Step
 from comity.store.commands import two_phase
 from comity.store.commands.migration import MOVED, READ_KEYS

@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node.txn import long_scripts
+from comity.node.txn.lua import long_scripts
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS
 
 OK = b"+OK\r\n"

@@ -20,14 +20,14 @@ def run_behind_a_write(cluster, node, *scripts):
     replies, and the number of times that scripts were proposed.
     """
     host = cluster.hosts[node]
-    committer, proposals = host.scripts.committer, []
-    propose = committer._propose
-    committer._propose = lambda *args: proposals.append(1) or propose(*args)
+    speculator, proposals = host.speculator, []
+    propose = speculator._propose
+    speculator._propose = lambda *args: proposals.append(1) or propose(*args)
     writer, *clients = [cluster.connect(node) for _ in range(1 + len(scripts))]
     host.client_input.on_data(writer, encode(("SET", "k", "new")))
     for client, script in zip(clients, scripts, strict=True):
         host.client_input.on_data(client, encode(script))
-    host.scripts.tick()
+    host.speculator.tick()
     cluster.turn(node)
     cluster.run(50)
     return [cluster.received(node, client) for client in clients], len(proposals)
@@ -45,13 +45,13 @@ def test_reader_that_writes_in_its_second_run_is_logged_and_unseen_until_then(cl
 
 
 def test_reader_is_logged_again_while_the_group_has_locks(cluster, monkeypatch):
-    committer = cluster.hosts[2].scripts.committer
-    answer_readers = committer._answer_readers
+    speculator = cluster.hosts[2].speculator
+    answer_readers = speculator._answer_readers
 
     def with_locks(group, *args):
         with monkeypatch.context() as patch:
             patch.setattr(type(group), "has_locks", True)
             answer_readers(group, *args)
 
-    committer._answer_readers = with_locks
+    speculator._answer_readers = with_locks
     assert run_behind_a_write(cluster, 2, READ) == ([NEW], 2)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import Client, started
 
-from comity.node.txn import coordinator as coordinator_module
+from comity.node.txn.commit import coordinator as coordinator_module
 from comity.protocols.two_phase import Step
 
 

@@ -24,7 +24,7 @@ def test_script_on_a_node_whose_clock_is_ahead_does_not_take_an_unexpired_lock()
     host, client = cluster.hosts[node], cluster.connect(node)
     host.set_time(cluster.now_ns, cluster.wall_ms + 3000)
     host.client_input.on_data(client, encode(LOCK))
-    host.scripts.tick()
+    host.speculator.tick()
     cluster.turn(node)
     cluster.run(20)
     assert cluster.received(node, client) == b"$-1\r\n"

@@ -84,7 +84,7 @@ def test_listing_covers_all_shards_and_the_scripts_own_writes(cluster, name):
 
 def test_key_outside_the_pattern_is_no_conflict(cluster):
     writer, client = clients(cluster, 2, 2)
-    runner = cluster.hosts[2].scripts.runner
+    runner = cluster.hosts[2].scripts
     script = ("EVAL", "return #redis.call('KEYS', 'a*')", 0)
     start = runner.work
     assert call(client, script) == 0

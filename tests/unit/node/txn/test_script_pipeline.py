@@ -7,7 +7,7 @@ from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import WITH_DATABASES
-from comity.node.txn import script_committer
+from comity.node.txn.commit import one_group
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_batch, encode_proposal
@@ -48,7 +48,7 @@ def test_scripts_of_many_connections_on_one_key_share_one_log_entry(cluster):
 def test_batch_logs_merged_writes_unless_notifications_are_on(cluster, monkeypatch):
     logged = []
     monkeypatch.setattr(
-        script_committer, "encode_effects", lambda *args: logged.append(args[1]) or encode_effects(*args)
+        one_group, "encode_effects", lambda *args: logged.append(args[1]) or encode_effects(*args)
     )
     assert cluster.call(1, *[INCREMENT] * 40) == integers(range(1, 41))
     assert logged == [[[b"INCRBY", b"n", b"40"]]]
@@ -64,7 +64,7 @@ def test_batch_logs_merged_writes_unless_notifications_are_on(cluster, monkeypat
 def test_merged_writes_reach_every_replica_after_an_alter_and_a_restart(cluster, mode, monkeypatch):
     logged = []
     monkeypatch.setattr(
-        script_committer, "encode_effects", lambda *args: logged.append(len(args[1])) or encode_effects(*args)
+        one_group, "encode_effects", lambda *args: logged.append(len(args[1])) or encode_effects(*args)
     )
     text = (
         "redis.call('LPUSH', KEYS[1], redis.call('HINCRBY', KEYS[3], 'n', 1)) "
@@ -100,7 +100,7 @@ def test_merged_writes_leave_out_those_of_an_aborted_script(cluster):
 def test_replies_of_a_batch_leave_before_the_next_batch_runs(cluster, monkeypatch):
     host, first, second = cluster.hosts[1], cluster.connect(1), cluster.connect(1)
     host.client_input.on_data(first, encode(INCREMENT) * 20)
-    host.scripts.tick()
+    host.speculator.tick()
     host.client_input.on_data(second, encode(INCREMENT))
     sent, run = [], host.scripts.lua.run
     monkeypatch.setattr(
@@ -128,7 +128,7 @@ def test_conflicting_pipelines_on_all_nodes_run_each_script_once_and_in_order(cl
     clients = [(node, cluster.connect(node)) for node in (1, 2, 3) for _ in range(2)]
     for node, client in clients:
         cluster.hosts[node].client_input.on_data(client, encode(INCREMENT) * 50)
-        cluster.hosts[node].scripts.tick()  # All run on the same state, so all but one conflict.
+        cluster.hosts[node].speculator.tick()  # All run on the same state, so all but one conflict.
     for node in (1, 2, 3):
         cluster.turn(node)
     cluster.run(200)

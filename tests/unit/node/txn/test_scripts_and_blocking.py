@@ -42,7 +42,7 @@ def test_script_runs_although_the_client_that_it_waits_for_disconnects(cluster):
     host, worker, producer = cluster.hosts[2], cluster.connect(2), cluster.connect(2)
     host.client_input.on_data(worker, encode(POP))
     host.client_input.on_data(producer, encode(PUSH))
-    host.scripts.tick()
+    host.speculator.tick()
     host.client_input.on_disconnect(worker)
     cluster.turn(2)
     cluster.run(50)

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 from typing import Any, cast
 
-from comity.node.txn.speculation import ConflictSet, SpeculationQueue, SpeculativeRequest
+from comity.node.txn.commit.one_group import ConflictSet
+from comity.node.txn.execute.queue import SpeculationQueue
+from comity.node.txn.transaction import Transaction
 
 
-def item(*keys: object) -> SpeculativeRequest:
-    return SpeculativeRequest(cast(Any, None), cast(Any, None), frozenset(keys))
+def item(*keys: object) -> Transaction:
+    return Transaction(cast(Any, None), [], footprint=frozenset(keys))
 
 
-def begin(queue: SpeculationQueue, *items: SpeculativeRequest) -> ConflictSet:
+def begin(queue: SpeculationQueue, *items: Transaction) -> ConflictSet:
     group = ConflictSet(dict(enumerate(items)), {}, {mark for each in items for mark in each.footprint})
     queue.on_proposed(group)
     return group

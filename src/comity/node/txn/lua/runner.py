@@ -1,6 +1,6 @@
 """Executes scripts, functions and the commands of transactions on an overlay (a private write buffer).
 
-Nothing here is replicated. `script_committer` and `cross_shard` commit the writes that the overlay records.
+Nothing here is replicated. The commit stage applies the writes that the overlay records.
 """
 
 from __future__ import annotations
@@ -13,21 +13,16 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES, WITH_TRANSACTIONS
-from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.databases import Databases
-from comity.node.dispatch.local import Commands
-from comity.node.dispatch.tracking import keys_read
+from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.peers import Peers
-from comity.node.txn.cross_shard import PUBLISH_COMMANDS
-from comity.node.txn.functions import FunctionLibraries
-from comity.node.txn.long_scripts import LongScripts, new_interpreter
-from comity.node.txn.publisher import ScriptPublisher
-from comity.node.txn.script_cache import ScriptCache
-from comity.node.txn.script_databases import (
+from comity.node.txn.lua.cache import ScriptCache
+from comity.node.txn.lua.databases import (
     DATABASE_COMMANDS,
     NEEDS_CATALOGUE,
     NEEDS_OTHER_DATABASE,
@@ -35,7 +30,11 @@ from comity.node.txn.script_databases import (
     flush_on_one_group,
     list_on_one_group,
 )
-from comity.node.txn.script_memory import OomCheck, declares_growth
+from comity.node.txn.lua.functions import FunctionLibraries
+from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
+from comity.node.txn.lua.memory import OomCheck, declares_growth
+from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
+from comity.node.txn.transaction import ResolvedCommands
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.compat import replies
@@ -91,10 +90,8 @@ class ScriptRunner(Commands):
     """A node's Lua interpreter, with its cached scripts and function libraries."""
 
     peers: Peers
-    run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
-    """Runs a command that the node answers itself, such as PING."""
+    node_commands: NestedNodeCommands
     databases: Databases
-    publisher: ScriptPublisher
     library_sources: Callable[[], Mapping[str, bytes]]
     """Returns the source code of the cluster's function libraries, by name."""
     long_scripts: LongScripts
@@ -107,6 +104,12 @@ class ScriptRunner(Commands):
         self.cache = ScriptCache(self.context, self.peers, self.lua)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.context.settings.watch(self._configure)
+        self.handlers: dict[str, Handler] = {
+            "script|load": self.cache.load,
+            "script|exists": self.cache.exists,
+            "script|flush": self.cache.flush,
+            "script|kill": ignoring_arguments(lambda: self.long_scripts.kill(is_function=False)),
+        }
 
     def _configure(self) -> None:
         self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
@@ -186,9 +189,8 @@ class ScriptRunner(Commands):
                 return WRONG_ARITY
             name = command.name
             if "in_script" in command.flags:
-                return (
-                    self.run_local(connection, self.admission.command_index.by_name[name], words) or resp.OK
-                )
+                info = self.admission.command_index.by_name[name]
+                return self.node_commands.run_in_script(connection, info, words) or resp.OK
             if name in WAIT_REPLIES:
                 return WAIT_REPLIES[name]
             if "write" in command.flags or name in PUBLISH_COMMANDS:
@@ -207,7 +209,7 @@ class ScriptRunner(Commands):
                 if name in PUBLISH_COMMANDS:
                     overlay.effects.append(words)  # The message is sent after the commit.
                     overlay.has_publications = True
-                    return resp.integer(self.publisher.count_receivers(connection, words))
+                    return resp.integer(self.node_commands.count_receivers(connection, words))
             if name in DATABASE_COMMANDS and on_one_group:
                 reply = call_on_one_group(self.databases, connection, database, overlay, words)
                 if reply is not None:
@@ -288,15 +290,14 @@ class ScriptRunner(Commands):
         if command is not None and arity_fits(command, len(words)):
             if denial := self.admission.access.script_rejection(connection, command, words, database):
                 return denial
-            if connection.tracking is not None:
-                connection.tracking.script_reads.update(keys_read(words))
+            track_reads(connection, [words])
         return call(words)
 
     def run_transaction(
         self,
         group: GroupHandle,
         connection: Connection,
-        commands: list[list[bytes] | bytes],
+        commands: ResolvedCommands,
         overlay: Overlay,
     ) -> bytes:
         """Run a MULTI/EXEC transaction on an overlay, and return the reply to EXEC."""
@@ -325,8 +326,7 @@ class ScriptRunner(Commands):
         if not self.admission.command_index.by_name[given[0].upper()].runs_script:
             overlay.needs_memory |= adds_data(given)
             overlay.set_protocol(connection.protocol)
-            if connection.tracking is not None:
-                connection.tracking.script_reads.update(keys_read(given))
+            track_reads(connection, [given])
             return overlay.execute_in_transaction(given)
         if not overlay.is_caught_up and self.awaits_lease(given):
             overlay.abort_reason = NEEDS_CATALOGUE

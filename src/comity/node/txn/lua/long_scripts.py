@@ -16,7 +16,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import STOPPING
 from comity.node.runtime.timers import TimerId
-from comity.node.txn.script_statuses import ScriptStatuses, busy_error
+from comity.node.txn.lua.statuses import ScriptStatuses, busy_error
 from comity.replica import NEVER
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Lua, LuaLimits
 from comity.store.scripts.sliced import SlicedCall

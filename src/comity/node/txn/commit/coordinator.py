@@ -13,29 +13,22 @@ from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-import msgspec
-
 from comity.formats import resp
-from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
-from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.dispatch.local import Commands
-from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
-from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.runtime.errors import HELD, INDETERMINATE, OVERLOADED
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
-from comity.node.txn.model import Txn, TxnBatch, TxnParticipant
-from comity.node.txn.wait_queue import QueuedTxn, TxnWaitQueue
+from comity.node.txn.commit.plans import CommitPlan, TxnBatch
+from comity.node.txn.commit.wait_queue import QueuedTxn, TxnWaitQueue
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import Retries
+from comity.node.txn.transaction import Transaction
 from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step
-from comity.replica import LINEARIZABLE, NEVER
+from comity.replica import NEVER
 from comity.store.commands import migration, two_phase
-from comity.store.commands.once_parts import encode_part
-from comity.store.scripts.effects import Read
-from comity.store.sessions.receipts import digest_of
 from comity.store.state.txn_table import TxnTable
 
 RECOVERY_DELAY_MS = 300
@@ -48,26 +41,6 @@ OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
 TIMEOUT_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between checks for transactions that have passed the request deadline."""
-RETRY_BACKOFF_NS = MILLISECOND_NS
-MAX_RETRY_BACKOFF_NS = 32 * MILLISECOND_NS
-"""The upper bound of the randomized backoff before a conflicting transaction is retried."""
-
-BYZANTINE_UNSUPPORTED = (
-    b"-CROSSSLOT keyspace '%b' (%b) does not support transactions with other keyspaces: nothing was "
-    b"done; send its commands separately\r\n"
-)
-LOSSY_UNSUPPORTED = (
-    b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it can be in no transaction with "
-    b"other keyspaces or shards: nothing was done; send its commands separately\r\n"
-)
-LEADERLESS_UNSUPPORTED = (
-    b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
-    b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
-)
-CONTENTION_ERROR = (
-    b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
-    b"again later\r\n"
-)
 
 ABORT_VOTES = frozenset(
     {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
@@ -75,28 +48,17 @@ ABORT_VOTES = frozenset(
 """The replies with which a participant votes to abort, apart from client errors."""
 
 
-def unsupported_error(router: KeyRouter, group: GroupHandle) -> bytes | None:
-    """Return the error if a group's replication mode keeps it out of cross-shard transactions."""
-    if not group.has_log:
-        error = LEADERLESS_UNSUPPORTED
-    elif group in router.byzantine_replicas.values():
-        error = BYZANTINE_UNSUPPORTED
-    elif group.guarantees.may_lose_writes:
-        error = LOSSY_UNSUPPORTED
-    else:
-        return None
-    return error % (group.keyspace_name.encode(), group.protocol.name.encode())
-
-
 @dataclass(eq=False)
 class TxnCoordinator(Commands):
-    """A node's two-phase commit coordinator: queues, batches, commits and retries transactions."""
+    """A node's two-phase commit coordinator: queues, batches and commits transactions."""
 
+    order: ReplyOrder
+    retries: Retries
     was_deleted: Callable[[int], bool]
     """Returns True if the group with this number once existed and has been deleted."""
     has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
-    _ready_txns: list[Txn] = field(default_factory=list)
+    _ready_txns: list[CommitPlan] = field(default_factory=list)
     """The transactions that no longer wait for keys, and whose prepare requests can be sent."""
     _undecided_batches: dict[Name, TxnBatch] = field(default_factory=dict)
     """The batches of this node's transactions whose two-phase commit has started and has no outcome yet."""
@@ -106,8 +68,6 @@ class TxnCoordinator(Commands):
     """Commit and abort messages for decided transactions, buffered so that they can be sent to the
     participants together with the next prepare request.
     """
-    _pending_bytes: int = 0
-    """The total size of the commands of all unanswered transactions, for backpressure."""
     _send_outcomes_ns: int = NEVER
     """The time by which `_unsent_outcomes` are sent, even with no other request to accompany them."""
     _timeout_check_ns: int = NEVER
@@ -122,147 +82,24 @@ class TxnCoordinator(Commands):
         replicas = self.router.replicas.values()
         return [group.machine.context.txns for group in replicas if group.has_log and group.has_locks]
 
-    # -- client requests
+    # -- waiting for keys
 
-    def rejection(
-        self, groups: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
-    ) -> bytes | None:
-        """Return the error if these groups cannot join one transaction now, or None if they can.
-
-        The groups in `growing` would gain data, so their memory limits apply. `removes` means that the
-        transaction only removes data.
-        """
-        for group in growing:
-            if (oom_error := group.oom_rejection()) is not None:
-                return oom_error
-        for group in groups:
-            if (rejection := self.admission.rejection(group, write=True, removes=removes)) is not None:
-                return rejection
-            if (rejection := unsupported_error(self.router, group)) is not None:
-                return rejection
-        return None
-
-    @property
-    def is_enabled(self) -> bool:
-        """Whether the cluster format version supports cross-shard transactions."""
-        return self.context.format >= WITH_TRANSACTIONS
-
-    def execute(
-        self,
-        connection: Connection,
-        info: CommandInfo,
-        commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
-        watches: Sequence[tuple[GroupHandle, Read]],
-        join: Callable[[list[bytes]], bytes],
-        requeue: Callable[[], None],
-        adds: bool,
-        begin: Callable[[Txn], None] | None = None,
-        once: bytes = b"",
-    ) -> bytes | None:
-        """Start an atomic transaction across groups. Return an error, or None if the reply comes later.
-
-        Each element of `commands` is a command with its group, or a reply that is already known. `adds` says
-        whether any command adds data. `begin` replaces `self.begin`, for example for read-only transactions.
-        A non-empty `once` is the request ID that makes retries idempotent.
-        """
-        groups: dict[int, GroupHandle] = {}
-        parts: dict[int, TxnParticipant] = {}
-        replies: list[bytes] = []
-        size = 0
-        for position, each in enumerate(commands):
-            if isinstance(each, bytes):
-                replies.append(each)
-                continue
-            replies.append(b"")
-            group, args = each
-            number = group.number
-            if number not in groups:
-                groups[number], parts[number] = group, TxnParticipant()
-            part = parts[number]
-            part.commands.append(args)
-            part.reply_positions.append(position)
-            size += sum(map(len, args))
-        for group, watch in watches:
-            groups[group.number] = group
-            parts.setdefault(group.number, TxnParticipant()).watches.append(watch)
-        removes = bool(self.admission.disk.problems) and all(
-            transaction_only_removes(part.commands) for part in parts.values()
-        )
-        rejection = self.rejection(groups.values(), groups.values() if adds else (), removes)
-        if rejection is not None:
-            if rejection is not HELD:
-                return rejection
-            connection.outstanding += 1
-            requeue()
-            return None
-        room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
-        if self._pending_bytes + size > room:
-            return OVERLOADED
-        if once:
-            self._add_request_id(parts.values(), commands, once)
-        request = ClientRequest(
-            connection, NO_EXECUTOR, info, LOG, LINEARIZABLE, [], self.context.now_ns, size
-        )
-        request.finish = partial(self._on_finished, request)
-        self._pending_bytes += size
-        connection.add_outstanding(LOG, NO_GROUP)
-        unbatched = bool(once or watches)
-        (begin or self.begin)(
-            Txn(
-                request,
-                dict(sorted(parts.items())),
-                replies,
-                join,
-                requeue,
-                self.context.catalogue_version,
-                unbatched=unbatched,
-            )
-        )
-        return None
-
-    def _add_request_id(
-        self,
-        parts: Iterable[TxnParticipant],
-        commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
-        once: bytes,
-    ) -> None:
-        """Prefix each participant's commands with the CLIENT ONCE request ID, so that a retry is
-        recognized.
-        """
-        # Replies that the node already knows, such as that of TIME, may differ between attempts.
-        logged = [
-            None if isinstance(each, bytes) else [each[1][0].upper(), *each[1][1:]] for each in commands
-        ]
-        digest = digest_of(logged) if self.context.format >= WITH_ENTRY_FORMATS else None
-        for part in parts:
-            identity = [] if digest is None else [encode_part(digest, part.reply_positions)]
-            part.commands.insert(0, [two_phase.ONCE, once, *identity])
-
-    def _on_finished(self, request: ClientRequest, replies: list[bytes]) -> list[bytes]:
-        """Subtract a finished transaction's size from the pending bytes, and return `replies` unchanged."""
-        self._pending_bytes -= request.size
-        return replies
-
-    def begin(self, txn: Txn, not_before_ns: int = 0, *, again: bool = False) -> None:
-        """Queue a transaction to be prepared once its keys are free. `again` marks a retry after a
-        conflict.
-        """
-        for part in txn.participants.values():
+    def begin(self, plan: CommitPlan, retry_ns: int = 0) -> None:
+        """Queue a transaction to be prepared once its keys are free. A retry also waits until `retry_ns`."""
+        txn = plan.txn
+        for part in plan.parts.values():
             part.answered = False  # What an attempt before was answered does not count for this one.
-        keys = [key for part in txn.participants.values() for key in part.compute_locks()]
+        keys = [key for part in plan.parts.values() for key in part.compute_locks()]
         if txn.reserved_keys:
             self._wait_queue.replace_reservation(txn.reserved_keys, keys)
-            self._ready_txns.append(txn)
+            txn.reserved_keys = ()
+            self._ready_txns.append(plan)
         else:
-            reexecute = again and txn.reexecute is not None
-            begin = (
-                partial(self._reexecute, txn, keys) if reexecute else partial(self._ready_txns.append, txn)
+            begin = partial(self._on_keys_free, plan, keys, retry_ns > 0)
+            on_timeout = partial(self.retries.time_out, txn, is_prepared=False)
+            self._wait_queue.add(
+                QueuedTxn(keys, txn.request.arrived_ns, begin, on_timeout, retry_ns, plan.batch_key())
             )
-            on_timeout = partial(self.clients.deliver, [txn.request], [CONTENTION_ERROR])
-            queued = QueuedTxn(
-                keys, txn.request.arrived_ns, begin, on_timeout, not_before_ns, txn.batch_key()
-            )
-            self._wait_queue.add(queued)
         self._schedule()
 
     def _schedule(self) -> None:
@@ -271,43 +108,43 @@ class TxnCoordinator(Commands):
         if self._timeout_check_ns == NEVER:
             self._timeout_check_ns = self.context.now_ns + TIMEOUT_CHECK_NS
 
-    @staticmethod
-    def _reexecute(txn: Txn, keys: Collection[bytes]) -> None:
-        """Re-execute a speculative transaction, because the keys that it read may have changed."""
-        assert txn.reexecute is not None
-        txn.reexecute(keys)
+    def _on_keys_free(self, plan: CommitPlan, keys: Collection[bytes], is_retry: bool) -> None:
+        if is_retry and plan.reexecute is not None:  # The keys that it has read may have changed.
+            plan.txn.reserved_keys = keys
+            plan.reexecute()
+        else:
+            self._ready_txns.append(plan)
 
-    def release_keys(self, keys: Collection[bytes]) -> None:
-        """Release the keys that the wait queue reserved for a transaction that will not be prepared after
-        all.
-        """
-        self._wait_queue.release(keys)
-        self._schedule()
+    def release_keys(self, txn: Transaction) -> None:
+        """Release the keys that are reserved for a retry, if it will not be prepared after all."""
+        if txn.reserved_keys:
+            self._wait_queue.release(txn.reserved_keys)
+            txn.reserved_keys = ()
+            self._schedule()
 
     def _prepare_ready(self) -> None:
         """Start the prepare phase for all transactions that no longer wait for keys.
 
-        Transactions with the same `Txn.batch_key` are combined, and the participants see them as one
+        Transactions with the same `CommitPlan.batch_key` are combined, and the participants see them as one
         transaction.
         """
-        by_batch_key: dict[Hashable, list[Txn]] = {}
-        for txn in self._ready_txns:
-            by_batch_key.setdefault(txn.batch_key() or id(txn), []).append(txn)
+        by_batch_key: dict[Hashable, list[CommitPlan]] = {}
+        for plan in self._ready_txns:
+            by_batch_key.setdefault(plan.batch_key() or id(plan), []).append(plan)
         self._ready_txns.clear()
-        for txns in by_batch_key.values():
-            parts = txns[0].participants
+        for plans in by_batch_key.values():
+            parts = plans[0].parts
             keys = {
-                number: [key for txn in txns for key in txn.participants[number].keys_to_lock]
-                for number in parts
+                number: [key for plan in plans for key in plan.parts[number].keys_to_lock] for number in parts
             }
             # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
             # other.
-            name = self.core.begin(list(parts), in_turn=txns[0].retry_count > 0)
-            batch = self._undecided_batches[name] = self._batches_holding_locks[name] = TxnBatch(txns, keys)
-            traces = [trace for txn in txns if (trace := txn.request.trace) is not None]
+            name = self.core.begin(list(parts), in_turn=plans[0].txn.conflicts > 0)
+            batch = self._undecided_batches[name] = self._batches_holding_locks[name] = TxnBatch(plans, keys)
+            traces = [trace for plan in plans if (trace := plan.txn.request.trace) is not None]
             if traces:
                 parents = [trace.context for trace in traces]
-                self.context.tracer.record("lock wait", parents[0], txns[0].request.arrived_ns)
+                self.context.tracer.record("lock wait", parents[0], plans[0].txn.request.arrived_ns)
                 batch.trace = self.context.tracer.begin_shared("transaction", parents, groups=len(parts))
 
     # -- two-phase commit
@@ -350,7 +187,7 @@ class TxnCoordinator(Commands):
         by_participant: dict[tuple[int, int], list[Request]] = {}
         for request in requests:
             batch = self._batches_holding_locks.get(request.name)
-            protocol = 2 if batch is None else batch.txns[0].request.connection.protocol
+            protocol = 2 if batch is None else batch.plans[0].txn.request.connection.protocol
             by_participant.setdefault((request.participant, protocol), []).append(request)
         for (participant, protocol), requests_for_group in by_participant.items():
             group = self.router.serving_handle(participant)
@@ -396,7 +233,7 @@ class TxnCoordinator(Commands):
         if step is Step.ASK or batch is None:
             return two_phase.encode_vote_query(name, participants)
         watches, commands = batch.prepare_payload(request.participant)
-        return two_phase.encode_prepare(name, participants, batch.txns[0].version, watches, commands)
+        return two_phase.encode_prepare(name, participants, batch.plans[0].version, watches, commands)
 
     def _submit(
         self, group: GroupHandle, protocol: int, pending: deque[Request], commands: list[list[bytes]]
@@ -433,7 +270,7 @@ class TxnCoordinator(Commands):
         self._schedule()
 
     def _on_reply(self, request: Request, reply: bytes, session: Connection) -> None:
-        now_ns, core = self.context.now_ns, self.core
+        now_ns, core, batch = self.context.now_ns, self.core, self._undecided_batches.get(request.name)
         name, step, participant = request.name, request.step, request.participant
         if step in (Step.DECIDE, Step.FORGET):
             if reply == resp.OK:
@@ -444,19 +281,13 @@ class TxnCoordinator(Commands):
         elif reply == two_phase.COMMITTED:
             core.on_outcome(name, committed=True)
         elif reply == resp.OK or reply[:1] == b"$":
-            batch = self._undecided_batches.get(name)
             if batch is not None and reply != resp.OK:
                 batch.record_replies(participant, reply, session)
             core.on_vote(name, participant, yes=True)
-        elif reply in ABORT_VOTES:
-            batch = self._undecided_batches.get(name)
-            if batch is not None:
-                batch.abort_reason = reply if reply == two_phase.FORGOTTEN else batch.abort_reason or reply
-            core.on_vote(name, participant, yes=False)
-        elif reply.startswith(two_phase.CLIENT_ERROR):
-            batch = self._undecided_batches.get(name)
-            if batch is not None:
-                batch.abort_reason = b"-" + reply[len(two_phase.CLIENT_ERROR) :]
+        elif reply in ABORT_VOTES or reply.startswith(two_phase.CLIENT_ERROR):
+            is_conflict = reply in ABORT_VOTES and reply != two_phase.FORGOTTEN
+            if batch is not None and not (is_conflict and batch.abort_reason):  # An error takes precedence.
+                batch.abort_reason = reply.replace(two_phase.CLIENT_ERROR, b"-", 1)
             core.on_vote(name, participant, yes=False)
         else:
             core.on_failure(now_ns, name, participant)
@@ -489,45 +320,18 @@ class TxnCoordinator(Commands):
             return
         if batch.trace is not None:
             self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
-        txns = [txn for txn in batch.txns if not txn.request.done]
+        plans = [plan for plan in batch.plans if not plan.txn.request.done]
         if decided.committed:
-            self.clients.deliver([txn.request for txn in txns], [txn.final_reply() for txn in txns])
+            self.order.send_all([plan.txn for plan in plans], [plan.final_reply() for plan in plans])
             return
-        for txn in txns:
-            if len(batch.txns) > 1 and batch.abort_reason not in ABORT_VOTES:
-                txn.unbatched = True  # The error may belong to another transaction of the batch.
-                self._on_aborted(txn, two_phase.REFUSED)
-            else:
-                self._on_aborted(txn, batch.abort_reason)
-
-    def _on_aborted(self, txn: Txn, abort_reason: bytes) -> None:
-        """Retry, requeue or fail an aborted transaction, depending on the participant's `abort_reason`."""
-        connection, now_ns = txn.request.connection, self.context.now_ns
-        if abort_reason == two_phase.FORGOTTEN:
-            self.clients.deliver([txn.request], [INDETERMINATE])
-        elif abort_reason == two_phase.CHANGED and txn.reexecute is None:
-            self.clients.deliver([txn.request], [resp.null_array(connection.protocol)])
-        elif abort_reason == migration.MOVED:
-            txn.request.done = True
-            if txn.request.finish is not None:
-                txn.request.finish([])
-            txn.requeue()
-        elif abort_reason and abort_reason not in ABORT_VOTES:
-            self.clients.deliver([txn.request], [abort_reason])
-        elif now_ns - txn.request.arrived_ns > self.context.request_timeout_ns or connection.closed:
-            self.clients.deliver([txn.request], [CONTENTION_ERROR])
-        else:
-            txn.retry_count += 1
-            # With local replicas of all groups, the wait queue sees the locks, so a short backoff is enough.
-            has_remote_group = any(number not in self.router.replicas for number in txn.participants)
-            max_backoff_ns = (
-                min(RETRY_BACKOFF_NS << min(txn.retry_count, 8), MAX_RETRY_BACKOFF_NS)
-                if has_remote_group
-                else RETRY_BACKOFF_NS
-            )
-            jitter = int.from_bytes(self.context.random_bytes(2), "big")
-            after_ns = now_ns + (max_backoff_ns * jitter >> 16)
-            self.begin(msgspec.structs.replace(txn, reserved_keys=()), after_ns, again=True)
+        for plan in plans:
+            vote = batch.abort_reason
+            if len(batch.plans) > 1 and vote not in ABORT_VOTES:
+                plan.unbatched, vote = True, two_phase.REFUSED  # The error may belong to another transaction.
+            is_local = all(number in self.router.replicas for number in plan.parts)
+            retry_ns = self.retries.after_abort(plan.txn, vote, plan.reexecute is not None, is_local)
+            if retry_ns is not None:
+                self.begin(plan, retry_ns)
 
     # -- recovery of abandoned transactions
 
@@ -586,11 +390,12 @@ class TxnCoordinator(Commands):
         for queued in self._wait_queue.pop_expired(late_ns):
             queued.on_timeout()
         for name, batch in list(self._undecided_batches.items()):
-            late = [txn.request for txn in batch.txns if txn.request.arrived_ns <= late_ns]
+            late = [plan.txn for plan in batch.plans if plan.txn.request.arrived_ns <= late_ns]
+            for txn in late:
+                self.retries.time_out(txn, is_prepared=True)
             if late:
-                self.clients.deliver_error(late, INDETERMINATE)
                 self.core.time_out(name)
-            if len(late) == len(batch.txns):
+            if len(late) == len(batch.plans):
                 self._undecided_batches.pop(name, None)
                 if batch.trace is not None:
                     self.context.tracer.end(batch.trace, "timed out")

@@ -1,23 +1,19 @@
 """The commands that may need other groups, such as SELECT, FLUSHDB or KEYS, in a script on one group.
 
 A script starts on the group that owns its keys. If it turns out to need another group, that attempt is
-discarded, and `CrossShardExecutor` runs the script again.
+discarded, and `FetchedKeysExecutor` runs the script again.
 """
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import partial
 
 from comity.formats import resp
 from comity.formats.versions import WITH_GROUP_LOCKS, WITH_VALIDATED_LISTINGS
-from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.databases import Databases
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.router import KeyRouter
-from comity.node.txn.coordinator import unsupported_error
-from comity.node.txn.databases import groups_of_flush
+from comity.node.txn.participants import groups_covered, groups_of_flush, groups_of_listing, unsupported_error
 from comity.store.commands.databases import names_database
 from comity.store.scripts.database_overlay import parse_transfer
 from comity.store.scripts.overlay import Overlay
@@ -53,23 +49,6 @@ def call_on_one_group(
     return NEEDS_OTHER_DATABASE
 
 
-def groups_of_listing(databases: Databases, database: int, args: list[bytes]) -> Sequence[GroupHandle]:
-    """Return the groups that a command such as KEYS covers in a script. It leaves out the keyspaces that the
-    script could not use, unless it would cover no others.
-    """
-    router = databases.router
-    covered = router.tables[database].groups_covered(_info_of(databases, args), args)
-    return [group for group in covered if _can_join_transactions(router, group)] or covered
-
-
-def _info_of(databases: Databases, args: list[bytes]) -> CommandInfo:
-    return databases.admission.command_index.by_name[args[0].upper()]
-
-
-def _can_join_transactions(router: KeyRouter, group: GroupHandle) -> bool:
-    return unsupported_error(router, group) is None
-
-
 def list_on_one_group(
     databases: Databases, group: GroupHandle, overlay: Overlay, args: list[bytes]
 ) -> bytes | None:
@@ -81,8 +60,8 @@ def list_on_one_group(
     router = databases.router
     database = router.database_of(group.number)
     groups = groups_of_listing(databases, database, args)
-    if databases.context.format < WITH_VALIDATED_LISTINGS or not _can_join_transactions(router, group):
-        covered = router.tables[database].groups_covered(_info_of(databases, args), args)
+    if databases.context.format < WITH_VALIDATED_LISTINGS or unsupported_error(router, group):
+        covered = groups_covered(databases, database, args)
         groups = [each for each in covered if each.keyspace_name == group.keyspace_name] or covered
     if router.tables[database].common_group(groups) is group:
         return None

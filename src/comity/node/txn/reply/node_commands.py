@@ -15,94 +15,34 @@ from comity.formats import resp
 from comity.formats.reply_arrays import split_array
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.dispatch.local import Commands
+from comity.node.dispatch.local import Commands, entry_of, subcommand_error
+from comity.node.groups.internal_requests import anonymous_session
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
-from comity.store.command import Command
-from comity.store.command_table import arity_fits, find_subcommand, unknown_subcommand, wrong_arity
-from comity.store.scripts.lua import sha_of
+from comity.node.txn.transaction import QueuedCommands
+from comity.store.command_table import names_with_flag
 from comity.store.scripts.overlay import NOT_ALLOWED_IN_SCRIPT
 
-QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
-
-NOT_ALLOWED_IN_MULTI = b"-ERR Command not allowed inside a transaction\r\n"
-SWAP_NOT_ATOMIC = b"-ERR SWAPDB changes the cluster's metadata, so it cannot be in a transaction\r\n"
-TAKES_EFFECT_TOO_LATE = (
-    b"-ERR '%b' cannot follow '%b' in a transaction, because '%b' takes effect only after the commit; "
-    b"send it before MULTI\r\n"
-)
 NEEDS_OWN_REPLY_STREAM = b"-ERR %b isn't allowed for a DENY BLOCKING client\r\n"
 """The error for a command that streams its replies, and so cannot run in a transaction."""
 REPLIES_TOO_LARGE = (
     b"-ERR the command was not executed, because the transaction's replies exceed %d bytes\r\n"
 )
 
+PUBLISH_COMMANDS = names_with_flag("publishes")
 _COMMANDS_RUN_BEFORE_COMMIT = frozenset(
     {b"PING", b"ECHO", b"TIME", b"UNWATCH", b"CLIENT|TRACKING", b"CLIENT|CACHING"}
 )
 """The commands that have no effect, or whose effect the transaction's own reads need."""
 _STREAMING_COMMANDS = frozenset({b"MONITOR", b"SSUBSCRIBE"})
 """The commands that Redis queues, but answers with an error in EXEC."""
-_LIBRARY_CHANGES = frozenset({b"FUNCTION|LOAD", b"FUNCTION|DELETE", b"FUNCTION|FLUSH", b"FUNCTION|RESTORE"})
-_EVAL_BY_EVALSHA = {"evalsha": b"EVAL", "evalsha_ro": b"EVAL_RO"}
-
-
-def _entry_of(info: CommandInfo, args: list[bytes]) -> Command:
-    """Return the table entry of a command's subcommand if it has a known one, otherwise of the command."""
-    command = info.command
-    return (find_subcommand(command, args[1]) if command.subcommands and len(args) > 1 else None) or command
-
-
-def _subcommand_error(info: CommandInfo, args: list[bytes]) -> bytes | None:
-    """Return the error for an unknown subcommand, or for one with the wrong number of arguments."""
-    if not info.command.subcommands or len(args) < 2:
-        return None
-    entry = _entry_of(info, args)
-    if entry is info.command:
-        return unknown_subcommand(entry, args[1])
-    return None if arity_fits(entry, len(args)) else wrong_arity(entry)
-
-
-def queueing_error(connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
-    """Return the error if a command cannot join the connection's transaction, otherwise None."""
-    if info.kind == LOCAL:
-        entry = _entry_of(info, args)
-        if entry.name == b"SWAPDB":
-            return SWAP_NOT_ATOMIC
-        if "no_multi" in entry.flags or info.command.group == "comity":
-            return NOT_ALLOWED_IN_MULTI
-        if entry.name in _LIBRARY_CHANGES or _changes_login(connection, info, args):
-            connection.multi_late_changes.add(entry.name)
-        if entry.name != b"CLIENT|ONCE":
-            return _subcommand_error(info, args)
-    for name in sorted(connection.multi_late_changes):
-        if name not in _LIBRARY_CHANGES or info.name.startswith("fcall"):
-            return TAKES_EFFECT_TOO_LATE % (info.name.encode(), name.lower(), name.lower())
-    return None
-
-
-def _changes_login(connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
-    """Return whether a command may change the connection's user or its RESP version."""
-    if info.name == "hello" and len(args) > 1:
-        return args[1] != b"%d" % connection.protocol or b"AUTH" in map(bytes.upper, args[2:])
-    return info.name == "auth"
 
 
 def runs_after_commit(info: CommandInfo, args: list[bytes]) -> bool:
     """Return whether a queued command runs on this node after its transaction has committed."""
     if info.kind != LOCAL:
         return False
-    name = _entry_of(info, args).name
+    name = entry_of(info, args).name
     return name not in _COMMANDS_RUN_BEFORE_COMMIT and name != b"CLIENT|ONCE"
-
-
-def inline_loaded_scripts(commands: QueuedCommands, resolved: list[list[bytes] | bytes]) -> None:
-    """In `resolved`, replace each EVALSHA of a script that the same transaction loads earlier with EVAL."""
-    loaded: dict[bytes, bytes] = {}
-    for position, (info, args) in enumerate(commands):
-        if info.name == "script" and args[1].upper() == b"LOAD":
-            loaded[sha_of(args[2])] = args[2]
-        elif info.name in _EVAL_BY_EVALSHA and args[1].lower() in loaded and resolved[position] is args:
-            resolved[position] = [_EVAL_BY_EVALSHA[info.name], loaded[args[1].lower()], *args[2:]]
 
 
 @dataclass(eq=False)
@@ -110,6 +50,14 @@ class NestedNodeCommands(Commands):
     """The executor of node commands for transactions and scripts."""
 
     run_local: Callable[[Connection, CommandInfo, list[bytes]], bytes | None]
+    """Runs a command that the node answers itself, such as PING."""
+    count_receivers: Callable[[Connection, list[bytes]], int]
+    """Returns the number of receivers that a client's PUBLISH or SPUBLISH command would have now."""
+
+    def publish(self, commands: list[list[bytes]]) -> None:
+        """Run the PUBLISH and SPUBLISH commands of a script that has committed."""
+        for args in commands:  # The node is the sender: the script's client may have disconnected by now.
+            self.run_local(anonymous_session(), self.admission.command_index.by_name[args[0].upper()], args)
 
     def run_after_commit(self, connection: Connection, commands: QueuedCommands) -> None:
         """Arrange that the node commands of a transaction run when its EXEC succeeds."""
@@ -141,9 +89,9 @@ class NestedNodeCommands(Commands):
 
     def run_in_script(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
         """Run a command for a script, and return its reply in RESP2."""
-        if (error := _subcommand_error(info, args)) is not None:
+        if (error := subcommand_error(info, args)) is not None:
             return error
-        if "noscript" in _entry_of(info, args).flags:
+        if "noscript" in entry_of(info, args).flags:
             return NOT_ALLOWED_IN_SCRIPT
         protocol, last_command = connection.protocol, connection.last_command
         connection.protocol = 2

@@ -1,0 +1,93 @@
+"""The scripts of one group that wait for their execution or for their commit.
+
+A request that shares no key with the requests in flight runs at once. Any other waits for them. The requests
+that have accumulated then run as one batch, each seeing the writes of the earlier ones.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+import msgspec
+
+from comity.node.txn.commit.one_group import ConflictSet
+from comity.node.txn.retries import is_starving
+from comity.node.txn.transaction import Transaction
+
+MAX_BATCH_REQUESTS = 256
+
+
+def merge_overlapping(index: dict[object, ConflictSet], footprint: set[object]) -> ConflictSet:
+    """Merge all conflict sets that share a key or connection with `footprint` into one, and return it.
+    `index` maps each key and connection number to its set, and is updated.
+    """
+    found = {id(index[element]): index[element] for element in footprint if element in index}
+    conflict_set, *others = found.values() or (ConflictSet(),)
+    for other in others:
+        conflict_set.items |= other.items
+        conflict_set.effects |= other.effects
+        conflict_set.footprint |= other.footprint
+    for element in (*footprint, *(element for other in others for element in other.footprint)):
+        index[element] = conflict_set
+    return conflict_set
+
+
+class SpeculationQueue(msgspec.Struct, eq=False):
+    """One group's speculative requests that are waiting or in flight."""
+
+    incoming: deque[Transaction] = msgspec.field(default_factory=deque)
+    deferred: deque[Transaction] = msgspec.field(default_factory=deque)
+    """Requests that wait for a conflicting one in flight. All arrived before those in `incoming`."""
+    in_flight: dict[int, ConflictSet] = {}
+    """The conflict sets that are proposed but not yet applied, by `id()`."""
+    busy_footprint: set[object] = set()
+    """The keys and connection numbers of the requests that are in flight or deferred. A new request that uses
+    one of them must wait.
+    """
+    blocked: bool = False
+    """True while a deferred request may access any key, so that no later request may overtake it."""
+    long_request: Transaction | None = None
+    """The long script that is running. All other requests wait for it."""
+    conflicted: list[ConflictSet] = []
+    """The sets that have failed validation since the last `ReplicaExecutor.tick`."""
+    has_yielded: bool = False
+    """Whether the next batch has already waited for blocking commands, which it does only once."""
+
+    @property
+    def has_starving_request(self) -> bool:
+        """Whether any unanswered request needs the group's other writes held back."""
+        proposed = [txn for each in self.in_flight.values() for txn in each.items.values()]
+        txns = (self.long_request, *proposed, *self.deferred, *self.incoming)
+        return any(txn is not None and is_starving(txn) for txn in txns)
+
+    def pop_runnable(self) -> list[Transaction]:
+        """Remove and return the next batch of runnable requests in arrival order, deferring those that
+        conflict.
+        """
+        found: list[Transaction] = []
+        while self.incoming and len(found) < MAX_BATCH_REQUESTS and not self.blocked:
+            txn = self.incoming.popleft()
+            if not self.in_flight or (txn.footprint and self.busy_footprint.isdisjoint(txn.footprint)):
+                found.append(txn)
+            else:
+                self.deferred.append(txn)
+                self.busy_footprint |= txn.footprint
+                self.blocked = not txn.footprint
+        return found
+
+    def on_proposed(self, conflict_set: ConflictSet) -> None:
+        """Record that the writes of a set of requests have been proposed to the log, so that later requests
+        on the same keys or connections wait.
+        """
+        self.in_flight[id(conflict_set)] = conflict_set
+        self.busy_footprint |= conflict_set.footprint
+
+    def on_completed(self, conflict_set: ConflictSet) -> None:
+        """Record that the writes of a set of requests have been applied or rejected, and move the deferred
+        requests back to `incoming`.
+        """
+        del self.in_flight[id(conflict_set)]
+        self.busy_footprint = set().union(*[other.footprint for other in self.in_flight.values()])
+        self.incoming.extendleft(reversed(self.deferred))
+        self.deferred.clear()
+        self.blocked = False

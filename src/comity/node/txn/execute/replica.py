@@ -1,0 +1,421 @@
+"""Runs the scripts of one group speculatively, in batches, on an overlay above the local replica.
+
+A script runs on one node only. Its read set, with versions, and its writes are replicated. If a key that it
+read has changed by then, none of the writes is applied and the script runs again. Scripts that arrive while
+others are in flight run as a batch, each seeing the writes of the earlier ones, so that many scripts on one
+key still make progress. So do the scripts of one pipeline. A script that takes long runs again in slices
+(`lua.long_scripts`), and one that keeps conflicting holds back its group's other writes (`lua.statuses`).
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.formats.versions import WITH_VALIDATED_LISTINGS
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.blocking import BlockedClients
+from comity.node.dispatch.local import Commands
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.internal_requests import submit
+from comity.node.groups.local import LocalReplica, LogReplicaBase
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
+from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
+from comity.node.txn.execute.fetched import FetchedKeysExecutor
+from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
+from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, NEEDS_OTHER_DATABASE
+from comity.node.txn.lua.long_scripts import LongScript
+from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
+from comity.node.txn.participants import script_rejection
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import Retries, is_starving
+from comity.node.txn.transaction import Backlog, Transaction
+from comity.node.txn.validate import read_sets
+from comity.store.scripts.effects import encode_effects
+from comity.store.scripts.lua import ScriptError
+from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
+
+NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
+MAX_BATCH_WORK = 3_000_000
+"""The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
+HOLD_DELAY_NS = 20 * MILLISECOND_NS
+"""How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
+DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA)
+"""The reasons for which a run is discarded, and `_divert` arranges another."""
+
+
+@dataclass(eq=False)
+class ReplicaExecutor(Commands):
+    """The queues of this node's scripts, and of its transactions that contain scripts, by group."""
+
+    order: ReplyOrder
+    retries: Retries
+    runner: ScriptRunner
+    fetcher: FetchedKeysExecutor
+    committer: GroupCommitter
+    blocked_clients: BlockedClients
+    _backlog: Backlog = field(default_factory=Backlog)
+    _queues: dict[int, SpeculationQueue] = field(default_factory=dict)
+    """The requests that are waiting or in flight, by group number."""
+    dirty_groups: dict[int, None] = field(default_factory=dict)
+    """The groups whose queues may have a runnable request, as an ordered set."""
+
+    def __post_init__(self) -> None:
+        self._statuses = self.runner.long_scripts.statuses
+        self._statuses.watch(self._schedule)
+
+    def begin(self, txn: Transaction, group: GroupHandle) -> bytes | None:
+        """Queue a transaction for execution, or return an error if too many bytes are pending."""
+        if self._backlog.size_bytes >= self.context.bounds.waiting_bytes:
+            return OVERLOADED
+        self._accept(txn, group)
+        self._queues.setdefault(group.number, SpeculationQueue()).incoming.append(txn)
+        self._schedule(group.number)
+        return None
+
+    def _accept(self, txn: Transaction, group: GroupHandle) -> None:
+        txn.request.executor = group
+        self._backlog.add(txn)
+        self.order.accept(txn, group.number)
+
+    def _schedule(self, number: int) -> None:
+        """Mark a group's queue for the next `tick`."""
+        self.dirty_groups[number] = self.context.dirty_groups[number] = None
+
+    def requeue_pending(self, number: int) -> None:
+        """Requeue a group's requests that are not yet proposed, because its keys may have a new owner."""
+        queue = self._queues.get(number)
+        if queue is not None:
+            txns = [*queue.deferred, *queue.incoming]
+            queue.deferred.clear()
+            queue.incoming.clear()
+            self.retries.fail_all(txns, HELD)
+            self.runner.long_scripts.interrupt(number, HELD)
+            self._schedule(number)
+
+    def tick(self) -> None:
+        """For each group, speculatively execute one batch of queued scripts and transactions that share no
+        key with those in flight, and propose their writes to the group's log.
+        """
+        dirty, self.dirty_groups = self.dirty_groups, {}
+        for number in dirty:
+            queue = self._queues.get(number)
+            if queue is None:  # All its requests were rejected in the meantime.
+                continue
+            group = self.router.serving_handle(number)
+            rejection = script_rejection(self, group) if isinstance(group, LocalReplica) else MOVED
+            if queue.conflicted:
+                conflicted, queue.conflicted = queue.conflicted, []
+                if rejection is None and isinstance(group, LogReplicaBase):
+                    self._answer_readers(group, queue, conflicted)
+            waits = rejection is None and (queue.long_request is not None or self._statuses.must_wait(number))
+            if self.committer.replying_epoch == self.context.admission_epoch and queue.incoming and not waits:
+                self._schedule(number)
+                continue
+            if self.blocked_clients.writes_in_flight and rejection is None and queue.incoming:
+                self._yield_to_blocking_commands(group, queue)
+            while not waits and (txns := queue.pop_runnable()):
+                if rejection is not None:
+                    self.retries.fail_all(txns, rejection)
+                    continue
+                disconnected = [txn for txn in txns if txn.request.connection.closed]
+                # Only releases them: the clients have disconnected.
+                self.order.send_all(disconnected, [resp.OK] * len(disconnected))
+                if live := [txn for txn in txns if not txn.request.connection.closed]:
+                    assert isinstance(group, LogReplicaBase)  # Any other group was rejected above.
+                    self._speculate(group, queue, live)
+                    break
+            if self._statuses.holds_writes(number) and not queue.has_starving_request:
+                self._statuses.update(number, holds_writes=False)
+            if not (queue.incoming or queue.in_flight or queue.long_request):
+                del self._queues[number]
+
+    def _answer_readers(
+        self, group: LogReplicaBase, queue: SpeculationQueue, conflicted: list[ConflictSet]
+    ) -> None:
+        """Run the requests that conflicted without writing again, and answer those that still write nothing.
+
+        They need no second log entry. The rejected one was logged after they arrived, so the replica has now
+        applied every write that was acknowledged before then, as after a ReadIndex round. That holds only
+        while the group still owns the keys, and no cross-shard transaction is undecided in it.
+        """
+        version = self.context.catalogue_version
+        if group.has_locks or group.closed_reason or group.installing_snapshot or queue.long_request:
+            return
+        if group.machine.frozen_version > version:
+            return
+        readers = {
+            txn
+            for each in conflicted
+            if (each.catalogue_version, each.swap_epoch) == (version, group.swap_epoch)
+            for position, txn in each.items.items()
+            if not (each.effects[position] or txn.watches or txn.is_long)
+            and txn.request.connection.tracking is None
+        }
+        answered: dict[Transaction, bytes] = {}
+        overlay, max_work = None, self.runner.work + MAX_BATCH_WORK
+        for txn in queue.incoming:
+            if txn in readers and self.runner.work <= max_work:
+                # No log entry will check the time of this run, so it must be the replica's own.
+                overlay = overlay or Overlay(group.machine.context)
+                _execute_on_overlay(txn, overlay)
+                if overlay.effects or overlay.abort_reason:
+                    overlay = None
+                else:
+                    answered[txn] = txn.reply
+        if answered:
+            queue.incoming = deque([txn for txn in queue.incoming if txn not in answered])
+            self.order.send_all([*answered], [*answered.values()])
+
+    def _yield_to_blocking_commands(self, group: GroupHandle, queue: SpeculationQueue) -> None:
+        """Make scripts wait for the blocking commands in flight that are about to pop from their keys.
+
+        A job queue's script wakes a worker, whose pop then precedes the next batch in the log. If that batch
+        ran now, it would read the key before the pop, and all of its work would be discarded.
+        """
+        if queue.has_yielded or not isinstance(group, LogReplicaBase):
+            return
+        cell = group.machine.context.cell
+        for waiter in self.blocked_clients.writes_in_flight.values():
+            keys: set[object] = {key for number, key in waiter.keys if number == group.number and cell(key)}
+            if keys and waiter.on_attempt_answered is None:
+                pop = ConflictSet(footprint=keys)
+                waiter.on_attempt_answered = partial(self._on_popped, group.number, queue, pop)
+                queue.on_proposed(pop)
+                queue.has_yielded = True
+
+    def _on_popped(self, number: int, queue: SpeculationQueue, pop: ConflictSet) -> None:
+        queue.on_completed(pop)
+        self._schedule(number)
+
+    def _new_overlay(self, group: LogReplicaBase) -> Overlay:
+        """Return an overlay for a run that the log will validate."""
+        overlay = self.committer.clock.new_overlay(group)
+        if (overlay.format if overlay.has_fixed_format else self.context.format) >= WITH_VALIDATED_LISTINGS:
+            overlay.listings = {}
+        return overlay
+
+    def _speculate(self, group: LogReplicaBase, queue: SpeculationQueue, txns: list[Transaction]) -> None:
+        """Execute requests in order on one overlay above the replica's state, and propose their writes with
+        the versions of the keys that they read.
+        """
+        queue.has_yielded &= bool(queue.deferred)
+        if txns[0].is_long:
+            queue.incoming.extendleft(reversed(txns[1:]))
+            self._start_long_script(group, queue, txns[0])
+            return
+        if any(is_starving(txn) for txn in txns):
+            self._statuses.update(group.number, holds_writes=True)
+        below = group.machine.context
+        below.prefetch([element for txn in txns for element in txn.footprint if isinstance(element, bytes)])
+        overlay = self._new_overlay(group)
+        # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
+        # cannot keep aborting unrelated ones.
+        split = any(txn.conflicts for txn in txns)
+        combined, size, position = ConflictSet(), 0, 0
+        by_key: dict[object, ConflictSet] = {None: combined}
+        max_size, max_work = self.context.bounds.batch_bytes, self.runner.work + MAX_BATCH_WORK
+        waiting = deque(txns)
+        # The first scripts of all connections go first, so that one pipeline cannot fill the batch.
+        pipelines: deque[Transaction] = deque()
+        # An overlay that holds the writes of an aborted script is unusable.
+        while not overlay.abort_reason and size <= max_size and self.runner.work <= max_work:
+            if waiting:
+                if waiting[0].is_long or (
+                    waiting[0].watches and read_sets.watches_writes(waiting[0], overlay)
+                ):
+                    break
+                txn = waiting.popleft()
+            elif not pipelines:
+                break
+            elif (following := self._take_pipelined(group, pipelines.pop())) is not None:
+                txn = following
+            else:
+                continue
+            _execute_on_overlay(txn, overlay)
+            if overlay.abort_reason in (OUTGROWN, *DIVERSIONS):
+                if txn.is_pipelined:
+                    self.retries.fail(txn, HELD)
+                elif overlay.abort_reason != OUTGROWN:
+                    self._divert(group, txn, overlay.abort_reason)
+                else:
+                    txn.is_long, txn.footprint = True, frozenset()
+                    waiting.appendleft(txn)
+                break
+            connection = txn.request.connection
+            size += overlay.written_bytes + len(txn.reply) + txn.request.size * txn.is_pipelined
+            footprint = {*overlay.touched_keys, *txn.footprint, connection.number}
+            conflict_set = combined
+            if split:  # A listing or a flush links all requests.
+                links_all = overlay.listing_count or overlay.all_keys_deleted
+                links = by_key if links_all else () if txn.conflicts else (None,)
+                conflict_set = merge_overlapping(by_key, {*footprint, *links})
+            conflict_set.add(position, txn, overlay.effects, footprint)
+            position += 1
+            if overlay.is_budget_spent:
+                break
+            # A retry stays small, because its repetition is the likeliest to be wasted.
+            if connection.queue and txn.request.info.runs_script and not txn.conflicts:
+                pipelines.append(txn)
+        if waiting:
+            queue.incoming.extendleft(reversed(waiting))
+            self._schedule(group.number)
+        may_merge = position > 1 and not (split or overlay.abort_reason)
+        for conflict_set in dict.fromkeys([each for each in by_key.values() if each.items]):
+            self._propose(group, queue, overlay, conflict_set, may_merge)
+
+    def _divert(self, group: GroupHandle, txn: Transaction, reason: bytes) -> None:
+        """Run a transaction again on fetched keys, or here once this node has caught up with the metadata
+        group or with the transaction's own group, as `reason` demands.
+        """
+        catalogue_version = self.context.catalogue_version
+
+        def again() -> None:
+            if self.context.catalogue_version != catalogue_version:
+                self.retries.fail(txn, HELD)  # Its keys may have a new owner.
+            else:
+                self._queues.setdefault(group.number, SpeculationQueue()).incoming.appendleft(txn)
+                self._schedule(group.number)
+
+        def on_applied(replies: list[bytes]) -> None:
+            if replies[0][:1] == b"-":
+                self.retries.fail(txn, HELD if replies[0] == HELD else NOT_CAUGHT_UP)
+            else:
+                txn.is_replica_current = True
+                again()
+
+        if reason == NEEDS_CATALOGUE:
+            self.retries.catch_up(txn, again)
+        elif reason == NEEDS_CURRENT_REPLICA:
+            # Unlike a linearizable read, an empty entry works in every replication mode.
+            submit(group, [encode_effects([], [], 0)], on_applied)
+        else:
+            database = self.router.database_of(group.number)
+            keys = sorted([(database, key) for key in txn.footprint if isinstance(key, bytes)])
+            self.retries.start_over(txn)
+            self.fetcher.begin(txn, database, keys)
+
+    def peek_call(self, group: GroupHandle, connection: Connection) -> tuple[CommandInfo, ScriptCall] | None:
+        """Return a connection's next command if it is a valid script that can join a batch for `group`."""
+        if (found := self.order.peek_script(connection)) is None:
+            return None
+        info, args = found
+        if self.router.tables[connection.database].route_command(info, args) is not group:
+            return None
+        if self.runner.awaits_lease(args):
+            return None
+        try:
+            return info, self.runner.parse_call(args)
+        except ScriptError:
+            return None
+
+    def _take_pipelined(self, group: LogReplicaBase, before: Transaction) -> Transaction | None:
+        """Dequeue the script that follows `before` on its connection, if it can join the same batch."""
+        connection = before.request.connection
+        found = self.peek_call(group, connection)
+        if found is None or connection.outstanding >= self.context.bounds.batch_commands:
+            return None
+        txn = self.order.take_script(connection, found[0])
+        txn.execute = partial(self.runner.evaluate, group, connection, found[1])
+        self._accept(txn, group)
+        return txn
+
+    def _start_long_script(self, group: LogReplicaBase, queue: SpeculationQueue, txn: Transaction) -> None:
+        """Run a request in slices, while the replica keeps applying its log."""
+        number, start_ns, swap_epoch = group.number, self.context.now_ns, group.swap_epoch
+        if is_starving(txn):
+            self._statuses.update(number, holds_writes=True)
+            start_ns += HOLD_DELAY_NS
+        overlay: Overlay | None = None
+
+        def check() -> bytes:
+            """Return why the script must be interrupted (`HELD` or `STALE`), or b"" if it may continue."""
+            nonlocal overlay
+            below = group.machine.context
+            if self.router.serving_handle(number) is not group or group.closed_reason:
+                return HELD
+            if group.swap_epoch != swap_epoch:
+                return HELD
+            overlay = overlay or self._new_overlay(group)
+            if overlay.underlying is not below or group.installing_snapshot:
+                return STALE
+            self.committer.expect_commit(overlay, len(overlay.effects), overlay.written_bytes)
+            if below.index >= overlay.index:
+                overlay.expect_changes()
+            return STALE if overlay.abort_reason == STALE else b""
+
+        def execute() -> None:
+            if overlay is not None and not script.interruption:
+                _execute_on_overlay(txn, overlay)
+                script.end_slice()  # Encoding the writes takes a slice of its own.
+
+        def on_finished(interruption: bytes) -> None:
+            """Propose the script's writes, or else requeue, retry, reject or hand over the request."""
+            queue.long_request = None
+            self._schedule(number)
+            if interruption not in (b"", STALE):
+                self.retries.fail(txn, interruption)
+            elif interruption or overlay is None or overlay.abort_reason == STALE:
+                queue.incoming.extendleft(self.retries.after_conflict([txn]))
+            elif overlay.abort_reason in DIVERSIONS:
+                self._divert(group, txn, overlay.abort_reason)
+            else:
+                conflict_set = ConflictSet()
+                footprint = {*overlay.touched_keys, txn.request.connection.number}
+                conflict_set.add(0, txn, overlay.effects, footprint)
+                self._propose(group, queue, overlay, conflict_set)
+
+        queue.long_request = txn
+        script = LongScript(number, execute, on_finished, check, start_ns, txn.command)
+        self.runner.long_scripts.start(script)
+
+    def _propose(
+        self,
+        group: LogReplicaBase,
+        queue: SpeculationQueue,
+        overlay: Overlay,
+        conflict_set: ConflictSet,
+        may_merge: bool = False,
+    ) -> None:
+        """Pass a set of executed transactions to the commit stage; see `GroupCommitter.propose`."""
+        queue.on_proposed(conflict_set)
+        reads, done = (
+            read_sets.of_batch(overlay, conflict_set),
+            partial(self._on_committed, group, conflict_set),
+        )
+        self.committer.propose(group, overlay, conflict_set, reads, may_merge, done)
+
+    def _on_committed(
+        self, group: GroupHandle, conflict_set: ConflictSet, conflicted: list[Transaction]
+    ) -> None:
+        """Let the transactions that waited for a set run, behind those of the set that have to run again."""
+        queue = self._queues[group.number]
+        queue.on_completed(conflict_set)
+        if conflicted:
+            for txn in conflicted:
+                txn.is_replica_current = True
+            queue.incoming.extendleft(reversed(self.retries.after_conflict(conflicted)))
+            queue.conflicted.append(conflict_set)
+        self._schedule(group.number)
+
+
+def _execute_on_overlay(txn: Transaction, overlay: Overlay) -> None:
+    """Execute a request speculatively and store its reply. If a watched key has changed, skip the execution
+    and store a null reply, as EXEC does.
+    """
+    overlay.begin_request()
+    if txn.watches and not all(overlay.underlying.unchanged(*read) for _, read in txn.watches):
+        # This is final, also if the batch has to run again.
+        txn.watches, txn.execute = (), lambda _: resp.null_array(txn.request.connection.protocol)
+    listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
+    txn.reply = txn.execute(overlay)
+    if overlay.listing_count > listing_count and overlay.listings is None and not txn.is_replica_current:
+        overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA
+    if overlay.script_flushed_all and not txn.is_caught_up:
+        overlay.abort_reason = overlay.abort_reason or NEEDS_CATALOGUE
+    if overlay.abort_reason:
+        txn.reply, overlay.effects = overlay.abort_reason, []

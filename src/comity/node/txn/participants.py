@@ -1,0 +1,149 @@
+"""The groups that take part in a transaction: which they are, and whether they can."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from comity.node.clients.command_info import LOCAL, CommandInfo
+from comity.node.dispatch.local import Commands
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.errors import HELD
+from comity.node.txn.transaction import QueuedCommands, ResolvedCommands
+from comity.store.commands.databases import names_database
+
+BYZANTINE_UNSUPPORTED = (
+    b"-CROSSSLOT keyspace '%b' (%b) does not support transactions with other keyspaces: nothing was "
+    b"done; send its commands separately\r\n"
+)
+LOSSY_UNSUPPORTED = (
+    b"-ERR keyspace '%b' (%b) can lose acknowledged writes, so it can be in no transaction with "
+    b"other keyspaces or shards: nothing was done; send its commands separately\r\n"
+)
+LEADERLESS_UNSUPPORTED = (
+    b"-ERR keyspace '%b' (%b) is leaderless, so it can be in no transaction with other keyspaces or "
+    b"shards: nothing was done; use a raft, chain or primary-backup keyspace\r\n"
+)
+NO_TRANSACTIONS = (
+    b"-ERR keyspace '%b' is leaderless and does not support transactions: nothing was done; use a "
+    b"raft, chain or primary-backup keyspace\r\n"
+)
+NO_SCRIPTS = (
+    b"-ERR keyspace '%b' is leaderless and does not support scripts: nothing was done; use a raft, "
+    b"chain or primary-backup keyspace\r\n"
+)
+
+
+def unsupported_error(router: KeyRouter, group: GroupHandle) -> bytes | None:
+    """Return the error if a group's replication mode keeps it out of cross-shard transactions."""
+    if not group.has_log:
+        error = LEADERLESS_UNSUPPORTED
+    elif group in router.byzantine_replicas.values():
+        error = BYZANTINE_UNSUPPORTED
+    elif group.guarantees.may_lose_writes:
+        error = LOSSY_UNSUPPORTED
+    else:
+        return None
+    return error % (group.keyspace_name.encode(), group.protocol.name.encode())
+
+
+def cross_shard_rejection(
+    node: Commands, groups: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
+) -> bytes | None:
+    """Return the error if these groups cannot join one transaction now, or None if they can.
+
+    The groups in `growing` would gain data, so their memory limits apply. `removes` means that the
+    transaction only removes data.
+    """
+    for group in growing:
+        if error := group.oom_rejection():
+            return error
+    for group in groups:
+        if error := node.admission.rejection(group, True, removes) or unsupported_error(node.router, group):
+            return error
+    return None
+
+
+def one_group_rejection(
+    node: Commands, group: GroupHandle, write: bool, removes: bool = False
+) -> bytes | None:
+    """Return the error if a group cannot take a WATCH or an EXEC now, or None if it can."""
+    return node.admission.rejection(group, write, removes) or (
+        None if group.has_log else NO_TRANSACTIONS % group.keyspace_name.encode()
+    )
+
+
+def script_rejection(node: Commands, group: GroupHandle) -> bytes | None:
+    """Return the error if a group cannot run scripts now. During a hold, they wait in its queue instead."""
+    rejection = node.admission.rejection_ignoring_scripts(group, write=True)
+    if rejection is None and (errors := node.context.script_rejections.get(group.number)):
+        rejection = None if errors[1] is HELD else errors[1]
+    return rejection or (None if group.has_log else NO_SCRIPTS % group.keyspace_name.encode())
+
+
+def groups_of_flush(router: KeyRouter, database: int, name: bytes) -> dict[int, GroupHandle]:
+    """Return the groups, by number, that FLUSHALL or FLUSHDB empties while `database` is selected."""
+    if name == b"FLUSHALL":
+        return {group.number: group for group in router.flushed_groups()}
+    table = router.tables[database]
+    return {group.number: group for group in table.default_owner.groups} if table.exists else {}
+
+
+def groups_covered(node: Commands, database: int, args: list[bytes]) -> Sequence[GroupHandle]:
+    """Return the groups that a command such as KEYS covers."""
+    info = node.admission.command_index.by_name[args[0].upper()]
+    return node.router.tables[database].groups_covered(info, args)
+
+
+def groups_of_listing(node: Commands, database: int, args: list[bytes]) -> Sequence[GroupHandle]:
+    """Return the groups that a command such as KEYS covers in a script. It leaves out the keyspaces that the
+    script could not use, unless it would cover no others.
+    """
+    covered = groups_covered(node, database, args)
+    return [group for group in covered if not unsupported_error(node.router, group)] or covered
+
+
+def group_of_queued(node: Commands, database: int, info: CommandInfo, args: list[bytes]) -> GroupHandle:
+    """Return the group of a command in a MULTI, or the placeholder for commands that span groups."""
+    if info.may_name_database:
+        if names_database(args, database):
+            return node.router.multi_group_placeholder
+        if info.kind == LOCAL:  # CLIENT ONCE is routed by the command that it wraps.
+            info, args = node.admission.command_index.by_name[args[4].upper()], args[4:]
+    return node.router.tables[database].route_in_transaction(info, args)
+
+
+def groups_of_keyless_commands(
+    router: KeyRouter,
+    commands: QueuedCommands,
+    databases: list[int],
+    resolved: ResolvedCommands,
+    watch_databases: list[int],
+) -> dict[int, Sequence[GroupHandle]] | None:
+    """Return the groups that each keyless command, such as DBSIZE or FLUSHDB, covers in a transaction that
+    uses two-phase commit. The result is keyed by the command's position.
+
+    Return None if such a command is not supported. It is supported only in a transaction that may span
+    databases. A read must also cover just one group, because the replies of several groups are not merged.
+    """
+    keyless = [
+        position
+        for position, (info, _) in enumerate(commands)
+        if info.all_shards and not isinstance(resolved[position], bytes)
+    ]
+    if not keyless:
+        return {}
+    flushes_several = len(router.tables) > 1 and any(commands[at][0].all_databases for at in keyless)
+    may_leave_database = any(
+        info.runs_script or (info.may_name_database and names_database(args, database))
+        for (info, args), database in zip(commands, databases, strict=True)
+    )
+    if not (flushes_several or may_leave_database or len({*databases, *watch_databases}) > 1):
+        return None
+    found = {}
+    for position in keyless:
+        info, args = commands[position]
+        groups = found[position] = router.tables[databases[position]].groups_covered(info, args)
+        if len(groups) > 1 and not info.is_flush:
+            return None
+    return found

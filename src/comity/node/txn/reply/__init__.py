@@ -1,0 +1,1 @@
+"""Stage 5: answer the client, in the order of its commands."""

@@ -1,0 +1,157 @@
+"""Keeps a connection's replies in the order of its commands, however often a transaction starts again.
+
+A transaction runs alone: the dispatcher hands it over once all earlier commands are answered, and starts no
+later one while it is outstanding (`Dispatcher.can_pipeline`). It ends in exactly one of two ways. It is
+answered, or it goes back to the head of the queue.
+
+The scripts of a pipeline are the exception, so that they can share a log entry. Once the first has run, the
+following ones are taken from the queue, and they are put back if the batch has to run again. So a connection
+never has scripts both waiting and in flight.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+
+from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
+from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, REROUTED, ClientRequest, Connection
+from comity.node.dispatch.local import Commands
+from comity.node.groups.base import GroupHandle
+from comity.node.runtime.errors import MOVED
+from comity.node.txn.transaction import Transaction
+from comity.replica import LINEARIZABLE
+
+_EXEC_SPELLINGS = frozenset({b"EXEC", b"exec"})
+"""EXEC is left to the dispatcher without a lookup, which the dispatcher would repeat."""
+
+
+class ReplyOrder(Commands):
+    """The start and the end of every transaction, as its connection sees them."""
+
+    def open(self, connection: Connection, info: CommandInfo, command: list[bytes]) -> Transaction:
+        """Return a new transaction for a command that has left its connection's queue."""
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, LINEARIZABLE, [], self.context.now_ns)
+        return Transaction(request, command)
+
+    def accept(self, txn: Transaction, group_id: int = NO_GROUP) -> None:
+        """Make the connection wait for a transaction that will be answered later."""
+        txn.request.connection.group_id = group_id
+        if not txn.is_outstanding:
+            txn.is_outstanding = True
+            txn.request.connection.add_outstanding(LOG, group_id)
+
+    def submit(
+        self,
+        txn: Transaction,
+        group: GroupHandle,
+        command: list[bytes],
+        finish: Callable[[list[bytes]], list[bytes] | None],
+    ) -> None:
+        """Submit a transaction as one command to a group, which answers; see `ClientRequest.finish`."""
+        request, txn.is_outstanding = txn.request, True
+        request.executor, request.commands, request.finish = group, [command], finish
+        request.size = sum(map(len, command))
+        group.submit(request)
+
+    def send(self, txn: Transaction, reply: bytes) -> None:
+        """Answer a transaction."""
+        request = txn.request
+        if not txn.is_outstanding:
+            if request.connection.reply_filter is None:
+                self.clients.answer(request.connection, reply)
+                return
+            self.accept(txn)  # Its node commands run first, and may reply later.
+            request.commands = [[b"EXEC"]]
+        self.send_all([txn], [reply])
+
+    def reject(self, txn: Transaction, error: bytes) -> None:
+        """Answer a command that is not outstanding with an error, and count it as rejected, not as failed."""
+        self.clients.answer(txn.request.connection, error, txn.request.info, txn.command)
+
+    def send_all(self, txns: Sequence[Transaction], replies: list[bytes]) -> None:
+        """Answer outstanding transactions."""
+        for txn in txns:
+            txn.release()
+        self.clients.deliver([txn.request for txn in txns], replies)
+
+    def requeue(self, txn: Transaction) -> None:
+        """Put a transaction back at the head of its connection's queue. Of several on one connection, the
+        last must go first.
+        """
+        request, connection = txn.request, txn.request.connection
+        txn.release()
+        request.done = True
+        if txn.multi is not None:
+            connection.multi_commands, connection.watches = txn.multi
+        if txn.is_pipelined:  # The script before it is still outstanding.
+            connection.outstanding -= 1
+            request.info.calls -= 1
+            if not (connection.closed or connection.closing):
+                connection.queue_bytes = request.size + (connection.queue_bytes if connection.queue else 0)
+                connection.queue.appendleft(txn.command)
+        elif txn.is_outstanding:
+            self.clients.requeue_commands(connection, [txn.command], hold=True)
+        else:
+            self.clients.hold(connection, txn.command)
+
+    def return_to_sender(self, txn: Transaction) -> None:
+        """Reject a proxied script as misrouted, and those behind it too, for the sender to retry in order."""
+        txn.request.connection.proxied_group = REROUTED
+        self.send(txn, MOVED)
+
+    # -- commands that skip the dispatcher
+
+    def _may_skip_dispatcher(self, connection: Connection) -> bool:
+        """Return whether a connection has queued commands, and no feature in use has to see each of them."""
+        clients = self.clients
+        return bool(
+            connection.queue
+            and connection.writable
+            and connection.tracking is None
+            and connection.trace is None
+            and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
+        )
+
+    def take_data_commands(self, connection: Connection) -> Iterator[tuple[CommandInfo, list[bytes]]]:
+        """Dequeue the valid data commands that follow in an open MULTI. The caller answers each at once."""
+        if (
+            not self._may_skip_dispatcher(connection)
+            or connection.needs_acl_check
+            or connection.multi_late_changes
+            or connection.is_uncounted
+            or connection.trace_parent is not None
+            or not self.router.tables[connection.database].exists
+        ):
+            return
+        queue, sampler = connection.queue, self.clients.sampler
+        info_of = self.admission.command_index.by_spelling.get
+        # The dispatcher gets the command whose turn it is to be traced.
+        while queue and sampler.countdown > 1 and not connection.deferred:
+            args = queue[0]
+            info = None if args[0] in _EXEC_SPELLINGS else info_of(args[0])
+            if info is None or info.kind == LOCAL or not info.min_args <= len(args) <= info.max_args:
+                return
+            info.calls += 1
+            sampler.countdown -= 1
+            connection.last_command = info.name
+            yield info, queue.popleft()
+
+    def peek_script(self, connection: Connection) -> tuple[CommandInfo, list[bytes]] | None:
+        """Return a connection's next command if it is a script that may skip the dispatcher."""
+        if not self._may_skip_dispatcher(connection):
+            return None
+        args = connection.queue[0]
+        info = self.admission.command_index.find(args[0])
+        if info is None or not info.runs_script or not info.min_args <= len(args) <= info.max_args:
+            return None
+        if connection.needs_acl_check and self.admission.access.denial(connection, info, args) is not None:
+            return None
+        return info, args
+
+    def take_script(self, connection: Connection, info: CommandInfo) -> Transaction:
+        """Dequeue the script that `peek_script` has found."""
+        txn = self.open(connection, info, connection.queue.popleft())
+        txn.request.size, txn.is_pipelined = sum(map(len, txn.command)), True
+        connection.queue_bytes -= min(txn.request.size, connection.queue_bytes)
+        info.calls += 1
+        return txn

@@ -1,0 +1,178 @@
+"""What follows an attempt that did not commit: another attempt, or an error.
+
+    Reason                                  Next
+    its keys are migrating or have moved    it is routed again, until the deadline of `ParkedClients`
+    this node's catalogue may be old        it is executed again, once the node has caught up
+    a key that it read is changed or locked it is executed or prepared again, until the request deadline
+    a watched key has changed               EXEC replies null
+    any other error                         the client gets it
+
+Only an attempt that certainly had no effect is repeated, and the errors for giving up then say that nothing
+was done. If a commit has started and its outcome is unknown, the reply is `INDETERMINATE`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from comity.formats import resp
+from comity.node.clients.connection import NO_GROUP
+from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.groups.base import GroupHandle
+from comity.node.runtime.config import MILLISECOND_NS
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.transaction import Transaction
+from comity.store.commands import migration
+from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED
+
+LOCK_FREE_ATTEMPTS = 3
+"""The number of lock-free attempts before a read-only transaction falls back to two-phase commit."""
+MIN_ATTEMPTS = 6
+"""The number of attempts that a script on a replica gets even if the request deadline has passed."""
+MAX_LONG_RETRIES = 5
+"""The number of conflicts after which the time that a long script runs on fetched keys counts toward its
+deadline.
+"""
+CONFLICTS_BEFORE_HOLD = 3
+"""The number of conflicts after which a short script holds back the other writes to its group. A long script
+does so after the first.
+"""
+BACKOFF_NS = MILLISECOND_NS
+MAX_BACKOFF_NS = 32 * MILLISECOND_NS
+"""The upper bound of the randomized backoff before an aborted two-phase commit is retried."""
+
+CONTENTION_ERROR = (
+    b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
+    b"again later\r\n"
+)
+SCRIPT_CONTENTION_ERROR = (
+    b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
+    b"try again\r\n"
+)
+
+MISROUTED = frozenset({HELD, MOVED, migration.MOVED})
+"""The errors with which a group reports that its keys have migrated or are migrating."""
+TRANSIENT_ERRORS = MISROUTED | {OVERLOADED}
+"""The errors after which a lock-free read is worth another attempt."""
+
+
+def is_starving(txn: Transaction) -> bool:
+    """Return whether a script's next attempt should hold back the other writes to its group."""
+    return txn.conflicts >= (1 if txn.is_long else CONFLICTS_BEFORE_HOLD)
+
+
+@dataclass(eq=False)
+class Retries:
+    """The retry policy of all transactions. The stages carry out the attempts that it grants."""
+
+    context: NodeContext
+    order: ReplyOrder
+    lease: CatalogueLease
+
+    def fail(self, txn: Transaction, reason: bytes) -> None:
+        """End an attempt that had no effect. `reason` is an error for the client, one of `MISROUTED`, or
+        `CHANGED` for a watched key.
+        """
+        connection = txn.request.connection
+        if reason == MOVED and connection.proxied_group != NO_GROUP:
+            self.order.return_to_sender(txn)
+        elif reason in MISROUTED:
+            self.order.requeue(txn)
+        else:
+            self.order.send(txn, resp.null_array(connection.protocol) if reason == CHANGED else reason)
+
+    def fail_all(self, txns: Sequence[Transaction], reason: bytes) -> None:
+        """End the attempts of a batch, which is in the order of execution."""
+        if reason in MISROUTED:
+            for txn in reversed(txns):
+                self.fail(txn, reason)
+        else:
+            self.order.send_all(txns, [reason] * len(txns))
+
+    def submit(
+        self, txn: Transaction, group: GroupHandle, command: list[bytes], convert: Callable[[bytes], bytes]
+    ) -> None:
+        """Make an attempt that is one command of one group. `convert` turns its reply into the client's."""
+        self.order.submit(txn, group, command, partial(self._on_reply, txn, convert))
+
+    def _on_reply(
+        self, txn: Transaction, convert: Callable[[bytes], bytes], replies: list[bytes]
+    ) -> list[bytes] | None:
+        txn.request.finish = None  # Breaks a reference cycle.
+        if replies[0] not in MISROUTED:
+            return [convert(replies[0])]
+        self.order.requeue(txn)
+        return None
+
+    def catch_up(self, txn: Transaction, again: Callable[[], None]) -> None:
+        """Call `again` once this node has the current databases and function libraries."""
+
+        def done(error: bytes | None) -> None:
+            if error is None:
+                txn.is_caught_up = True
+                again()
+            else:
+                self.fail(txn, error)
+
+        self.lease.catch_up(done)
+
+    # -- conflicts
+
+    def after_conflict(self, txns: Sequence[Transaction]) -> list[Transaction]:
+        """Return those of a batch of scripts that run again on their replica, because a key that the batch
+        has read has changed. Pipelined scripts go back to their connection's queue instead.
+        """
+        self.fail_all([txn for txn in txns if txn.is_pipelined], HELD)
+        late_ns, again = self.context.now_ns - self.context.request_timeout_ns, []
+        for txn in reversed([txn for txn in txns if not txn.is_pipelined]):
+            txn.conflicts, txn.footprint = txn.conflicts + 1, frozenset()  # It may access undeclared keys.
+            if txn.conflicts >= MIN_ATTEMPTS and txn.request.arrived_ns <= late_ns:
+                self.order.send(txn, SCRIPT_CONTENTION_ERROR)
+            else:
+                again.append(txn)
+        return again[::-1]
+
+    def after_abort(self, txn: Transaction, vote: bytes, can_reexecute: bool, is_local: bool) -> int | None:
+        """Return when to retry a transaction whose two-phase commit was aborted by `vote`, or None if it has
+        ended. With `is_local`, this node sees the locks of all its groups, so a short backoff is enough.
+        """
+        if vote == FORGOTTEN:
+            self.order.send(txn, INDETERMINATE)
+        elif vote not in (b"", LOCKED, REFUSED) and not (vote == CHANGED and can_reexecute):
+            self.fail(txn, vote)
+        elif not self.gives_up(txn):
+            txn.conflicts += 1
+            limit_ns = BACKOFF_NS if is_local else min(BACKOFF_NS << min(txn.conflicts, 8), MAX_BACKOFF_NS)
+            return self.context.now_ns + (
+                limit_ns * int.from_bytes(self.context.random_bytes(2), "big") >> 16
+            )
+        return None
+
+    # -- the deadline of a transaction in several groups
+
+    def gives_up(self, txn: Transaction) -> bool:
+        """Fail a transaction and return True if its deadline has passed or its client has left."""
+        request, context = txn.request, self.context
+        if request.connection.closed or context.now_ns - request.arrived_ns > context.request_timeout_ns:
+            self.time_out(txn, is_prepared=False)
+            return True
+        return False
+
+    def time_out(self, txn: Transaction, is_prepared: bool) -> None:
+        """Fail a transaction at its deadline. If it `is_prepared`, its groups may yet commit it."""
+        if not txn.request.done:
+            self.order.send(txn, INDETERMINATE if is_prepared else CONTENTION_ERROR)
+
+    def after_long_run(self, txn: Transaction) -> None:
+        """Restart the deadline of a long script, which its run alone may have passed."""
+        if txn.conflicts < MAX_LONG_RETRIES:
+            txn.request.arrived_ns = self.context.now_ns
+
+    def start_over(self, txn: Transaction) -> None:
+        """Give a script that moves from its replica to fetched keys a new deadline and new attempts."""
+        txn.request.arrived_ns, txn.conflicts = self.context.now_ns, 0
+        txn.is_long = txn.is_caught_up = False

@@ -1,0 +1,154 @@
+"""Routes a command whose keys are in several groups, and splits a list of commands among their groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.node.clients.command_info import ADDS, CommandInfo
+from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.local import Commands
+from comity.node.dispatch.removals import transaction_only_removes
+from comity.node.dispatch.tracking import track_reads
+from comity.node.groups.base import GroupHandle
+from comity.node.runtime.errors import OVERLOADED
+from comity.node.txn.commit.coordinator import TxnCoordinator
+from comity.node.txn.commit.plans import CommitPlan, Part, Parts
+from comity.node.txn.execute.fetched import FetchedKeysExecutor
+from comity.node.txn.participants import cross_shard_rejection
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import Retries
+from comity.node.txn.transaction import Backlog, DatabaseKey, Transaction
+from comity.node.txn.validate.lock_free import LockFreeReads
+from comity.store.command_table import keys_of
+from comity.store.commands import two_phase
+from comity.store.commands.databases import names_database
+from comity.store.commands.once_parts import encode_part
+from comity.store.scripts.database_overlay import parse_transfer
+from comity.store.sessions.receipts import digest_of
+
+ONCE_ACROSS_DATABASES = (
+    b"-CROSSSLOT a command that names a database cannot be used with CLIENT ONCE: nothing was done\r\n"
+)
+
+
+@dataclass(eq=False)
+class CrossShardRouter(Commands):
+    """The route stage of the transactions that have several groups."""
+
+    order: ReplyOrder
+    retries: Retries
+    databases: Databases
+    fetcher: FetchedKeysExecutor
+    lock_free: LockFreeReads
+    coordinator: TxnCoordinator
+    _backlog: Backlog = field(default_factory=Backlog)
+
+    def submit(self, request: ClientRequest) -> None:
+        """Execute a single command whose keys are in several groups or databases."""
+        connection, info, args = request.connection, request.info, request.commands[0]
+        txn = self.order.open(connection, info, args)
+        if info.name == "mset" and len(args) % 2:
+            route_key = self.router.tables[connection.database].route_key
+            sets = [(route_key(args[at]), [b"SET", args[at], args[at + 1]]) for at in range(1, len(args), 2)]
+            if rejection := self.split(txn, sets, lambda _: resp.OK, adds=True):
+                self.retries.fail(txn, rejection)
+        elif isinstance(keys := self._keys_of_command(connection, info, args), bytes):
+            self.retries.fail(txn, keys)
+        elif info.admission_class == ADDS and (error := self.oom_rejection(connection, info, args)):
+            self.order.reject(txn, error)
+        else:
+            track_reads(connection, [args])
+            txn.execute = lambda overlay: overlay.execute_in_transaction(args)
+            self.fetcher.begin(txn, connection.database, keys)
+
+    def oom_rejection(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Return the error for a command that may add data, if all its keys are in groups at `maxmemory`. As
+        in Redis, it does not matter whether it would write. Otherwise the commit checks the groups that grow.
+        """
+        keys = self._keys_of_command(connection, info, args)
+        if isinstance(keys, bytes) or (info.may_name_database and len(keys) < 2):
+            return None  # The target database does not exist yet.
+        errors = [self.router.tables[database].route_key(key).oom_rejection() for database, key in keys]
+        return errors[0] if all(errors) else None
+
+    def _keys_of_command(
+        self, connection: Connection, info: CommandInfo, args: list[bytes]
+    ) -> list[DatabaseKey] | bytes:
+        """Return the keys to fetch for a single command, or the error reply if it is invalid."""
+        selected = connection.next_database
+        if not (info.may_name_database and names_database(args, selected)):
+            return [(selected, key) for key in keys_of(info.command, args)]
+        if info.name == "client":
+            return ONCE_ACROSS_DATABASES
+        transfer = parse_transfer(args, selected, partial(self.databases.parse_index, connection))
+        if isinstance(transfer, bytes):
+            return transfer
+        source, target = (selected, transfer.source_key), (transfer.target_database, transfer.target_key)
+        # A missing database is created only once the source key has been found.
+        return [source, target] if self.router.tables[transfer.target_database].exists else [source]
+
+    def split(
+        self,
+        txn: Transaction,
+        commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
+        join: Callable[[list[bytes]], bytes],
+        adds: bool,
+        only_reads: bool = False,
+        once: bytes = b"",
+    ) -> bytes | None:
+        """Have the groups execute their own commands, atomically. Return the error if they cannot start.
+
+        Each element of `commands` is a command with its group, or a reply that is already known. `adds` says
+        whether any command adds data. A non-empty `once` is the request ID that makes retries idempotent.
+        """
+        parts, size = Parts(), 0
+        replies = [each if isinstance(each, bytes) else b"" for each in commands]
+        for position, each in enumerate(commands):
+            if not isinstance(each, bytes):
+                part = parts.of(each[0])
+                part.commands.append(each[1])
+                part.reply_positions.append(position)
+                size += sum(map(len, each[1]))
+        for database, read in txn.watches:
+            parts.of(self.router.tables[database].route_key(read[0])).watches.append(read)
+        removes = bool(self.admission.disk.problems) and all(
+            transaction_only_removes(part.commands) for part in parts.values()
+        )
+        groups = parts.groups
+        if rejection := cross_shard_rejection(self, groups, groups if adds else (), removes):
+            return rejection
+        room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
+        if self._backlog.size_bytes + size > room:
+            return OVERLOADED
+        if once:
+            self._add_request_id(parts.values(), commands, once)
+        txn.request.size = size
+        self._backlog.add(txn)
+        self.order.accept(txn)
+        plan = CommitPlan(txn, parts, replies, join, self.context.catalogue_version)
+        plan.unbatched = bool(once or txn.watches)
+        (self.lock_free if only_reads else self.coordinator).begin(plan)
+        return None
+
+    def _add_request_id(
+        self,
+        parts: Iterable[Part],
+        commands: Sequence[tuple[GroupHandle, list[bytes]] | bytes],
+        once: bytes,
+    ) -> None:
+        """Prefix each participant's commands with the CLIENT ONCE request ID, so that a retry is
+        recognized.
+        """
+        # Replies that the node already knows, such as that of TIME, may differ between attempts.
+        logged = [
+            None if isinstance(each, bytes) else [each[1][0].upper(), *each[1][1:]] for each in commands
+        ]
+        digest = digest_of(logged) if self.context.format >= WITH_ENTRY_FORMATS else None
+        for part in parts:
+            identity = [] if digest is None else [encode_part(digest, part.reply_positions)]
+            part.commands.insert(0, [two_phase.ONCE, once, *identity])

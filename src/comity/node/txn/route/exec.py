@@ -1,0 +1,316 @@
+"""EXEC: resolves the commands that the node answers itself, and chooses a path for the others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import partial
+from itertools import starmap
+from typing import cast
+
+from comity.formats import resp
+from comity.formats.versions import WITH_GROUP_LOCKS, WITH_TRANSACTIONS
+from comity.node.clients.command_info import LOCAL, READ, CommandInfo
+from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
+from comity.node.dispatch.admission import client_once_error
+from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.local import Commands
+from comity.node.dispatch.removals import transaction_only_removes
+from comity.node.dispatch.tracking import track_reads
+from comity.node.groups.base import GroupHandle, RemoteGroup
+from comity.node.groups.local import LocalReplica
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import FORMAT_TOO_OLD
+from comity.node.txn.commit.one_group import GroupCommitter
+from comity.node.txn.execute.replica import ReplicaExecutor
+from comity.node.txn.lua.runner import ScriptRunner
+from comity.node.txn.participants import group_of_queued, groups_of_keyless_commands, one_group_rejection
+from comity.node.txn.reply.node_commands import NestedNodeCommands, runs_after_commit
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import Retries
+from comity.node.txn.route.cross_shard import CrossShardRouter
+from comity.node.txn.transaction import QueuedCommands, ResolvedCommands, Transaction
+from comity.node.txn.validate.read_sets import has_swapped_watches
+from comity.store.command_table import keys_of
+from comity.store.commands.two_phase import CHANGED
+from comity.store.scripts.database_overlay import DatabaseOverlay
+from comity.store.scripts.lua import sha_of
+from comity.store.scripts.overlay import Overlay
+
+ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
+DISCARDED_BECAUSE = b"-EXECABORT Transaction discarded because of: "
+WATCH_FAILED = b"-EXECABORT Transaction discarded because an earlier WATCH failed.\r\n"
+SCRIPTS_NEED_REPLICA = (
+    b"-ERR a transaction that contains scripts must run on a replica of the keyspace: nothing was "
+    b"done; KEYSPACE INFO lists the replicas\r\n"
+)
+ALL_KEYS_UNSUPPORTED = (
+    b"-CROSSSLOT a command on all keys can be in no transaction that spans keyspaces or shards: "
+    b"nothing was done; send it separately\r\n"
+)
+UNSUPPORTED_IN_MULTI = b"-ERR '%b' is not supported in a transaction\r\n"
+ONCE_UNSUPPORTED = (
+    b"-ERR '%b' cannot be in a transaction with CLIENT ONCE, because it is a script or accesses "
+    b"several keyspaces or shards: nothing was done\r\n"
+)
+TOO_LARGE = (
+    b"-ERR transaction is too large: at most %d commands (comity-transaction-commands) and %d bytes "
+    b"(client-query-buffer-limit) may be queued\r\n"
+)
+
+_EVAL_BY_EVALSHA = {"evalsha": b"EVAL", "evalsha_ro": b"EVAL_RO"}
+
+
+def too_large_error(context: NodeContext) -> bytes:
+    """Return the error for a transaction that exceeds a size limit."""
+    return TOO_LARGE % (context.request_limits.transaction_commands, context.request_limits.transaction_bytes)
+
+
+def busy_error(node: Commands, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+    """Return BUSY if a script on this node has kept a data command's group busy past the threshold."""
+    if info.kind == LOCAL:
+        return None
+    group = group_of_queued(node, connection.next_database, info, args)
+    return node.context.script_rejections.get(group.number, (None,))[0]
+
+
+@dataclass(eq=False)
+class ExecRouter(Commands):
+    """The route stage of MULTI/EXEC. Its methods return why the attempt fails (see `Retries.fail`), or None
+    if they have passed the transaction on.
+    """
+
+    order: ReplyOrder
+    retries: Retries
+    databases: Databases
+    node_commands: NestedNodeCommands
+    runner: ScriptRunner
+    speculator: ReplicaExecutor
+    committer: GroupCommitter
+    cross_shard: CrossShardRouter
+
+    def adds_data(self, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether `maxmemory` rejects a queued command before it runs."""
+        return info.command.may_add(args) or (info.runs_script and self.runner.declares_growth(args))
+
+    def submit(self, request: ClientRequest) -> None:
+        """Handle EXEC, or CLIENT ONCE with EXEC."""
+        connection, args, index = request.connection, request.commands[0], self.admission.command_index
+        if connection.exec_must_catch_up and not connection.multi_failed:
+            self.databases.catch_up_before_exec(request)
+            return
+        txn = self.order.open(connection, index.by_name[b"EXEC"], args)
+        reason = client_once_error(index, [*args[:4], b"GET", b"key"]) if len(args) > 1 else None
+        if reason := reason or self._close_multi(txn):
+            self.retries.fail(txn, reason)
+
+    def _close_multi(self, txn: Transaction) -> bytes | None:
+        """Take the queued commands and the watches from the connection, and route them if they may run."""
+        connection = txn.request.connection
+        commands, watched = txn.multi = connection.multi_commands or [], connection.watches.copy()
+        failed, is_unguarded = connection.multi_failed, connection.unconfirmed_watch is not None
+        if connection.multi_bytes > UNCOUNTED_INPUT_BYTES and not failed:
+            arguments = sum([len(args) for _, args in commands]) + len(watched)
+            self.context.timeout_extension.expect_request(arguments, connection.multi_bytes)
+        connection.discard_transaction()
+        if failed:
+            if self.context.script_rejections:
+                for queued, args in commands:
+                    if busy := busy_error(self, connection, queued, args):
+                        return DISCARDED_BECAUSE + busy[1:]
+            return ABORTED
+        if is_unguarded:
+            # A client with other watches retries after a null. Any other might take that for success.
+            return CHANGED if watched else WATCH_FAILED
+        connection.executing_commands = commands
+        self.node_commands.run_after_commit(connection, commands)
+        databases = self._databases_of(connection, commands)
+        placed = [
+            (database, info, args)
+            for database, (info, args) in zip(databases, commands, strict=True)
+            if info.kind != LOCAL or self.admission.is_valid_client_once(info, args)
+        ]
+        if watched or placed:
+            return self._route(txn, databases, placed)
+        if (resolved := self._resolve(connection, commands, databases)) is None:
+            return too_large_error(self.context)
+        self.order.send(txn, resp.array(cast("list[bytes]", resolved)))
+        return None
+
+    def _route(
+        self, txn: Transaction, databases: list[int], placed: list[tuple[int, CommandInfo, list[bytes]]]
+    ) -> bytes | None:
+        """Route a transaction that needs groups. `placed` are the commands for them, with their databases."""
+        assert txn.multi is not None
+        (commands, watched), connection, router = txn.multi, txn.request.connection, self.router
+        if rejection := self.databases.first_creation_rejection(database for database, _, _ in placed):
+            return rejection
+        groups = [group_of_queued(self, *each) for each in placed]
+        if watched:
+            txn.watches = [(router.database_of(number), (key, *at)) for (number, key), at in watched.items()]
+            if has_swapped_watches(router, txn):
+                return CHANGED
+            groups += [router.tables[database].route_key(read[0]) for database, read in txn.watches]
+        group = router.common_group(groups)
+        has_scripts, is_once = any(info.runs_script for info, _ in commands), len(txn.command) > 1
+        # Scripts run on this node, which must fetch their keys if it has no replica.
+        is_elsewhere = group is router.multi_group_placeholder or (
+            has_scripts and isinstance(group, RemoteGroup)
+        )
+        # CLIENT ONCE always uses two-phase commit, even within one group.
+        spans_groups = (is_once or is_elsewhere) and self.context.format >= WITH_TRANSACTIONS
+        if not spans_groups and (
+            rejection := FORMAT_TOO_OLD if is_once else self._rejection(group, commands)
+        ):
+            return rejection
+        if any(not router.still_owns(number, key) for number, key in watched):
+            return CHANGED  # The key has migrated, so its versions are not comparable.
+        if not spans_groups and any(starmap(self.adds_data, commands)) and (error := group.oom_rejection()):
+            return DISCARDED_BECAUSE + error[1:]
+        if (resolved := self._resolve(connection, commands, databases)) is None:
+            return too_large_error(self.context)
+        if spans_groups:
+            return self._route_across_groups(txn, commands, databases, resolved)
+        if not has_scripts:
+            self.committer.commit_exec(txn, group, resolved)
+            return None
+        if not isinstance(group, LocalReplica):
+            return SCRIPTS_NEED_REPLICA
+        txn.execute = partial(self.runner.run_transaction, group, connection, resolved)
+        txn.request.size = sum([len(word) for given in resolved for word in given if isinstance(word, bytes)])
+        return self.speculator.begin(txn, group)
+
+    def _rejection(self, group: GroupHandle, commands: QueuedCommands) -> bytes | None:
+        removes = bool(self.admission.disk.problems) and transaction_only_removes(
+            args for _, args in commands
+        )
+        error = one_group_rejection(self, group, write=True, removes=removes)
+        return DISCARDED_BECAUSE + error[1:] if error and error.startswith(b"-BUSY ") else error
+
+    def _route_across_groups(
+        self, txn: Transaction, commands: QueuedCommands, databases: list[int], resolved: ResolvedCommands
+    ) -> bytes | None:
+        """Send each command to its group. If one has no single group, run them all on fetched keys."""
+        router, connection = self.router, txn.request.connection
+        watch_databases = [database for database, _ in txn.watches]
+        whole_groups = groups_of_keyless_commands(router, commands, databases, resolved, watch_databases)
+        if whole_groups is None or (whole_groups and self.context.format < WITH_GROUP_LOCKS):
+            return ALL_KEYS_UNSUPPORTED
+        track_reads(connection, [args for _, args in commands])
+        parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
+        repeats: set[int] = set()  # The positions in `parts` at which a flush is repeated for another group.
+        for position, ((queued, _), database, command) in enumerate(
+            zip(commands, databases, resolved, strict=True)
+        ):
+            if isinstance(command, bytes):
+                parts.append(command)
+                continue
+            if queued.all_shards:
+                repeats.update(range(len(parts) + 1, len(parts) + len(whole_groups[position])))
+                parts += [(group, command) for group in whole_groups[position]]
+                continue
+            group = group_of_queued(self, database, queued, command)
+            if group is not router.multi_group_placeholder and not queued.runs_script:
+                parts.append((group, command))
+                continue
+            if len(txn.command) > 1:
+                return ONCE_UNSUPPORTED % queued.name.encode()
+            if not all(commands[at][0].is_flush for at in whole_groups):
+                return ALL_KEYS_UNSUPPORTED
+            keys = [
+                (number, key)
+                for number, (each, args) in zip(databases, commands, strict=True)
+                for key in keys_of(each.command, args)
+            ]
+            txn.execute = partial(self._run_on_overlay, connection, databases, resolved)
+            self.cross_shard.fetcher.begin(txn, connection.database, keys)
+            return None
+        if not txn.watches and all(isinstance(part, bytes) for part in parts):
+            self.order.send(txn, resp.array(cast("list[bytes]", parts)))
+            return None
+        once = b"\0".join(txn.command[2:4])
+        reads = not once and all(
+            queued.kind == READ or isinstance(command, bytes)
+            for (queued, _), command in zip(commands, resolved, strict=True)
+        )
+        adds = any(queued.command.may_add(args) for queued, args in commands)
+        join = partial(_join_without, repeats) if repeats else resp.array
+        return self.cross_shard.split(txn, parts, join, adds, reads, once)
+
+    def _run_on_overlay(
+        self,
+        connection: Connection,
+        databases: list[int],
+        commands: ResolvedCommands,
+        overlay: Overlay,
+    ) -> bytes:
+        """Run each command in its database on the keys fetched to this node, and return the reply to EXEC."""
+        assert isinstance(overlay, DatabaseOverlay)
+        replies, group = [], self.router.multi_group_placeholder
+        for database, command in zip(databases, commands, strict=True):
+            overlay.command_database = database
+            replies.append(self.runner.run_queued_command(group, connection, overlay, command))
+        return resp.array(replies)
+
+    def _databases_of(self, connection: Connection, commands: QueuedCommands) -> list[int]:
+        """Return the database in which each queued command runs. A SELECT that will fail changes nothing."""
+        found, selected, access = [], connection.database, self.admission.access
+        for info, args in commands:
+            found.append(selected)
+            if info.kind == LOCAL and info.name == "select":
+                index = self.databases.parse_index(connection, args[1])
+                denied = (
+                    connection.needs_acl_check and access.denial(connection, info, args, selected) is not None
+                )
+                if isinstance(index, int) and not denied:
+                    selected = index
+        return found
+
+    def _resolve(
+        self, connection: Connection, commands: QueuedCommands, databases: list[int]
+    ) -> ResolvedCommands | None:
+        """Return the queued commands, with node-local and denied commands replaced by their replies. The
+        commands that run after the commit get a placeholder.
+
+        Return None if those replies exceed the transaction size limit.
+        """
+        resolved: ResolvedCommands = []
+        bytes_left = self.context.request_limits.transaction_bytes
+        access = self.admission.access
+        for (info, args), database in zip(commands, databases, strict=True):
+            if info.kind == LOCAL and runs_after_commit(info, args):
+                resolved.append(resp.OK)
+                continue
+            if (
+                connection.needs_acl_check
+                and (denied := access.denial(connection, info, args, database)) is not None
+            ):
+                # The ACL changed since queueing.
+                resolved.append(access.reject(connection, info, args, denied, "multi"))
+                continue
+            in_group = info.kind != LOCAL and not (info.node_subcommands and info.is_node_subcommand(args))
+            if in_group or self.admission.is_valid_client_once(info, args):
+                resolved.append(args)
+                continue
+            reply = self.node_commands.run_local(connection, info, args) or UNSUPPORTED_IN_MULTI % args[0]
+            bytes_left -= len(reply)
+            if bytes_left < 0:
+                return None
+            resolved.append(reply)
+        if connection.reply_filter is not None:
+            _inline_loaded_scripts(commands, resolved)
+        return resolved
+
+
+def _inline_loaded_scripts(commands: QueuedCommands, resolved: ResolvedCommands) -> None:
+    """In `resolved`, replace each EVALSHA of a script that the same transaction loads earlier with EVAL."""
+    loaded: dict[bytes, bytes] = {}
+    for position, (info, args) in enumerate(commands):
+        if info.name == "script" and args[1].upper() == b"LOAD":
+            loaded[sha_of(args[2])] = args[2]
+        elif info.name in _EVAL_BY_EVALSHA and args[1].lower() in loaded and resolved[position] is args:
+            resolved[position] = [_EVAL_BY_EVALSHA[info.name], loaded[args[1].lower()], *args[2:]]
+
+
+def _join_without(positions: set[int], replies: list[bytes]) -> bytes:
+    return resp.array([reply for position, reply in enumerate(replies) if position not in positions])

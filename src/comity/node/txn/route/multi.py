@@ -1,0 +1,146 @@
+"""MULTI and DISCARD, and the queue of commands that EXEC runs."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.formats import resp
+from comity.formats.versions import WITH_DATABASES
+from comity.node.clients.command_info import LOCAL, CommandInfo
+from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.dispatch.admission import is_exec_once
+from comity.node.dispatch.databases import CATALOGUE_ERRORS
+from comity.node.dispatch.local import Commands, Handler, entry_of, subcommand_error
+from comity.node.runtime.errors import OVERLOADED
+from comity.node.txn.participants import group_of_queued
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.route.exec import ExecRouter, busy_error, too_large_error
+
+ARGUMENT_OVERHEAD_BYTES = 50
+"""The memory overhead of a queued argument, in addition to its length."""
+
+QUEUED = b"+QUEUED\r\n"
+NOT_ALLOWED_IN_MULTI = b"-ERR Command not allowed inside a transaction\r\n"
+SWAP_NOT_ATOMIC = b"-ERR SWAPDB changes the cluster's metadata, so it cannot be in a transaction\r\n"
+TAKES_EFFECT_TOO_LATE = (
+    b"-ERR '%b' cannot follow '%b' in a transaction, because '%b' takes effect only after the commit; "
+    b"send it before MULTI\r\n"
+)
+
+_LIBRARY_CHANGES = frozenset({b"FUNCTION|LOAD", b"FUNCTION|DELETE", b"FUNCTION|FLUSH", b"FUNCTION|RESTORE"})
+
+
+@dataclass(eq=False)
+class MultiQueue(Commands):
+    """The executor of all commands that a client sends between MULTI and EXEC."""
+
+    order: ReplyOrder
+    exec: ExecRouter
+
+    def __post_init__(self) -> None:
+        self.handlers: dict[str, Handler] = {
+            "multi": _multi,
+            "exec": _reject_without_multi,
+            "discard": _reject_without_multi,
+        }
+
+    def submit(self, request: ClientRequest) -> None:
+        """Handle a command that arrives after MULTI: queue it, reject it, or end the transaction."""
+        connection, info, args = request.connection, request.info, request.commands[0]
+        reply: bytes | None
+        if info.name == "exec" or (info.name == "client" and is_exec_once(args)):
+            self.exec.submit(request)
+            return
+        if info.name == "discard":
+            connection.discard_transaction()
+            reply = resp.OK
+        elif info.name == "multi":
+            reply = resp.error("ERR MULTI calls can not be nested")
+        elif info.name == "watch":
+            reply = resp.error("ERR WATCH inside MULTI is not allowed")
+        elif "skips_multi" in info.command.flags:
+            reply = self.exec.node_commands.run_local(connection, info, args)
+        elif (info.kind == LOCAL or connection.multi_late_changes) and (
+            reply := _queueing_error(connection, info, args)
+        ):
+            connection.multi_failed = True
+        else:
+            self.clients.answer(connection, self._queue(connection, info, args))
+            if len(connection.queue) > 1:  # The last command is usually EXEC.
+                for info, args in self.order.take_data_commands(connection):
+                    self.clients.answer(connection, self._queue(connection, info, args))
+            return
+        if reply is not None:
+            self.clients.answer(connection, reply)
+
+    def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
+        queued, limits = connection.multi_commands, self.context.request_limits
+        assert queued is not None
+        if self.exec.adds_data(info, args) and (rejection := self._oom_error(connection, info, args)):
+            connection.multi_failed = True
+            return rejection
+        if self.context.script_rejections and (busy := busy_error(self, connection, info, args)):
+            connection.multi_failed = True
+            return busy
+        size = sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)
+        before = connection.multi_bytes
+        connection.multi_bytes += size
+        connection.queue_bytes = max(0, connection.queue_bytes - size)
+        if len(queued) >= limits.transaction_commands or connection.multi_bytes > limits.transaction_bytes:
+            error = too_large_error(self.context)
+        elif before >> 16 != connection.multi_bytes >> 16 and self.clients.exceeds_input_limit(connection):
+            error = OVERLOADED
+        else:
+            queued.append((info, args))
+            if info.all_databases and self.context.format >= WITH_DATABASES:
+                connection.exec_must_catch_up = True
+            if info.name == "select":
+                if isinstance(index := self.exec.databases.parse_index(connection, args[1]), int):
+                    connection.multi_database = index
+                elif index in CATALOGUE_ERRORS:
+                    connection.exec_must_catch_up = True
+            return QUEUED
+        connection.multi_failed = True
+        queued.clear()
+        connection.multi_bytes = 0
+        return error
+
+    def _oom_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        group = group_of_queued(self, connection.next_database, info, args)
+        if group is self.router.multi_group_placeholder:
+            return self.exec.cross_shard.oom_rejection(connection, info, args)
+        return group.oom_rejection()
+
+
+def _queueing_error(connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
+    """Return the error if a command cannot join the connection's transaction, otherwise None."""
+    if info.kind == LOCAL:
+        entry = entry_of(info, args)
+        if entry.name == b"SWAPDB":
+            return SWAP_NOT_ATOMIC
+        if "no_multi" in entry.flags or info.command.group == "comity":
+            return NOT_ALLOWED_IN_MULTI
+        if entry.name in _LIBRARY_CHANGES or _changes_login(connection, info, args):
+            connection.multi_late_changes.add(entry.name)
+        if entry.name != b"CLIENT|ONCE":
+            return subcommand_error(info, args)
+    for name in sorted(connection.multi_late_changes):
+        if name not in _LIBRARY_CHANGES or info.name.startswith("fcall"):
+            return TAKES_EFFECT_TOO_LATE % (info.name.encode(), name.lower(), name.lower())
+    return None
+
+
+def _changes_login(connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+    """Return whether a command may change the connection's user or its RESP version."""
+    if info.name == "hello" and len(args) > 1:
+        return args[1] != b"%d" % connection.protocol or b"AUTH" in map(bytes.upper, args[2:])
+    return info.name == "auth"
+
+
+def _multi(connection: Connection, args: list[bytes]) -> bytes:
+    connection.multi_commands = []
+    return resp.OK
+
+
+def _reject_without_multi(connection: Connection, args: list[bytes]) -> bytes:
+    return resp.error(f"ERR {args[0].decode().upper()} without MULTI")

@@ -1,0 +1,80 @@
+"""The state that a transaction keeps through all its stages and attempts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+
+import msgspec
+
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import ClientRequest
+from comity.store.scripts.effects import Read
+from comity.store.scripts.overlay import Overlay
+
+QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
+ResolvedCommands = list[list[bytes] | bytes]
+"""The commands of a MULTI. Those whose reply is already known are replaced by it."""
+Watched = dict[tuple[int, bytes], tuple[int, int]]
+"""See `Connection.watches`."""
+DatabaseKey = tuple[int, bytes]
+"""A key, as (database, name)."""
+
+
+class Transaction(msgspec.Struct, eq=False):
+    """An EXEC, a script, a WATCH, or a command whose keys are in several groups."""
+
+    request: ClientRequest
+    """The request through which the client is answered."""
+    command: list[bytes]
+    """The client's command, which goes back to its queue if it has to be routed again."""
+    execute: Callable[[Overlay], bytes] = lambda _: b""
+    """Runs the transaction on an overlay, which buffers its writes, and returns the reply."""
+    footprint: frozenset[object] = frozenset()
+    """On a replica: the declared keys and the connection number. Empty if any key may be accessed."""
+    multi: tuple[QueuedCommands, Watched] | None = None
+    """For EXEC, the state of the connection that has to be restored along with `command`."""
+    watches: Sequence[tuple[int, Read]] = ()
+    """The watched keys, each with its database, and with the version that it had at WATCH."""
+    database: int = 0
+    """On fetched keys: the database in which the execution starts."""
+    keys: Sequence[DatabaseKey] = ()
+    """On fetched keys: the keys that each attempt fetches first."""
+    reserved_keys: Collection[bytes] = ()
+    """The keys that `TxnWaitQueue` has reserved for a retry. This node's other transactions wait for them."""
+    reply: bytes = b""
+    """The reply from the latest execution, which is sent once its writes have been applied."""
+    conflicts: int = 0
+    """The number of earlier attempts that a conflict has aborted."""
+    is_outstanding: bool = False
+    """Whether the connection counts the command as outstanding. Until then, the reply must be immediate."""
+    is_pipelined: bool = False
+    """Whether the script was taken from its connection's queue behind another; see `ReplyOrder`."""
+    is_long: bool = False
+    """Whether the transaction has to run in slices; see `long_scripts`."""
+    is_caught_up: bool = False
+    """Whether this node has caught up with the metadata group since the command arrived."""
+    is_replica_current: bool = False
+    """Whether the replica has applied every write that was acknowledged before the command arrived."""
+    on_release: Callable[[], None] | None = None
+    """Frees the memory and the keys that the current stage holds for the transaction."""
+
+    def release(self) -> None:
+        """Call `on_release`, at most once. `ReplyOrder` does so however the transaction ends."""
+        if (on_release := self.on_release) is not None:
+            self.on_release = None
+            on_release()
+
+
+class Backlog:
+    """The total size of the unanswered transactions in one place, for backpressure."""
+
+    size_bytes = 0
+
+    def add(self, txn: Transaction) -> None:
+        """Count a transaction until it is released."""
+        self.size_bytes += txn.request.size
+        txn.on_release = partial(self._remove, txn.request.size)
+
+    def _remove(self, size: int) -> None:
+        self.size_bytes -= size

@@ -1,0 +1,144 @@
+"""Read-only cross-shard transactions, which normally take no locks and write to no log.
+
+Each group returns the versions of the keys along with the results of the reads; then the versions are read a
+second time. If they are equal, all results were valid at one instant between the two rounds (a double
+collect: Afek et al., "Atomic snapshots of shared memory", 1993). A key that another transaction has locked
+fails the check, because that transaction may already have committed. Under constant writes the transaction
+falls back to two-phase commit, which locks the keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+
+from comity.node.dispatch.local import Commands
+from comity.node.groups.internal_requests import read_from_groups
+from comity.node.txn.commit.coordinator import TxnCoordinator
+from comity.node.txn.commit.plans import CommitPlan, Parts
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import LOCK_FREE_ATTEMPTS, TRANSIENT_ERRORS, Retries
+from comity.store.commands.two_phase import (
+    CHANGED,
+    decode_versions_reply,
+    encode_versions,
+    encode_versions_reply,
+)
+from comity.store.machine.lock_checks import key_accesses
+
+Versions = dict[int, tuple[Sequence[bytes], bytes]]
+"""The keys that were read and the encoded reply with their versions, by group number."""
+
+
+@dataclass(eq=False)
+class LockFreeReads(Commands):
+    """The validate stage of the transactions that read from several groups and write nothing."""
+
+    order: ReplyOrder
+    retries: Retries
+    coordinator: TxnCoordinator
+
+    def begin(self, plan: CommitPlan, tries: int = LOCK_FREE_ATTEMPTS) -> None:
+        """Read from all groups, then validate that the results form a consistent snapshot.
+
+        Falls back to two-phase commit after `tries` failed attempts, or if a key is locked, has moved or is
+        not named in the arguments.
+        """
+        keys, lock = _keys_by_group(plan), partial(self.coordinator.begin, plan)
+        if keys is None or not tries:
+            lock()
+            return
+        found: Versions = {}
+
+        def record(number: int, replies: list[bytes]) -> None:
+            found[number] = keys[number], replies[0]
+            for position, reply in zip(plan.parts[number].reply_positions, replies[1:], strict=True):
+                plan.replies[position] = reply
+
+        def done() -> None:
+            if len(found) < len(keys):
+                lock()  # Some keys are locked or have moved; the coordinator handles both.
+            elif _watched_key_changed(plan, found):
+                self.retries.fail(plan.txn, CHANGED)
+            else:
+                self._validate(plan, found, partial(self.begin, plan, tries - 1))
+
+        commands = {
+            number: [encode_versions(plan.version, keys[number]), *part.commands]
+            for number, part in plan.parts.items()
+        }
+        self._read(plan, commands, record, done)
+
+    def validate_reads(self, plan: CommitPlan, parts: Parts) -> None:
+        """Validate the read set of a run on fetched keys, which was the first round."""
+        found: Versions = {
+            number: (
+                [read[0] for read in part.watches],
+                encode_versions_reply([read[1:] for read in part.watches]),
+            )
+            for number, part in parts.items()
+        }
+        self._validate(plan, found, partial(self.coordinator.begin, plan))
+
+    def _validate(self, plan: CommitPlan, found: Versions, otherwise: Callable[[], None]) -> None:
+        """Read the versions of the keys in `found` a second time. If none has changed, the reads formed a
+        consistent snapshot, so reply to the client. Otherwise call `otherwise`.
+        """
+        current: dict[int, list[bytes]] = {}
+
+        def done() -> None:
+            if current == {number: [versions] for number, (_, versions) in found.items()}:
+                self.order.send(plan.txn, plan.combine_replies(plan.replies))
+            else:
+                otherwise()
+
+        commands = {number: [encode_versions(plan.version, keys)] for number, (keys, _) in found.items()}
+        self._read(plan, commands, current.__setitem__, done)
+
+    def _read(
+        self,
+        plan: CommitPlan,
+        commands: dict[int, list[list[bytes]]],
+        record: Callable[[int, list[bytes]], None],
+        done: Callable[[], None],
+    ) -> None:
+        """Pass each group's replies to `record`, and then call `done`, unless a group rejects the reads. One
+        that fails for a transient reason is left out.
+        """
+
+        def on_read(errors: list[bytes]) -> None:
+            if rejections := [error for error in errors if error not in TRANSIENT_ERRORS]:
+                self.retries.fail(plan.txn, rejections[0])
+            else:
+                done()
+
+        reads = [
+            (group, each, partial(record, number))
+            for number, each in commands.items()
+            if (group := self.router.serving_handle(number)) is not self.router.unknown_placeholder
+        ]
+        read_from_groups(reads, on_read, plan.txn.request.connection.protocol)
+
+
+def _watched_key_changed(plan: CommitPlan, found: Versions) -> bool:
+    """Return True if a watched key has changed since WATCH."""
+    for number, part in plan.parts.items():
+        if part.watches:
+            keys, encoded = found[number]
+            versions = dict(zip(keys, decode_versions_reply(encoded), strict=True))
+            if any(versions[key] != (version, deleted) for key, version, deleted in part.watches):
+                return True
+    return False
+
+
+def _keys_by_group(plan: CommitPlan) -> dict[int, list[bytes]] | None:
+    """Return the keys that the transaction reads, by group, or None if its arguments do not name them all."""
+    found = {}
+    for number, part in plan.parts.items():
+        named = [keys for args in part.commands for keys, _ in key_accesses(args)]
+        if None in named:
+            return None
+        keys = {key: None for group_keys in named for key in group_keys or ()}
+        found[number] = list(keys | dict.fromkeys(watch[0] for watch in part.watches))
+    return found if all(found.values()) else None

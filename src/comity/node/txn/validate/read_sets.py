@@ -1,0 +1,77 @@
+"""The keys that an execution has read or watched, with their versions. A group applies the execution's writes
+only if none of them has changed.
+"""
+
+from __future__ import annotations
+
+from comity.formats.versions import WITH_MISSING_KEY_READS
+from comity.node.clients.command_info import ADDS
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
+from comity.node.txn.commit.one_group import ConflictSet
+from comity.node.txn.commit.plans import Parts
+from comity.node.txn.transaction import Transaction
+from comity.store.commands.transfers import DEPART
+from comity.store.scripts.database_overlay import DatabaseOverlay
+from comity.store.scripts.effects import Read, ignoring_deletions, with_format_check
+from comity.store.scripts.fetched_keys import FetchedDatabases, Outcome
+from comity.store.scripts.listings import as_read
+from comity.store.scripts.overlay import Overlay
+
+
+def has_swapped_watches(router: KeyRouter, txn: Transaction) -> bool:
+    """Return whether SWAPDB has replaced the database of a watched key."""
+    epoch = txn.request.connection.watch_epoch
+    return any(router.swap_epochs.get(database, 0) > epoch for database, _ in txn.watches)
+
+
+def watches_writes(txn: Transaction, overlay: Overlay) -> bool:
+    """Return whether the earlier transactions of a batch may have written a key that this one watches. It
+    must then wait for their commit, because WATCH compares the versions in the replica.
+    """
+    return any(
+        overlay.all_keys_deleted or key in overlay.dirty or key in overlay.drafts
+        for _, (key, _, _) in txn.watches
+    )
+
+
+def of_batch(overlay: Overlay, conflict_set: ConflictSet) -> list[Read]:
+    """Return the read set of transactions that have run on a replica."""
+    watches = [read for txn in conflict_set.items.values() for _, read in txn.watches]
+    reads = [overlay.reads[key] for key in sorted(overlay.reads.keys() & conflict_set.footprint)]
+    if overlay.format >= WITH_MISSING_KEY_READS:
+        reads = [*map(ignoring_deletions, reads)]
+    return [*watches, *reads, *(overlay.listings or ())]
+
+
+def of_fetched_keys(
+    router: KeyRouter,
+    txn: Transaction,
+    fetched: FetchedDatabases,
+    overlay: DatabaseOverlay,
+    outcomes: dict[int, Outcome],
+) -> tuple[Parts, list[GroupHandle]]:
+    """Return each group's reads and writes after a run on fetched keys, and the groups that would grow."""
+    parts, growing = Parts(), []
+    for number in sorted(overlay.flushed_groups):
+        parts.of(router.serving_handle(number)).commands.append([b"FLUSHDB"])
+    # The watched keys are validated at the commit too, even if no command has read them.
+    accesses = [(database, read[0], read, list[list[bytes]]()) for database, read in txn.watches]
+    accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
+    needs_memory = overlay.needs_memory or txn.request.info.admission_class == ADDS
+    for database, key, read, commands in accesses:
+        part = parts.of(router.tables[database].route_key(key))
+        part.watches.append(read)
+        part.commands += commands
+        if needs_memory and commands and commands[0][0] not in (b"DEL", DEPART):
+            growing.append(part.group)
+    for keys in fetched.values():
+        for listing, results in keys.listings.items():
+            for number, result in results.items():
+                part = parts.of(router.serving_handle(number))
+                part.watches.append(as_read(listing, result.digest))
+                part.commands.append([b"DBSIZE"])  # It locks the whole group until the commit.
+    for part in parts.values():
+        if part.commands:
+            part.watches = with_format_check(part.watches, overlay.format, not needs_memory)
+    return parts, growing
