@@ -21,12 +21,10 @@ from typing import Any
 import msgspec
 
 from comity.protocols.quorum.handoff import Handoff
-from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.messages import Agreed, Compare, Differ, Listing, Missing, Push, Pushed
-from comity.protocols.quorum.outbox import MessageOutbox
 from comity.protocols.quorum.versions import decode_copy
 from comity.replica import NEVER, NodeId, SeededRng
-from comity.replica.registers import CLIENT
+from comity.replica.registers import CLIENT, Handler
 
 LEVELS_PER_COMPARE = 4
 """Number of tree levels that one `Compare` descends."""
@@ -64,14 +62,12 @@ class Round(msgspec.Struct):
 class AntiEntropy:
     """Initiates and answers anti-entropy rounds, and tracks when each peer was last in sync."""
 
-    def __init__(
-        self, random: SeededRng, copies: LocalStore, handoff: Handoff, outbox: MessageOutbox
-    ) -> None:
+    def __init__(self, random: SeededRng, handoff: Handoff) -> None:
         self.random = random
-        self.copies = copies
+        self.copies = copies = handoff.copies
         """This replica's store of versioned values."""
         self.handoff = handoff
-        self.outbox = outbox
+        self.outbox = handoff.outbox
         self.options = copies.options
         self.placement = copies.placement
         self.report = copies.report
@@ -92,6 +88,15 @@ class AntiEntropy:
         """The highest view epoch for which this replica has finished copying its keys to their new replicas.
         Never above the current epoch.
         """
+        self.handlers: dict[type, Handler] = {
+            Compare: self.on_compare,
+            Differ: self.on_differ,
+            Listing: self.on_listing,
+            Missing: self.on_missing,
+            Push: self.on_push,
+            Pushed: self.on_push_ack,
+            Agreed: self.on_agreed,
+        }
 
     # -- rebalancing after a view change
 

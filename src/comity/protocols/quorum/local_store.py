@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 import msgspec
@@ -19,6 +20,10 @@ from comity.replica.registers import CLIENT, DurabilityTracker, Report
 MAX_KEY_HASH = (1 << 64) - 1
 BUILD_PAUSE_NS = 1_000_000
 """The pause between two steps of building the Merkle trees."""
+BACKLOG_KEYS, BACKLOG_SPEEDUP = 250, 100
+"""A pass that collects at least `BACKLOG_KEYS` tombstones divides the delay of the next by
+`BACKLOG_SPEEDUP`.
+"""
 
 
 class LocalStore:
@@ -114,6 +119,31 @@ class LocalStore:
             self.tombstones[key] = now_ns
             if self.collect_deadline_ns == NEVER:
                 self.collect_deadline_ns = now_ns + self.options.collect_ns
+
+    def collect_tombstones(self, now_ns: int, synced_since: Callable[[bytes, int], bool]) -> None:
+        """Examine up to `collect_keys` queued tombstones, and drop those that are no longer needed.
+
+        A tombstone hides older copies of its key, so it must stay while any could exist. It is dropped when
+        it is older than the grace period, which bounds the delay of messages and hints, and every other
+        replica of the key has completed an anti-entropy round that began after the tombstone arrived here
+        (`synced_since`). A replica that is down therefore blocks collection.
+        """
+        self.collect_deadline_ns = NEVER
+        before = len(self.tombstones)
+        for key, since_ns in list(islice(self.tombstones.items(), self.options.collect_keys)):
+            copy = self.get(key)
+            young = self.within_grace(copy)
+            if not copy.entries or not copy.removed:
+                del self.tombstones[key]
+            elif key not in self.stray_keys and not young and synced_since(key, since_ns):
+                self.remove(key)
+                self.report.count("tombstones_collected")
+            else:
+                # Requeue, so that it does not starve the rest.
+                self.tombstones[key] = self.tombstones.pop(key)
+        if self.tombstones:
+            backlog = before - len(self.tombstones) >= BACKLOG_KEYS
+            self.collect_deadline_ns = now_ns + self.options.collect_ns // (BACKLOG_SPEEDUP if backlog else 1)
 
     # -- copies from peers
 

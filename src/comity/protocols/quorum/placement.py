@@ -11,10 +11,12 @@ from collections.abc import Sequence
 
 from xxhash import xxh3_64_intdigest
 
-from comity.protocols.quorum.arithmetic import Quorums, quorums_of
-from comity.replica import NodeId, Refused, View
+from comity.protocols.quorum.arithmetic import Quorums, override_error, quorum_promise, quorums_of
+from comity.protocols.quorum.options import QuorumOptions
+from comity.replica import EVENTUAL, LINEARIZABLE, REASON_INVALID, KeyOperation, NodeId, Refused, View
 
 MAX_CACHED_KEYS = 50_000
+MAX_CACHED_REJECTIONS = 256
 
 
 def preference(key: bytes, nodes: Sequence[NodeId]) -> tuple[NodeId, ...]:
@@ -77,3 +79,32 @@ class Placement:
         """Return the nodes that may substitute for a replica of `key`, in order of preference."""
         replicas = self.replicas(key)
         return tuple(node for node in preference(key, self.view.nodes) if node not in replicas)
+
+    def validate(self, operation: KeyOperation, options: QuorumOptions) -> Refused | None:
+        """Return a rejection if the key's quorums cannot provide the requested consistency level, or None."""
+        if not self.fully_replicated:
+            return self.validate_quorums(operation, options)
+        # With full replication the result does not depend on the key, so it can be cached.
+        cache_key = (operation.level, operation.read_quorum, operation.write_quorum)
+        refusals = self.rejection_cache
+        if cache_key not in refusals:
+            if len(refusals) >= MAX_CACHED_REJECTIONS:
+                refusals.clear()
+            refusals[cache_key] = self.validate_quorums(operation, options)
+        return refusals[cache_key]
+
+    def validate_quorums(self, operation: KeyOperation, options: QuorumOptions) -> Refused | None:
+        """Check the requested level and quorum sizes against each membership's replicas of the key."""
+        level = operation.level
+        for nodes, quorums in self.preference_lists(operation.key):
+            if level != EVENTUAL and options.sloppy:
+                detail = f"sloppy quorums support only {EVENTUAL} consistency; set sloppy=false"
+                return Refused(REASON_INVALID, detail)
+            if level == LINEARIZABLE:
+                promise = quorum_promise(quorums.n, quorums.r, quorums.w, options.sloppy, options.conflicts)
+                if promise.level != LINEARIZABLE:
+                    return Refused(REASON_INVALID, f"not {level}: {'; '.join(promise.reasons)}")
+            reason = override_error(quorums, level, operation.read_quorum, operation.write_quorum)
+            if reason:
+                return Refused(REASON_INVALID, f"{reason} (replicas {', '.join(map(str, nodes))})")
+        return None

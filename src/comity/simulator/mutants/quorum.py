@@ -7,6 +7,7 @@ from functools import partial
 
 from comity.protocols.quorum import QuorumCore, Quorums
 from comity.protocols.quorum.anti_entropy import AntiEntropy
+from comity.protocols.quorum.coordinator import Coordinator
 from comity.protocols.quorum.handoff import Handoff, InflightCopy
 from comity.protocols.quorum.local_store import LocalStore
 from comity.protocols.quorum.outbox import MessageOutbox
@@ -30,27 +31,27 @@ mutant = partial(
 )
 """Builds a `Mutant` with this protocol's defaults."""
 
-_required_reads, _required_acks = QuorumCore.required_reads, QuorumCore.required_acks
-_preference_lists, _send_copy = QuorumCore.preference_lists, Handoff.send_copy
+_required_reads, _required_acks = Coordinator.required_reads, Coordinator.required_acks
+_preference_lists, _send_copy = Coordinator.preference_lists, Handoff.send_copy
 """The original methods, which the mutants wrap."""
 
 
-def all_agree(self: QuorumCore, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
+def all_agree(self: Coordinator, pending: PendingOperation, phase: Phase, copy: Copy) -> bool:
     """Skip the write-back whenever all responses agree, even if R < W."""
     return len(phase.replicas_with(copy)) == len(phase.answers)
 
 
-def read_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
+def read_one_fewer(self: Coordinator, quorums: Quorums, operation: KeyOperation) -> int:
     """Shrink the read quorum so that R + W = N."""
     return max(1, min(_required_reads(self, quorums, operation), quorums.n - quorums.w))
 
 
-def write_one_fewer(self: QuorumCore, quorums: Quorums, operation: KeyOperation) -> int:
+def write_one_fewer(self: Coordinator, quorums: Quorums, operation: KeyOperation) -> int:
     """Wait for one acknowledgement fewer than W."""
     return max(1, _required_acks(self, quorums, operation) - 1)
 
 
-def list_of_new_nodes(self: QuorumCore, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
+def list_of_new_nodes(self: Coordinator, key: bytes) -> list[tuple[tuple[NodeId, ...], Quorums]]:
     """Use only the new membership's preference list."""
     return _preference_lists(self, key)[:1]
 
@@ -223,42 +224,42 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-skips-write-back",
         wrong="a read returns the newest copy although no write quorum holds it",
         rule="a read writes back the value it returns (ABD 1995)",
-        replacements=((QuorumCore, "must_write_back", always(False)),),
+        replacements=((Coordinator, "must_write_back", always(False)),),
         plan=world(bad_links(options={"read_repair": False}), BRIEF_PARTITIONS),
     ),
     mutant(
         name="quorum-trusts-agreeing-readers",
         wrong="a read skips write-back when its replies agree, although R < W",
         rule="a value reaches a write quorum before a read returns it (ABD 1995)",
-        replacements=((QuorumCore, "at_write_quorum", all_agree),),
+        replacements=((Coordinator, "at_write_quorum", all_agree),),
         plan=world(bad_links(options={"r": 1, "w": 3}), BRIEF_PARTITIONS),
     ),
     mutant(
         name="quorum-reads-too-few",
         wrong="R + W = N, so a read can miss the last write",
         rule="R + W > N (Gifford 1979; Dynamo 4.5)",
-        replacements=((QuorumCore, "required_reads", read_one_fewer),),
+        replacements=((Coordinator, "required_reads", read_one_fewer),),
         plan=plans.lossy,
     ),
     mutant(
         name="quorum-writes-too-few",
         wrong="a write waits for one acknowledgement too few",
         rule="R + W > N (Gifford 1979; Dynamo 4.5)",
-        replacements=((QuorumCore, "required_acks", write_one_fewer),),
+        replacements=((Coordinator, "required_acks", write_one_fewer),),
         plan=plans.lossy,
     ),
     mutant(
         name="quorum-writes-without-asking",
         wrong="a write takes its tag from the clock without querying a quorum",
         rule="a writer first queries a quorum for the highest tag (Lynch and Shvartsman 1997)",
-        replacements=((QuorumCore, "needs_query_phase", lambda core, pending: pending.removes),),
+        replacements=((Coordinator, "needs_query_phase", lambda self, pending: pending.removes),),
         plan=plans.lossy,
     ),
     mutant(
         name="quorum-tags-below-what-was-seen",
         wrong="a write reuses the highest tag instead of exceeding it",
         rule="a write's tag exceeds all tags it has seen (Lynch and Shvartsman 1997)",
-        replacements=((QuorumCore, "stamp_after", lambda core, pending, seen: core.timestamps.next()),),
+        replacements=((Coordinator, "stamp_after", lambda self, pending, seen: self.timestamps.next()),),
         plan=plans.lossy,
     ),
     mutant(
@@ -301,7 +302,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-counts-the-new-nodes-only",
         wrong="during a membership change, the old nodes are not consulted",
         rule="both memberships must form quorums during a change (Vertical Paxos, 2009)",
-        replacements=((QuorumCore, "preference_lists", list_of_new_nodes),),
+        replacements=((Coordinator, "preference_lists", list_of_new_nodes),),
     ),
     move_mutant(
         name="quorum-settles-at-once",
@@ -313,7 +314,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-own-ack-before-sync",
         wrong="a coordinator counts its own copy before it is durable",
         rule="a replica never loses acknowledged state (ABD 1995)",
-        replacements=((QuorumCore, "is_turn_durable", always(True)),),
+        replacements=((Coordinator, "is_turn_durable", always(True)),),
         plan=isolated_writers,
         trial="quorum-kept",
         per_second=150,
@@ -322,7 +323,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="quorum-forgets-the-session",
         wrong="a write's tag ignores what its session has seen on another node",
         rule="read your writes, monotonic writes (Terry and others 1994)",
-        replacements=((QuorumCore, "session_time", always(0)),),
+        replacements=((Coordinator, "session_time", always(0)),),
         plan=skewed,
         trial="quorum-sessions",
         nodes=5,

@@ -276,7 +276,7 @@ class Run:
     def audit(self) -> None:
         for node in self.cluster.nodes.values():
             node.core.deep_check()
-            assert not node.core.phases.pending
+            assert not node.core.coordinator.phases.pending
 
 
 def violated(history: History, models: tuple[str, ...]) -> list[str]:

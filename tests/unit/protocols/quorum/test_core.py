@@ -166,7 +166,7 @@ def test_hints_are_bounded_and_expire() -> None:
     copy = Copy(((1, EPOCH_MS * MS, (b"v",)),))
     keys = [b"%d" % key for key in range(30) if preference(b"%d" % key, (1, 2, 3, 4))[3] == 4]
     stores = [Store(7, key, encode_copy(copy), 2) for key in keys[:3]]
-    assert [core.accept_store(cluster.now_ns, 1, store) for store in stores] == [True, True, False]
+    assert [core.replica.accept_store(cluster.now_ns, 1, store) for store in stores] == [True, True, False]
     assert core.status()["counts"]["hints_refused"] == 1
     cluster.end_turn(cluster.nodes[4])
     cluster.crash(2)
@@ -184,7 +184,7 @@ def test_hints_expire_on_time_after_a_restart() -> None:
     keys = [b"%d" % key for key in range(200) if preference(b"%d" % key, (1, 2, 3, 4))[3] == 4]
     for batch in (keys[:10], keys[10:20]):
         for key in batch:
-            assert cluster.nodes[4].core.accept_store(cluster.now_ns, 1, Store(7, key, cell, 2))
+            assert cluster.nodes[4].core.replica.accept_store(cluster.now_ns, 1, Store(7, key, cell, 2))
         cluster.end_turn(cluster.nodes[4])
         cluster.run(1500 * MS)
     cluster.crash(4)
