@@ -1,35 +1,34 @@
-"""The replica logic of gossip replication. README.md maps each rule of the papers to its method."""
+"""One gossip replica: its turn, its views, and how it gets its state. README.md maps the papers' rules."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any
 
+from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.clock import MILLISECOND_NS, Clock
 from comity.protocols.gossip.exchange import Exchange
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
-from comity.protocols.gossip.messages import Batch, Gossip
 from comity.protocols.gossip.messages import Cells as Part
+from comity.protocols.gossip.messages import Gossip
 from comity.protocols.gossip.options import GossipOptions
-from comity.protocols.gossip.pending_acks import PendingAcks, UnsyncedTurn
-from comity.protocols.gossip.records import BOOKKEEPING_KEY, Bookkeeping, decode_bookkeeping, encode
+from comity.protocols.gossip.pending_acks import PendingAcks
+from comity.protocols.gossip.records import (
+    BOOKKEEPING_KEY,
+    NODE_BITS,
+    Bookkeeping,
+    decode_bookkeeping,
+    encode,
+)
+from comity.protocols.gossip.requests import ClientRequests
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
 from comity.protocols.gossip.vectors import Counts, decode_token, dominates, joined_tokens, pointwise_max
 from comity.replica import (
-    CAUSAL,
-    EVENTUAL,
-    LINEARIZABLE,
     NEVER,
-    REASON_BUSY,
-    REASON_INVALID,
-    REASON_OVERLOADED,
-    REASON_STOPPED,
-    SEQUENTIAL,
-    SESSION,
     Cells,
     CoreContext,
     Effects,
@@ -44,16 +43,6 @@ from comity.replica import (
 )
 from comity.replica.registers import RegisterCore
 
-LEVELS = (CAUSAL, SESSION, EVENTUAL)
-"""The supported consistency levels."""
-LEVEL_TOO_STRONG_MESSAGE = (
-    "gossip cannot be {level}: each replica serves requests on its own, even during a partition (CAP "
-    "theorem). Supported levels: causal, session, eventual. For {level}, use raft, paxos, chain or "
-    "primary-backup"
-)
-NODE_BITS = 24
-"""The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
-NODE_MASK = (1 << NODE_BITS) - 1
 STATUS_COUNTERS = ("collected", "transfers", "stale_parts", "duplicates", "overflows", "clock_refusals")
 
 
@@ -70,7 +59,6 @@ class GossipCore(RegisterCore):
         super().__init__(context, cells)
         self.options = options
         self.semantics = semantics
-        self.random = context.stream("gossip")
         self.now_ns = 0
         fresh = Bookkeeping(origin=self.node)
         metadata = self.metadata = self.disk.recovered(BOOKKEEPING_KEY, decode_bookkeeping, fresh)
@@ -87,26 +75,13 @@ class GossipCore(RegisterCore):
         self.stability = Stability(metadata, self.membership, self.logs)
         self.incoming = IncomingState(metadata, self.states, self.clock, 2 * options.round_ns)
         """The receiving side of a full state transfer."""
-        self.exchange = Exchange(options, self.random, self.membership, self.logs, self.buffer, self.incoming)
+        random = context.stream("gossip")
+        self.exchange = Exchange(options, random, self.membership, self.logs, self.buffer, self.incoming)
         """The scheduler of anti-entropy rounds, which also builds the outgoing messages."""
-
-        self.deltas: dict[bytes, bytes] = {}
-        """The current turn's local writes, joined into one delta per key."""
-        self.deltas_bytes = 0
-        self.vector_at_last_publish: Counts = {}
-        """The version vector when the last local batch was published. Empty after a restart, so that the
-        first batch lists all its dependencies.
-        """
-        self.waiting_for_session: dict[RequestId, tuple[KeyOperation, Counts]] = {}
-        """Operations waiting for this replica to catch up with their session tokens, in order of arrival."""
-        self.recheck_waiting = False
-        """Whether the replica has made progress that may unblock the operations waiting on their session
-        tokens.
-        """
-        self.bootstrap_deadline_ns = self.retry_deadline_ns = NEVER
-        """When a new replica gives up waiting for a peer with state and starts empty, and when to pull the
-        missing dependencies of buffered batches.
-        """
+        self.broadcast = CausalBroadcast(self.exchange, self.clock)
+        self.requests = ClientRequests(self.broadcast, self.pending_acks, self.effects)
+        self.bootstrap_deadline_ns = NEVER
+        """When a new replica gives up waiting for a peer with state, and starts empty."""
 
     # -- lifecycle
 
@@ -131,18 +106,18 @@ class GossipCore(RegisterCore):
             # No peer with state answered in time. Prefer availability, and start empty.
             if not self.metadata.joined and self.metadata.transfer is None:
                 self.bootstrap()
-                self.recheck_waiting = True
+                self.requests.recheck_waiting = True
         if now_ns >= self.exchange.round_deadline_ns:
             self.begin_round(now_ns)
-        if now_ns >= self.retry_deadline_ns:
-            self.pull_missing_dependencies(now_ns)
+        if now_ns >= self.exchange.retry_deadline_ns:
+            self.exchange.pull_missing_dependencies(now_ns)
 
     @property
     def deadline_ns(self) -> int:  # type: ignore[override]
         """The earliest timer deadline."""
         return min(
             self.exchange.round_deadline_ns,
-            self.retry_deadline_ns,
+            self.exchange.retry_deadline_ns,
             self.incoming.deadline_ns,
             self.bootstrap_deadline_ns,
         )
@@ -152,10 +127,11 @@ class GossipCore(RegisterCore):
         effects.
         """
         self.now_ns = now_ns
-        if self.recheck_waiting:
-            self.execute_waiting(now_ns)
-        published = self.publish(now_ns) if self.deltas else None
+        if self.requests.recheck_waiting:
+            self.requests.execute_waiting(now_ns)
+        published = self.broadcast.publish(now_ns) if self.broadcast.deltas else None
         if published is not None:
+            self.metadata_dirty = True
             self.stability.adopt_delivered_reports()
         if self.states.collectable and (
             collected := self.stability.collect_tombstones(self.options.collect_keys)
@@ -163,7 +139,7 @@ class GossipCore(RegisterCore):
             self.report.count("collected", collected)
             self.metadata_dirty = True
         if now_ns >= self.incoming.deadline_ns:
-            self.request_next_chunk(now_ns)
+            self.exchange.request_next_chunk(now_ns)
         for peer, message in self.exchange.messages(now_ns, published):
             self.send(peer, message)
         if self.metadata_dirty:
@@ -177,10 +153,10 @@ class GossipCore(RegisterCore):
     def busy(self) -> bool:
         """Whether this replica has buffered writes, messages or other work, and so needs its turn ended."""
         return bool(
-            self.deltas
+            self.broadcast.deltas
             or self.disk.dirty
             or self.metadata_dirty
-            or (self.recheck_waiting and self.waiting_for_session)
+            or (self.requests.recheck_waiting and self.requests.waiting_for_session)
             or self.states.collectable
             or self.now_ns >= self.incoming.deadline_ns
             or any(
@@ -195,8 +171,7 @@ class GossipCore(RegisterCore):
         waited for them.
         """
         self.now_ns = now_ns
-        for request, reply, seen in self.pending_acks.persisted(writes):
-            self.reply(request, self.pending_acks.build_reply(reply, seen))
+        self.requests.persisted(writes)
 
     # -- peers
 
@@ -238,7 +213,8 @@ class GossipCore(RegisterCore):
             if self.disk.cells.full:
                 peer.send_pull = True  # This turn's storage budget is spent; pull the rest afterwards.
                 break
-            self.on_batch(now_ns, peer.node, batch)
+            if self.broadcast.on_batch(now_ns, peer.node, batch):
+                self.after_delivery(now_ns)
         if message.part is not None:
             self.on_chunk(now_ns, peer, message.part)
         peer.reported_vector = dict(message.vector)
@@ -252,6 +228,17 @@ class GossipCore(RegisterCore):
             self.on_fell_behind(now_ns, peer)
         if message.batches or peer.reported_vector != self.vector:
             self.exchange.expedite_round(now_ns)
+
+    def after_delivery(self, now_ns: int) -> None:
+        """Resume all that waits for the version vector: buffered batches, sessions, a state transfer and
+        stability.
+        """
+        self.broadcast.deliver_buffered(now_ns)
+        self.metadata_dirty = True
+        self.requests.recheck_waiting = True
+        if self.incoming.complete():
+            self.finish_transfer()
+        self.stability.adopt_delivered_reports()
 
     def peer_lost(self, now_ns: int, peer: NodeId) -> None:
         """Stop pushing writes to a disconnected peer until a message arrives from it."""
@@ -303,15 +290,8 @@ class GossipCore(RegisterCore):
         self.context.note("gossip.start_over", epoch=epoch)
         seen = max((peer.reported_vector.get(metadata.origin, 0) for peer in peers), default=0)
         metadata.discarded += max(self.vector.get(metadata.origin, 0) - seen, 0)
-        for request in self.pending_acks.unanswered:
-            self.reply(
-                request, Unknown("this node was removed from the keyspace and is resetting its replica")
-            )
-        self.pending_acks.unanswered.clear()
-        self.deltas, self.deltas_bytes = {}, 0
-        self.logs.forget_all()
-        self.vector.clear()
-        self.vector_at_last_publish = {}
+        self.requests.fail_unanswered("this node was removed from the keyspace and is resetting its replica")
+        self.broadcast.reset()
         metadata.stable = {}
         metadata.joined = metadata.counter = 0
         # The old origin's counters may collide with writes that peers never saw, so use a fresh ID. Its low
@@ -361,274 +341,17 @@ class GossipCore(RegisterCore):
         """Highest view epoch whose members are known to have all the data."""
         return self.membership.settled()
 
-    # -- causal delivery: a batch is applied only after all its dependencies
-
-    def on_batch(self, now_ns: int, sender: NodeId, batch: Batch) -> None:
-        """Deliver a received batch, buffer it if its dependencies are missing, or drop it if it is invalid or
-        old.
-        """
-        if batch.last <= self.vector.get(batch.origin, 0):
-            self.report.count("duplicates")
-        elif reason := self.batch_error(batch):
-            self.report.drop(sender, batch, reason)
-        elif not self.may_deliver(batch):
-            self.retry_deadline_ns = min(self.retry_deadline_ns, now_ns + self.options.retry_ns)
-            if not self.buffer.add(batch):
-                self.report.count("overflows")
-        elif self.deliver(now_ns, sender, batch):
-            self.deliver_buffered(now_ns)
-
-    def batch_error(self, batch: Batch) -> str:
-        """Return why a correct replica cannot have sent `batch`, or "" if it is valid."""
-        if (
-            batch.origin < 1
-            or not 0 < batch.last - batch.previous <= self.options.max_unanswered
-            or not batch.deltas
-            or len(dict(batch.deltas)) != len(batch.deltas)
-        ):
-            return "malformed batch"
-        if batch.origin == self.metadata.origin:
-            return "writes of ours that we never made"
-        if batch.previous < self.vector.get(batch.origin, 0):
-            return "batch that does not fit those before it"
-        return ""
-
-    def may_deliver(self, batch: Batch) -> bool:
-        """Return True if the batch's causal dependencies are applied and no state transfer awaits chunks."""
-        return (
-            not self.incoming.receiving
-            and self.is_next_from_origin(batch)
-            and self.dependencies_delivered(batch)
-        )
-
-    def is_next_from_origin(self, batch: Batch) -> bool:
-        """Return True if `batch` directly follows the last batch delivered from the same origin replica.
-
-        This is the causal delta-merging condition of delta-state CRDTs.
-        """
-        return self.vector.get(batch.origin, 0) == batch.previous
-
-    def dependencies_delivered(self, batch: Batch) -> bool:
-        """Return True if the batch's dependencies on other origins have been delivered (COPS)."""
-        return dominates(self.vector, batch.after)
-
-    def deliver(self, now_ns: int, sender: NodeId, batch: Batch) -> bool:
-        """Apply a batch atomically. Return False, applying nothing, if any delta is invalid."""
-        states = self.states
-        seen = {**self.vector, batch.origin: batch.last}
-        after: list[tuple[bytes, bytes]] = []
-        try:
-            for key, delta in batch.deltas:
-                self.semantics.check_seen(delta, seen)
-                after.append((key, states.merge(states.get(key), delta)))
-        except ValueError:
-            self.report.drop(sender, batch, "illegible delta")
-            return False
-        for key, state in after:
-            states.store(key, state)
-        rival = self.buffer.batch_after(batch.origin, batch.previous)
-        if rival is not None:
-            self.buffer.remove(rival)  # A different batch for the same counters can never be delivered now.
-        self.clock.observe(batch.stamp)
-        self.log_batch(now_ns, batch)
-        return True
-
-    def deliver_buffered(self, now_ns: int) -> None:
-        """Deliver buffered batches until no more are deliverable."""
-        buffer = self.buffer
-        progress = buffer.count > 0
-        while progress:
-            progress = False
-            for origin in sorted(buffer.by_origin):
-                while (batch := buffer.batch_after(origin, self.vector.get(origin, 0))) and self.may_deliver(
-                    batch
-                ):
-                    if self.disk.cells.full:
-                        # This turn's storage budget is spent. No deliverable batch may stay buffered, so drop
-                        # them all and let anti-entropy fetch them again.
-                        buffer.clear()
-                        break
-                    buffer.remove(batch)
-                    if not self.deliver(now_ns, origin, batch):
-                        break
-                    progress = True
-        self.recheck_waiting = True
-        if self.incoming.complete():
-            self.finish_transfer()
-        self.stability.adopt_delivered_reports()
-
-    def log_batch(self, now_ns: int, batch: Batch) -> None:
-        """Append an applied batch to its origin's delta log, and advance the version vector."""
-        # A peer that is receiving the full state will need every delta since its transfer began.
-        room = 4 if now_ns < self.exchange.sending_state_until_ns else 1
-        self.logs.append(now_ns, batch, room * self.options.max_log_bytes)
-        self.metadata_dirty = True
-
-    # -- client operations, served without contacting peers
+    # -- clients
 
     def execute(self, now_ns: int, request: RequestId, operation: KeyOperation) -> None:
         """Execute a client operation, or queue it until this replica has caught up with its session token."""
         self.now_ns = now_ns
-        seen = decode_token(operation.token)
-        if seen is None:
-            detail = "the session token cannot be read: start a new session"
-            self.reply(request, Refused(REASON_INVALID, detail))
-        elif refused := self.validate(operation):
-            self.reply(request, refused)
-        elif self.can_execute(operation, seen):
-            self.execute_now(now_ns, request, operation, seen)
-        elif len(self.waiting_for_session) >= self.options.max_waiting:
-            detail = (
-                f"{len(self.waiting_for_session)} requests are waiting for this replica to catch up "
-                "with their sessions"
-            )
-            self.reply(request, Refused(REASON_OVERLOADED, detail))
-        else:
-            self.waiting_for_session[request] = (operation, seen)
-
-    def validate(self, operation: KeyOperation) -> Refused | None:
-        """Return the rejection for an operation that is invalid or cannot be admitted here, or None."""
-        view = self.metadata.view
-        if operation.level not in LEVELS:
-            known = (
-                f"gossip does not support the consistency level {operation.level!r}; supported levels: "
-                f"{', '.join(LEVELS)}"
-            )
-            strong = operation.level in (LINEARIZABLE, SEQUENTIAL)
-            return Refused(
-                REASON_INVALID, LEVEL_TOO_STRONG_MESSAGE.format(level=operation.level) if strong else known
-            )
-        if operation.read_quorum > 1 or operation.write_quorum > 1:
-            return Refused(REASON_INVALID, "gossip does not use quorums; use a quorum keyspace to set them")
-        if view.epoch and self.node not in view.nodes:
-            other = view.nodes[0] if view.nodes else 0
-            return Refused(REASON_STOPPED, f"node {self.node} does not serve this keyspace", other)
-        if len(self.pending_acks.unanswered) >= self.options.max_unanswered or (
-            operation.writes and self.deltas_bytes >= self.options.max_batch_bytes
-        ):
-            return Refused(REASON_OVERLOADED, "too many writes are waiting for the disk")
-        return None
-
-    def can_execute(self, operation: KeyOperation, seen: Counts) -> bool:
-        """Return True if the replica is serving and has all writes in the session's version vector `seen`.
-
-        Eventual reads can always execute.
-        """
-        if operation.level == EVENTUAL and not operation.writes:
-            return True
-        return self.membership.ready and self.session_covered(seen)
-
-    def session_covered(self, seen: Counts) -> bool:
-        """Return True if the writes in a session token have been delivered here, or are lost for good."""
-        if dominates(self.vector, seen):
-            return True
-        # Once the view has settled, writes that only removed nodes had will never arrive.
-        everyone = self.metadata.view.everyone()
-        lacking = [origin for origin, count in seen.items() if self.vector.get(origin, 0) < count]
-        gone = all(origin & NODE_MASK not in everyone for origin in lacking)
-        return gone and self.settled == self.metadata.view.epoch
-
-    def execute_waiting(self, now_ns: int) -> None:
-        """Execute or reject the waiting operations that are no longer blocked, in order of arrival."""
-        self.recheck_waiting = False
-        for request, (operation, seen) in list(self.waiting_for_session.items()):
-            if self.disk.cells.full:
-                self.recheck_waiting = True  # Continue in the next turn.
-                return
-            refused = self.validate(operation)
-            if refused is not None or self.can_execute(operation, seen):
-                del self.waiting_for_session[request]
-                if refused is not None:
-                    self.reply(request, refused)
-                else:
-                    self.execute_now(now_ns, request, operation, seen)
-
-    def execute_now(self, now_ns: int, request: RequestId, operation: KeyOperation, seen: Counts) -> None:
-        """Apply an operation to the local state, and reply once the data behind the reply is durable."""
-        metadata, key = self.metadata, operation.key
-        state = self.states.get(key)
-        now_ms = max(self.context.wall_ms(), 0)
-        if not operation.writes:
-            reply = self.semantics.read(operation.payload, state, now_ms)
-        else:
-            delta, reply = self.semantics.mutate(
-                operation.payload, state, metadata.origin, metadata.counter + 1, self.clock.next(), now_ms
-            )
-            if delta is not None:
-                self.write(now_ns, key, state, delta)
-                self.reply_when_durable(self.pending_acks.open_turn, request, reply, seen, writes=True)
-                return
-        self.reply_when_durable(self.pending_acks.read_barrier(key), request, reply, seen, writes=False)
-
-    def reply_when_durable(
-        self, turn: UnsyncedTurn | None, request: RequestId, reply: bytes, seen: Counts, *, writes: bool
-    ) -> None:
-        """Send a client's reply once the writes of `turn` are durable, or immediately if `turn` is None."""
-        if turn is None:
-            self.reply(request, self.pending_acks.build_reply(reply, seen))
-        else:
-            self.pending_acks.hold_reply(turn, request, reply, seen, writes=writes)
-
-    def write(self, now_ns: int, key: bytes, state: bytes | None, delta: bytes) -> None:
-        """Apply a local delta, and queue it for publication at the end of the turn."""
-        self.metadata.counter += 1
-        self.metadata_dirty = True
-        self.states.store(key, self.semantics.join(state, delta))
-        before = self.deltas.get(key)
-        self.deltas[key] = delta if before is None else self.semantics.join(before, delta)
-        self.deltas_bytes += len(key) + len(delta)
-        self.exchange.expedite_round(now_ns)
+        self.requests.execute(now_ns, request, operation)
 
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
-        """Time out a request.
-
-        It is refused if it is known to have written nothing. Otherwise its outcome is unknown.
-        """
+        """Time out a request, and return its outcome."""
         self.now_ns = now_ns
-        if self.waiting_for_session.pop(request, None) is not None:
-            if self.membership.ready:
-                why = (
-                    "this replica has not caught up with the session (the session's previous node has the "
-                    "data)"
-                )
-                return Refused(REASON_BUSY, why)
-            return Refused(REASON_BUSY, "this replica is resynchronizing")
-        writes = self.pending_acks.unanswered.pop(request, None)
-        if writes is None:
-            return Unknown("the reply is still pending")
-        if writes:
-            return Unknown("the write was applied locally but is not durable yet")
-        return Refused(REASON_BUSY, "the requested data is not durable yet")
-
-    def publish(self, now_ns: int) -> Batch:
-        """Combine this turn's writes into one batch, append it to the delta log, and return it for
-        sending.
-        """
-        metadata = self.metadata
-        batch = Batch(
-            metadata.origin,
-            self.vector.get(metadata.origin, 0),
-            metadata.counter,
-            self.clock.time.pack(),
-            self.dependencies(),
-            list(self.deltas.items()),
-        )
-        self.deltas = {}
-        self.deltas_bytes = 0
-        self.log_batch(now_ns, batch)
-        self.vector_at_last_publish = dict(self.vector)
-        return batch
-
-    def dependencies(self) -> list[tuple[int, int]]:
-        """Return the causal dependencies of the next local batch: the entries of our version vector, for
-        other origins, that grew since our previous batch.
-        """
-        before, own = self.vector_at_last_publish, self.metadata.origin
-        return [
-            (origin, count)
-            for origin, count in sorted(self.vector.items())
-            if origin != own and count > before.get(origin, 0)
-        ]
+        return self.requests.abandon(request)
 
     # -- anti-entropy
 
@@ -641,14 +364,6 @@ class GossipCore(RegisterCore):
         if self.is_transfer_stuck():
             self.reset_replica(now_ns)
         self.exchange.pull_from_some(now_ns)
-
-    def pull_missing_dependencies(self, now_ns: int) -> None:
-        """Schedule a pull from one peer if buffered batches are still missing their dependencies."""
-        self.retry_deadline_ns = NEVER
-        peers = self.membership.peers
-        if self.buffer.count and peers and not self.incoming.receiving:
-            self.random.shuffled(self.membership.peers_ahead() or list(peers.values()))[0].send_pull = True
-            self.retry_deadline_ns = now_ns + self.options.round_ns
 
     def send(self, peer: NodeId, message: Gossip) -> None:
         """Send a message once the version vector that it reports is durable."""
@@ -675,17 +390,6 @@ class GossipCore(RegisterCore):
         self.report.count("transfers")
         self.incoming.begin(now_ns, wipe=wipe)
         self.metadata_dirty = True
-
-    def request_next_chunk(self, now_ns: int) -> None:
-        """Schedule a request for the next chunk of the full state, from a different peer if possible."""
-        sources = self.membership.state_transfer_sources(self.incoming.source)
-        if sources:
-            source = self.random.pick(sources)
-            source.send_status = True
-            self.incoming.expect_chunk_from(now_ns, source.node)
-        else:
-            self.incoming.expect_chunk_from(now_ns, 0)
-            self.exchange.pull_from_all(now_ns)
 
     def on_chunk(self, now_ns: int, peer: Peer, part: Part) -> None:
         """Apply a chunk of the full state if it is the expected one, and request the next."""
@@ -714,7 +418,7 @@ class GossipCore(RegisterCore):
         self.logs.skip_to_vector()
         self.buffer.purge(self.vector)
         self.incoming.deadline_ns = NEVER
-        self.deliver_buffered(now_ns)
+        self.after_delivery(now_ns)
         self.exchange.pull_from_all(now_ns)
 
     def finish_transfer(self) -> None:
@@ -725,7 +429,7 @@ class GossipCore(RegisterCore):
         self.pending_acks.transfer_turn = self.pending_acks.open_turn.number
         if not metadata.joined:
             metadata.joined = max(metadata.view.epoch, metadata.admitted.get(self.node, 0))
-        self.vector_at_last_publish = {}
+        self.broadcast.vector_at_last_publish = {}
         self.metadata_dirty = True
 
     def is_transfer_stuck(self) -> bool:
@@ -773,7 +477,7 @@ class GossipCore(RegisterCore):
             "buffered_deltas": self.buffer.count,
             "buffered_bytes": self.buffer.size_bytes,
             "tombstones": len(self.states.tombstones),
-            "waiting": len(self.waiting_for_session),
+            "waiting": len(self.requests.waiting_for_session),
             "discarded": metadata.discarded,
             "peers": {str(peer.node): self.lag_of(peer) for peer in peers},
             "holding_up": [
@@ -799,23 +503,11 @@ class GossipCore(RegisterCore):
     def flaw(self) -> str:
         """Describe a violated invariant of this replica or its components, or return "" if all hold."""
         metadata = self.metadata
-        published = self.vector.get(metadata.origin, 0)
-        if published > metadata.counter or (
-            metadata.joined and not self.deltas and published != metadata.counter
-        ):
-            return f"dots up to {metadata.counter} were given out, and {published} is published"
         if metadata.joined and not dominates(self.vector, metadata.stable):
             return f"stable {metadata.stable} is not covered by what was delivered, {self.vector}"
         if self.incoming.complete():
             return "the transfer is complete, and it does not serve"
-        if len(self.waiting_for_session) > self.options.max_waiting:
-            return f"{len(self.waiting_for_session)} operations wait"
-        for batch in self.buffer.all_batches():
-            if batch.previous < self.vector.get(batch.origin, 0) or self.may_deliver(batch):
-                return f"the batch of {batch.origin} after {batch.previous} should not wait any more"
-        return (
-            self.membership.find_violation()
-            or self.logs.find_violation()
-            or self.buffer.find_violation()
-            or self.pending_acks.find_violation()
-        )
+        if len(self.requests.waiting_for_session) > self.options.max_waiting:
+            return f"{len(self.requests.waiting_for_session)} operations wait"
+        parts = (self.membership, self.broadcast, self.pending_acks)
+        return next((flaw for part in parts if (flaw := part.find_violation())), "")

@@ -41,7 +41,8 @@ class Exchange:
         self.buffer = buffer
         self.incoming = incoming
         """The receiving side of a full state transfer."""
-        self.round_deadline_ns = NEVER
+        self.round_deadline_ns = self.retry_deadline_ns = NEVER
+        """When the next round begins, and when to pull the missing dependencies of buffered batches."""
         self.sending_state_until_ns = 0
         """Until this time a peer may be receiving our full state, so the delta logs may grow larger."""
         self.advertised_vector: list[tuple[int, int]] = []
@@ -68,6 +69,25 @@ class Exchange:
         for peer in [*ahead, *self.random.shuffled(others)][: self.options.fanout]:
             peer.send_pull = True
         self.schedule_round(now_ns)
+
+    def pull_missing_dependencies(self, now_ns: int) -> None:
+        """Schedule a pull from one peer if buffered batches are still missing their dependencies."""
+        self.retry_deadline_ns = NEVER
+        peers = self.membership.peers
+        if self.buffer.count and peers and not self.incoming.receiving:
+            self.random.shuffled(self.membership.peers_ahead() or list(peers.values()))[0].send_pull = True
+            self.retry_deadline_ns = now_ns + self.options.round_ns
+
+    def request_next_chunk(self, now_ns: int) -> None:
+        """Schedule a request for the next chunk of the full state, from a different peer if possible."""
+        sources = self.membership.state_transfer_sources(self.incoming.source)
+        if sources:
+            source = self.random.pick(sources)
+            source.send_status = True
+            self.incoming.expect_chunk_from(now_ns, source.node)
+        else:
+            self.incoming.expect_chunk_from(now_ns, 0)
+            self.pull_from_all(now_ns)
 
     def schedule_round(self, now_ns: int) -> None:
         """Schedule the next round, less often when idle, and with jitter to desynchronize the nodes."""

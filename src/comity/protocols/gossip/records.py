@@ -11,6 +11,9 @@ BOOKKEEPING_KEY = b"m"
 """The storage key of the `Bookkeeping` record."""
 DELTA_KEY_PREFIX = b"d"
 """The prefix of the storage keys of logged batches."""
+NODE_BITS = 24
+"""The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
+NODE_MASK = (1 << NODE_BITS) - 1
 
 
 class Transfer(msgspec.Struct, array_like=True):

@@ -44,7 +44,6 @@ from comity.replica import (
     EVENTUAL,
     LINEARIZABLE,
     REASON_BUSY,
-    REASON_INVALID,
     REASON_NOT_LEADER,
     REASON_OVERLOADED,
     SEQUENTIAL,
@@ -61,7 +60,7 @@ from comity.replica import (
     Unknown,
     View,
 )
-from comity.replica.registers import Handler, RegisterCore
+from comity.replica.registers import Handler, RegisterCore, unsupported_level
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """The supported consistency levels. Sequential and causal requests are served as linearizable."""
@@ -244,14 +243,7 @@ class PaxosCore(RegisterCore):
             return self.not_a_replica()
         if self.quorums.wiping_epoch:
             return Refused(REASON_BUSY, "this replica is still joining the keyspace")
-        if operation.level not in LEVELS:
-            known = ", ".join(LEVELS)
-            return Refused(
-                REASON_INVALID,
-                f"paxos does not support the consistency level {operation.level!r}; supported levels: "
-                f"{known}",
-            )
-        return None
+        return None if operation.level in LEVELS else unsupported_level("paxos", operation.level, LEVELS)
 
     def not_a_replica(self) -> Refused:
         """Return a rejection that redirects the client to the nodes that have a replica."""

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, ClassVar
 
 from comity.replica.core import CoreContext
-from comity.replica.effects import Effects, NodeId, Outcome, Reply, RequestId
+from comity.replica.effects import REASON_INVALID, Effects, NodeId, Outcome, Refused, Reply, RequestId
 from comity.replica.keyed import Cells, KeyedCore
 from comity.replica.registers.durability import DurabilityTracker
 from comity.replica.registers.future_view import FutureViewBuffer
@@ -15,6 +15,12 @@ from comity.replica.report import Report
 
 Handler = Callable[[int, NodeId, Any], None]
 """A message handler, called with (now_ns, sender, message)."""
+
+
+def unsupported_level(protocol: str, level: str, levels: tuple[str, ...]) -> Refused:
+    """Return the rejection of a consistency level that is not one of the protocol's `levels`."""
+    detail = f"{protocol} does not support the consistency level {level!r}"
+    return Refused(REASON_INVALID, f"{detail}; supported levels: {', '.join(levels)}")
 
 
 class RegisterCore(KeyedCore):

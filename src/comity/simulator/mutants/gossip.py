@@ -6,9 +6,11 @@ from collections.abc import Iterable
 from functools import partial
 
 from comity.protocols.gossip import GossipCore
+from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.membership import Membership
 from comity.protocols.gossip.messages import Batch, Gossip
 from comity.protocols.gossip.pending_acks import UnsyncedTurn
+from comity.protocols.gossip.requests import ClientRequests
 from comity.protocols.gossip.stability import Stability
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
@@ -29,16 +31,16 @@ mutant = partial(
 )
 """Builds a `Mutant` with this protocol's defaults."""
 
-_original_reply_when_durable = GossipCore.reply_when_durable
+_original_reply_when_durable = ClientRequests.reply_when_durable
 
 
-def follows_with_gaps(self: GossipCore, batch: Batch) -> bool:
+def follows_with_gaps(self: CausalBroadcast, batch: Batch) -> bool:
     """Accept any later batch from the same originating replica, not just the next one."""
     return batch.previous >= self.vector.get(batch.origin, 0)
 
 
 def answer_at_once(
-    self: GossipCore,
+    self: ClientRequests,
     turn: UnsyncedTurn | None,
     request: RequestId,
     reply: bytes,
@@ -52,7 +54,7 @@ def answer_at_once(
 
 
 def answer_reads_at_once(
-    self: GossipCore,
+    self: ClientRequests,
     turn: UnsyncedTurn | None,
     request: RequestId,
     reply: bytes,
@@ -125,13 +127,13 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-effects-first",
         wrong="a replica applies a batch before its dependencies",
         rule="an effect is applied after its causes (COPS, 4)",
-        replacements=((GossipCore, "dependencies_delivered", always(True)),),
+        replacements=((CausalBroadcast, "dependencies_delivered", always(True)),),
     ),
     causality_mutant(
         name="gossip-tells-no-dependencies",
         wrong="a write is sent without its dependencies",
         rule="a write carries its nearest dependencies (COPS, 4)",
-        replacements=((GossipCore, "dependencies", lambda core: []),),
+        replacements=((CausalBroadcast, "dependencies", lambda broadcast: []),),
     ),
     mutant(
         name="gossip-returns-as-it-was",
@@ -167,7 +169,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-skips-lost-deltas",
         wrong="a replica applies a batch although an earlier one is missing",
         rule="the causal delta-merging condition (Almeida 2018)",
-        replacements=((GossipCore, "is_next_from_origin", follows_with_gaps),),
+        replacements=((CausalBroadcast, "is_next_from_origin", follows_with_gaps),),
         plan=indirect_delivery,
     ),
     mutant(
@@ -181,14 +183,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-answers-before-fsync",
         wrong="a write is acknowledged before it is durable",
         rule="no acknowledged write is lost in a crash",
-        replacements=((GossipCore, "reply_when_durable", answer_at_once),),
+        replacements=((ClientRequests, "reply_when_durable", answer_at_once),),
         plan=lossy_with_crashes,
     ),
     mutant(
         name="gossip-reads-before-fsync",
         wrong="a read returns data that is not yet durable",
         rule="monotonic reads (Terry 1994)",
-        replacements=((GossipCore, "reply_when_durable", answer_reads_at_once),),
+        replacements=((ClientRequests, "reply_when_durable", answer_reads_at_once),),
         plan=lossy_with_crashes,
     ),
     mutant(
@@ -202,7 +204,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="gossip-ignores-tokens",
         wrong="a replica serves a session that has seen newer data",
         rule="the session guarantees (Terry 1994)",
-        replacements=((GossipCore, "session_covered", always(True)),),
+        replacements=((ClientRequests, "session_covered", always(True)),),
         plan=indirect_delivery,
     ),
     mutant(

@@ -351,7 +351,7 @@ class FaultRun:
                 not core.membership.ready
                 or core.states.tombstones
                 or core.buffer.count
-                or core.waiting_for_session
+                or core.requests.waiting_for_session
             ):
                 raise Violation(f"node {number} is not done: {dict(core.status())}")
             if core.settled != self.cluster.latest.epoch:
