@@ -45,7 +45,7 @@ class SignedCommands(Commands):
     def _signed(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.SIGNED keyspace request: verify a client's signed request and submit it."""
         log, request = self._find_replica(args[1]), decode_or_none(REQUEST, args[2])
-        if request is None or request.kind != ORDER or not is_allowed(log.core.charter, request):
+        if request is None or request.kind != ORDER or not is_allowed(log.core.roster.charter, request):
             return INVALID_SIGNATURE_REPLY
         if rejection := self.admission.rejection(log, write=False):
             return rejection
@@ -66,12 +66,12 @@ class SignedCommands(Commands):
         core = log.core
         is_pending = any(each.kind == AMENDMENT for each in core.mempool.queues.get(core.node, {}).values())
         if len(args) == 3 and not is_pending:
-            following = amended(core.charter, args[2])
-            if not core.can_read(following):
+            following = amended(core.roster.charter, args[2])
+            if not core.roster.can_read(following):
                 return resp.error(f"ERR this node cannot read format {following.format}: upgrade it")
-            if following is core.charter:
+            if following is core.roster.charter:
                 return resp.error(
-                    f"ERR the amendment must be charter version {core.charter.version + 1}, signed "
+                    f"ERR the amendment must be charter version {core.roster.charter.version + 1}, signed "
                     "by the operator"
                 )
             core.submit_signed(AMENDMENT, args[2])

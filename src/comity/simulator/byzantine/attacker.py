@@ -66,7 +66,7 @@ class ProtocolAttacker(FaultyNode):
         self.secrets, self.signatures_from_other_keyspace = secrets, elsewhere
         self.log = log = host.byzantine_replicas[0]
         """This node's replica of the Byzantine keyspace."""
-        self.core = log.core
+        self.core, self.roster = log.core, log.core.roster
         self.has_gone_silent = False
         self._locks: tuple[int, dict[NodeId, bytes]] = (0, {})
         """(height, the block that each honest peer last precommitted at that height)."""
@@ -85,7 +85,7 @@ class ProtocolAttacker(FaultyNode):
 
     def _signed(self, vote: Vote) -> Vote:
         secret = self.secrets.get(vote.node, self.core.context.secret)
-        return replace(vote, signature=signatures.sign(secret, vote.digest(self.core.charter.vote_scope)))
+        return replace(vote, signature=signatures.sign(secret, vote.digest(self.roster.charter.vote_scope)))
 
     def _colluding_votes(self, like: Vote) -> list[Vote]:
         """Return the vote `like`, signed by each colluding node."""
@@ -96,7 +96,7 @@ class ProtocolAttacker(FaultyNode):
         return Proposal(self._signed(replace(like, step=PREVOTE, block=digest_of(data))), data)
 
     def _empty_block(self, stamp_ms: int) -> Block:
-        return messages.new_block(stamp_ms, [], self.core.charter.format)
+        return messages.new_block(stamp_ms, [], self.roster.charter.format)
 
     # -- outgoing messages
 
@@ -154,15 +154,16 @@ class ProtocolAttacker(FaultyNode):
         """Forge a FLUSHALL in a client's name and in this node's, and a self-signed charter amendment."""
         core, secret, wipe = self.core, self.core.context.secret, [[b"FLUSHALL"]]
         batch = encode_proposal(0, [encode_batch(core.node, height, 1, 0, 2, wipe)])
-        seized = replace(core.charter, version=core.charter.version + 1, clients={}).signed(secret)
+        charter = self.roster.charter
+        seized = replace(charter, version=charter.version + 1, clients={}).signed(secret)
         order = encode(SignedRequest(height, height - 1, 2, wipe))
         requests = [
-            *[Request(messages.ORDER, 0, key, b"", order) for key in core.charter.clients.values()][:1],
-            Request(messages.BATCHES, core.node, core.public_key, b"", batch),
-            Request(messages.AMENDMENT, core.node, core.public_key, b"", msgspec.json.encode(seized)),
+            *[Request(messages.ORDER, 0, key, b"", order) for key in charter.clients.values()][:1],
+            Request(messages.BATCHES, core.node, self.roster.public_key, b"", batch),
+            Request(messages.AMENDMENT, core.node, self.roster.public_key, b"", msgspec.json.encode(seized)),
         ]
         return [
-            replace(each, signature=signatures.sign(secret, each.digest(core.keyspace_id)))
+            replace(each, signature=signatures.sign(secret, each.digest(self.roster.keyspace_id)))
             for each in requests
         ]
 
@@ -182,7 +183,7 @@ class ProtocolAttacker(FaultyNode):
             )
         ]
         forged += [replace(ledger.decisions[-1].certificate, height=vote.height)] if ledger.decisions else []
-        if (valid := self.core.height.latest_prevote_certificate) is not None:
+        if (valid := self.core.consensus.height.latest_prevote_certificate) is not None:
             forged += [replace(valid, step=PRECOMMIT), replace(valid, round=valid.round + 1)]
         return [self.stream.pick(forged)]
 
@@ -218,7 +219,7 @@ class ProtocolAttacker(FaultyNode):
         following = replace(vote, round=vote.round + 1, node=self.core.node)
         if (
             vote.step == PRECOMMIT
-            and self.core.charter.proposer(vote.height, following.round) == following.node
+            and self.roster.charter.proposer(vote.height, following.round) == following.node
         ):
             said.append(self._proposal(following, self._empty_block(following.round)))
         self.injected_messages += [(peer, self.log.number, encode(each)) for each in said]
@@ -238,7 +239,7 @@ class ProtocolAttacker(FaultyNode):
             return resp.bulk(self._last_signed_reply)
         replies = [b":0\r\n" if reply[:1] == b":" else b"$3\r\nlie\r\n" for reply in testimony.replies or ()]
         wrong = replace(testimony, replies=replies)
-        other = replace(wrong, node=self.stream.pick(list(self.core.charter.replicas)))
+        other = replace(wrong, node=self.stream.pick(list(self.roster.charter.replicas)))
         said = self.stream.pick(([wrong], [wrong], [wrong, wrong, other], []))
         return b"".join([resp.bulk(each.signed(secret)) for each in said]) or resp.bulk(before)
 

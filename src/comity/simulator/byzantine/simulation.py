@@ -91,7 +91,7 @@ class ByzantineSimulation(Simulation):
     def _amend(self, fault: Fault) -> None:
         """Amend the charter as the operator would: add a client, and raise the format to the newest."""
         for node, log in list(self._honest_replicas().items())[:1]:
-            charter, process = log.core.charter, self.cluster.processes[node]
+            charter, process = log.core.roster.charter, self.cluster.processes[node]
             following = replace(
                 charter.in_format(SUPPORTED.newest),
                 version=charter.version + 1,

@@ -11,8 +11,10 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.protocols.byzantine import ByzantineCore, block_store, mempool, messages
 from comity.protocols.byzantine.charter import Charter
 from comity.protocols.byzantine.client import BftClient
+from comity.protocols.byzantine.consensus import Consensus
 from comity.protocols.byzantine.height import Height
 from comity.protocols.byzantine.messages import Vote, has_valid_signature
+from comity.protocols.byzantine.roster import Roster
 from comity.protocols.byzantine.state_transfer import StateTransferClient
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.simulator.mutants.plans import Plan, often, world
@@ -22,7 +24,7 @@ _digest, _enter, _start, _is_valid = (
     Vote.digest,
     Height.enter_round,
     ByzantineCore.start,
-    ByzantineCore.is_valid_block,
+    Consensus.is_valid_block,
 )
 """The original methods, which the mutants wrap."""
 
@@ -49,7 +51,7 @@ def deliver_from_base(self: ByzantineCore, now_ns: int) -> None:
     _start(self, now_ns)
 
 
-def valid_at_any_time(self: ByzantineCore, data: bytes) -> bool:
+def valid_at_any_time(self: Consensus, data: bytes) -> bool:
     """Validate a block without checking its timestamp."""
     block = messages.read_block(data)
     return block is not None and _is_valid(self, messages.encode(replace(block, stamp_ms=0)))
@@ -93,7 +95,7 @@ CHARTER_RULE = "only the operator's signature can change a charter"
 # fmt: off
 MUTANTS = (
     mutant("votes-before-durable", "sends votes before they are durable", VOTE_ONCE_RULE,
-           (ByzantineCore, "broadcast_durable", ByzantineCore.broadcast), "delay", CRASHES),
+           (Roster, "broadcast_durable", Roster.broadcast), "delay", CRASHES),
     mutant("forgets-votes", "ignores its stored votes and lock on restart", VOTE_ONCE_RULE,
            (block_store.BlockStore, "restore_votes_and_locks", always(None)), "delay", CRASHES),
     mutant("counts-twice", "counts duplicate votes from one replica", QUORUM_OVERLAP_RULE,
@@ -104,8 +106,7 @@ MUTANTS = (
            (Height, "enter_round", enter_unlocked), "flatter equivocate", LOSSY),
     mutant("forwards-nothing", "does not forward the prevotes that caused its lock",
            "a message that reaches one honest replica reaches all (Tendermint, section II)",
-           (ByzantineCore, "broadcast_prevote_certificate", always(None)), "flatter equivocate desert",
-           LOSSY),
+           (Consensus, "broadcast_prevote_certificate", always(None)), "flatter equivocate desert", LOSSY),
     mutant("delivers-twice", "delivers decisions again after a restart", "each entry is applied once",
            (ByzantineCore, "start", deliver_from_base), "delay", LONG_CRASHES_PLAN),
     mutant("signs-no-round", "signs votes without their round", SIGNATURE_SCOPE_RULE,
@@ -119,9 +120,9 @@ MUTANTS = (
     mutant("takes-any-request", "votes for requests that no client has signed", VALID_BLOCK_RULE,
            (mempool.Mempool, "is_valid", always(True)), "forge"),
     mutant("takes-any-time", "votes for a block with a future timestamp", VALID_BLOCK_RULE,
-           (ByzantineCore, "is_valid_block", valid_at_any_time), "forge"),
+           (Consensus, "is_valid_block", valid_at_any_time), "forge"),
     mutant("takes-any-format", "votes for a block in a format that the charter does not name", CHARTER_RULE,
-           (ByzantineCore, "has_valid_format", always(True)), "forge"),
+           (Consensus, "has_valid_format", always(True)), "forge"),
     mutant("answers-not-compared", "a client counts replies without comparing them", MATCHING_REPLIES_RULE,
            (BftClient, "count_matching", lambda asking, digest: len(asking.reply_digests)), "answer"),
     mutant("answers-to-anything", "a client counts replies to an earlier request", MATCHING_REPLIES_RULE,

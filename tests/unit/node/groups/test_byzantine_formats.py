@@ -115,7 +115,7 @@ def test_format_stays_and_service_goes_on_while_too_few_replicas_support_it() ->
     assert cluster.order(COMPARE_AND_SET) == SYNTAX_ERROR
     cluster.run(1000)
     assert not any(cluster.log(node).core.mempool for node in cluster.hosts)
-    assert {cluster.log(node).core.charter.version for node in cluster.hosts} == {1}
+    assert {cluster.log(node).core.roster.charter.version for node in cluster.hosts} == {1}
 
 
 def test_honest_replica_votes_only_for_the_format_that_the_operator_signed() -> None:
@@ -127,7 +127,7 @@ def test_honest_replica_votes_only_for_the_format_that_the_operator_signed() -> 
         for key in (OPERATOR, signing_key_of(4))
     )
     barrier = request_of_node_4(BARRIER, b"")
-    assert core.is_valid_block(encode(new_block(0, [signed], NEWEST)))
+    assert core.consensus.is_valid_block(encode(new_block(0, [signed], NEWEST)))
     for block in (
         new_block(0, [forged], NEWEST),
         new_block(0, [barrier], NEWEST),
@@ -135,11 +135,11 @@ def test_honest_replica_votes_only_for_the_format_that_the_operator_signed() -> 
         new_block(1, [signed], NEWEST),
         new_block(0, [signed, barrier], NEWEST),
     ):
-        assert not core.is_valid_block(encode(block))
+        assert not core.consensus.is_valid_block(encode(block))
     assert read_block(encode((0, [], ORIGINAL_FORMAT))) is None, "earlier releases cannot decode it either"
     raise_format(cluster)
-    assert core.is_valid_block(encode(new_block(1, [barrier], NEWEST)))
-    assert not core.is_valid_block(encode(new_block(1, [barrier], ORIGINAL_FORMAT)))
+    assert core.consensus.is_valid_block(encode(new_block(1, [barrier], NEWEST)))
+    assert not core.consensus.is_valid_block(encode(new_block(1, [barrier], ORIGINAL_FORMAT)))
 
 
 def test_restore_replays_each_block_in_its_own_format() -> None:
@@ -161,7 +161,7 @@ def test_format_cannot_be_lowered() -> None:
         read_charters(write_charters(cluster.versions))
     cluster.log(4).core.submit_signed(AMENDMENT, lowered)
     assert cluster.order("SET vault:a 1", COMPARE_AND_SET) == b"+OK\r\n+OK\r\n"
-    assert {cluster.log(node).core.charter.version for node in cluster.hosts} == {2}
+    assert {cluster.log(node).core.roster.charter.version for node in cluster.hosts} == {2}
 
 
 def test_votes_of_the_old_format_do_not_count_but_still_prove_double_voting() -> None:

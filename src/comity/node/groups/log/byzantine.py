@@ -66,10 +66,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         """Reject commands unless this node is a voting replica. They are not proxied, because a proxy would
         be one more node that clients must trust.
         """
-        if self.core.is_voter:
+        if self.core.roster.is_voter:
             return super().rejection()
-        there = ", ".join(replica.redis for replica in self.core.newest_charter.replicas.values())
-        if not self.core.can_read(self.core.charter):
+        there = ", ".join(replica.redis for replica in self.core.roster.newest_charter.replicas.values())
+        if not self.core.roster.can_read(self.core.roster.charter):
             return resp.error(
                 f"CLUSTERDOWN this node cannot read the format of '{self.name}': nothing was done; upgrade it"
             )
@@ -79,7 +79,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     def write_rejection(self) -> bytes | None:
         """Reject unsigned writes, unless the keyspace's charter allows them on this replica (`open`)."""
-        if self.core.is_voter and self.core.charter.replicas[self.context.node].open:
+        if self.core.roster.is_voter and self.core.roster.charter.replicas[self.context.node].open:
             return None
         return resp.error(
             f"NOPERM keyspace '{self.name}' accepts only signed writes: use "
@@ -117,7 +117,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     @property
     def groups(self) -> Sequence[GroupHandle]:
         """The replica, or nothing if this node does not vote, so that key listings skip the keyspace."""
-        return (self,) if self.core.is_voter else ()
+        return (self,) if self.core.roster.is_voter else ()
 
     # -- the event loop
 
@@ -208,18 +208,19 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     def health(self) -> str:
         """Report an unsupported format, a missing quorum or a state transfer in progress, or return ""."""
-        charter = self.core.charter
-        if not self.core.can_read(charter):
+        charter = self.core.roster.charter
+        if not self.core.roster.can_read(charter):
             return f"has format {charter.format}, which this node cannot read: upgrade the node"
         reached = len(charter.replicas.keys() & {*self.peers.up, self.context.node})
-        if self.core.is_voter and reached < charter.quorum:
+        if self.core.roster.is_voter and reached < charter.quorum:
             return f"needs {charter.quorum} replicas, but only {reached} can be reached"
         return "is installing a snapshot" if self.core.transfer_client.trusted_offer is not None else ""
 
     def check(self) -> None:
         super().check()
         if self.machine.applied <= self.core.block_store.last_height:
-            assert self.machine.context.format <= self.core.charter.format, "no charter names this format"
+            charter = self.core.roster.charter
+            assert self.machine.context.format <= charter.format, "no charter names this format"
 
 
 def decode_block_contents(payload: bytes) -> tuple[int, list[Batch], int, list[Request]]:

@@ -86,7 +86,7 @@ class SignedRequests:
         def work() -> None:
             """Record the digest of each request whose signature is valid."""
             for at, (_, request) in enumerate(taken):
-                digest = request.digest(self.core.keyspace_id)
+                digest = request.digest(self.core.roster.keyspace_id)
                 if signatures.is_signed(request.key, digest, request.signature):
                     genuine[at] = digest
 
@@ -132,7 +132,7 @@ class SignedRequests:
         """Cache and deliver the reply to an applied request, unless its reply is already cached. Return the
         client requests that were answered.
         """
-        digest = request.digest(self.core.keyspace_id)
+        digest = request.digest(self.core.roster.keyspace_id)
         if digest in self.reply_cache:
             return []
         signed_reply = self.reply_cache[digest] = SignedReply(digest, height, replies, self.context.node)
