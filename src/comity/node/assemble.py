@@ -243,7 +243,7 @@ class Components:
         self.coordinator = TxnCoordinator(*stage, control.was_dropped)
         lock_free = LockFreeReads(*stage, self.coordinator)
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
-        self.long_scripts = LongScripts(self.context, self.peers, statuses)
+        self.long_scripts = LongScripts(self.context, statuses)
         self.scripts = runner = ScriptRunner(
             *common,
             self.peers,

@@ -29,14 +29,11 @@ from comity.formats import resp
 from comity.formats.versions import SUPPORTED
 from comity.node.clients.command_info import ADDS, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.clients.manager import ClientManager
-from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.local import LogReplicaBase
-from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import MILLISECOND_NS
-from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
@@ -114,13 +111,9 @@ class Waiter(msgspec.Struct, eq=False):
 
 
 @dataclass(eq=False)
-class BlockedClients:
+class BlockedClients(Commands):
     """The executor of blocking commands, and the table of this node's blocked clients."""
 
-    context: NodeContext
-    clients: ClientManager
-    router: KeyRouter
-    admission: Admission
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """The blocked clients by connection number."""
     writes_in_flight: dict[int, Waiter] = field(default_factory=dict)

@@ -13,16 +13,13 @@ from comity.formats import resp
 from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import ClientRequest, Connection
-from comity.node.clients.manager import ClientManager
 from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.dispatch.additions import adds_data
-from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.internal_requests import are_valid_group_commands, submit
-from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED, REPLICA_BEHIND
 from comity.node.runtime.spans import parse_traceparent
 from comity.replica import LINEARIZABLE
@@ -38,13 +35,9 @@ REPLY_TOO_LARGE = (
 
 
 @dataclass(eq=False)
-class ProxyServer:
+class ProxyServer(Commands):
     """The server side of proxying. Each proxied request runs on an internal connection of its own."""
 
-    context: NodeContext
-    clients: ClientManager
-    router: KeyRouter
-    admission: Admission
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
     buffered_bytes: int = 0

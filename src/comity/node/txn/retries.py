@@ -174,5 +174,5 @@ class Retries:
 
     def start_over(self, txn: Transaction) -> None:
         """Give a script that moves from its replica to fetched keys a new deadline and new attempts."""
-        txn.request.arrived_ns, txn.conflicts = self.context.now_ns, 0
-        txn.is_long = txn.is_caught_up = False
+        txn.request = self.order.open(txn.request.connection, txn.request.info, txn.command).request
+        txn.conflicts, txn.is_long, txn.is_caught_up = 0, False, False

@@ -15,7 +15,6 @@ from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.local import Commands
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.config import MILLISECOND_NS
@@ -23,8 +22,7 @@ from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
 from comity.node.txn.commit.wait_queue import QueuedTxn, TxnWaitQueue
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step
 from comity.replica import NEVER
@@ -49,11 +47,9 @@ ABORT_VOTES = frozenset(
 
 
 @dataclass(eq=False)
-class TxnCoordinator(Commands):
+class TxnCoordinator(Stage):
     """A node's two-phase commit coordinator: queues, batches and commits transactions."""
 
-    order: ReplyOrder
-    retries: Retries
     was_deleted: Callable[[int], bool]
     """Returns True if the group with this number once existed and has been deleted."""
     has_pending_work: bool = False

@@ -14,7 +14,6 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ
-from comity.node.dispatch.local import Commands
 from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
@@ -22,8 +21,7 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD
 from comity.node.txn.commit.clock import ScriptClock
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import ResolvedCommands, Transaction
 from comity.store.commands.transactions import encode_exec
 from comity.store.scripts.effects import Read, encode_effects, with_format_check
@@ -71,11 +69,9 @@ class ConflictSet(msgspec.Struct, eq=False):
 
 
 @dataclass(eq=False)
-class GroupCommitter(Commands):
+class GroupCommitter(Stage):
     """The commit stage of the transactions that have one group."""
 
-    order: ReplyOrder
-    retries: Retries
     node_commands: NestedNodeCommands
     replying_epoch: int = -1
     """The `admission_epoch` of the last turn that answered at least `MIN_REPLIES_SENT_FIRST` requests."""

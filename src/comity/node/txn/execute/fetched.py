@@ -17,7 +17,6 @@ import msgspec
 
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.dispatch.databases import Databases
-from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import read_from_groups
 from comity.node.runtime.errors import OVERLOADED
@@ -27,8 +26,7 @@ from comity.node.txn.lua.databases import NEEDS_CATALOGUE
 from comity.node.txn.lua.long_scripts import LongScript, LongScripts
 from comity.node.txn.participants import cross_shard_rejection, groups_of_flush, groups_of_listing
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import DatabaseKey, Transaction
 from comity.node.txn.validate import read_sets
 from comity.node.txn.validate.lock_free import LockFreeReads
@@ -66,11 +64,9 @@ class Attempt(msgspec.Struct, eq=False):
 
 
 @dataclass(eq=False)
-class FetchedKeysExecutor(Commands):
+class FetchedKeysExecutor(Stage):
     """The execute stage of the transactions that cannot run on one local replica."""
 
-    order: ReplyOrder
-    retries: Retries
     databases: Databases
     node_commands: NestedNodeCommands
     long_scripts: LongScripts

@@ -18,7 +18,6 @@ from comity.formats.versions import WITH_VALIDATED_LISTINGS
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.blocking import BlockedClients
-from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
@@ -31,8 +30,8 @@ from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
 from comity.node.txn.participants import script_rejection
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries, is_starving
+from comity.node.txn.retries import is_starving
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Backlog, Transaction
 from comity.node.txn.validate import read_sets
 from comity.store.scripts.effects import encode_effects
@@ -49,11 +48,9 @@ DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA)
 
 
 @dataclass(eq=False)
-class ReplicaExecutor(Commands):
+class ReplicaExecutor(Stage):
     """The queues of this node's scripts, and of its transactions that contain scripts, by group."""
 
-    order: ReplyOrder
-    retries: Retries
     runner: ScriptRunner
     fetcher: FetchedKeysExecutor
     committer: GroupCommitter

@@ -10,7 +10,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from comity.formats import resp
-from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
@@ -80,7 +79,6 @@ class LongScripts:
     """The scheduler of a node's long scripts. It runs one slice in each turn."""
 
     context: NodeContext
-    peers: Peers
     statuses: ScriptStatuses
     current: LongScript | None = None
     """The script whose slice is being executed."""

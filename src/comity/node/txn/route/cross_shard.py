@@ -11,7 +11,6 @@ from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import ADDS, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.databases import Databases
-from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
@@ -20,8 +19,7 @@ from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Part, Parts
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.participants import cross_shard_rejection
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Backlog, DatabaseKey, Transaction
 from comity.node.txn.validate.lock_free import LockFreeReads
 from comity.store.command_table import keys_of
@@ -37,11 +35,9 @@ ONCE_ACROSS_DATABASES = (
 
 
 @dataclass(eq=False)
-class CrossShardRouter(Commands):
+class CrossShardRouter(Stage):
     """The route stage of the transactions that have several groups."""
 
-    order: ReplyOrder
-    retries: Retries
     databases: Databases
     fetcher: FetchedKeysExecutor
     lock_free: LockFreeReads

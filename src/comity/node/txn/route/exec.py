@@ -26,9 +26,8 @@ from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import group_of_queued, groups_of_keyless_commands, one_group_rejection
 from comity.node.txn.reply.node_commands import NestedNodeCommands, runs_after_commit
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
 from comity.node.txn.route.cross_shard import CrossShardRouter
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import QueuedCommands, ResolvedCommands, Transaction
 from comity.node.txn.validate.read_sets import has_swapped_watches
 from comity.store.command_table import keys_of
@@ -75,13 +74,11 @@ def busy_error(node: Commands, connection: Connection, info: CommandInfo, args: 
 
 
 @dataclass(eq=False)
-class ExecRouter(Commands):
+class ExecRouter(Stage):
     """The route stage of MULTI/EXEC. Its methods return why the attempt fails (see `Retries.fail`), or None
     if they have passed the transaction on.
     """
 
-    order: ReplyOrder
-    retries: Retries
     databases: Databases
     node_commands: NestedNodeCommands
     runner: ScriptRunner

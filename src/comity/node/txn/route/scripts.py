@@ -9,7 +9,6 @@ from functools import partial
 
 from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.clients.connection import REROUTED, ClientRequest
-from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import MOVED
@@ -17,8 +16,7 @@ from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import script_rejection
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.store.compat import replies
 from comity.store.scripts.lua import Program, ScriptError
@@ -28,11 +26,9 @@ MAX_PROXIED_SCRIPTS = 64
 
 
 @dataclass(eq=False)
-class ScriptRouter(Commands):
+class ScriptRouter(Stage):
     """The route stage of scripts and functions."""
 
-    order: ReplyOrder
-    retries: Retries
     runner: ScriptRunner
     speculator: ReplicaExecutor
     fetcher: FetchedKeysExecutor

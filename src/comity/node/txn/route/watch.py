@@ -11,23 +11,19 @@ from comity.formats import resp
 from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.clients.command_info import READ
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import Handler
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import read_from_groups
 from comity.node.runtime.errors import TRANSIENT_PREFIXES
 from comity.node.txn.participants import cross_shard_rejection, one_group_rejection
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import Retries
+from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.store.commands.two_phase import decode_versions_reply, encode_versions
 
 
 @dataclass(eq=False)
-class WatchCommands(Commands):
+class WatchCommands(Stage):
     """The handlers of WATCH and UNWATCH."""
-
-    order: ReplyOrder
-    retries: Retries
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"watch": self._watch, "unwatch": _unwatch}

@@ -13,12 +13,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from comity.node.dispatch.local import Commands
 from comity.node.groups.internal_requests import read_from_groups
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Parts
-from comity.node.txn.reply.order import ReplyOrder
-from comity.node.txn.retries import LOCK_FREE_ATTEMPTS, TRANSIENT_ERRORS, Retries
+from comity.node.txn.retries import LOCK_FREE_ATTEMPTS, TRANSIENT_ERRORS
+from comity.node.txn.stage import Stage
 from comity.store.commands.two_phase import (
     CHANGED,
     decode_versions_reply,
@@ -32,11 +31,9 @@ Versions = dict[int, tuple[Sequence[bytes], bytes]]
 
 
 @dataclass(eq=False)
-class LockFreeReads(Commands):
+class LockFreeReads(Stage):
     """The validate stage of the transactions that read from several groups and write nothing."""
 
-    order: ReplyOrder
-    retries: Retries
     coordinator: TxnCoordinator
 
     def begin(self, plan: CommitPlan, tries: int = LOCK_FREE_ATTEMPTS) -> None:
