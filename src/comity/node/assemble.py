@@ -66,6 +66,7 @@ from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
+from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.local import Handler, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
 from comity.node.dispatch.scatter_gather import ScatterGather
@@ -225,10 +226,8 @@ class Components:
     def _build_executors(self, upcalls: _Upcalls) -> None:
         common = self._common_arguments
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
-        self.databases = Databases(
-            *common, upcalls.create_database, upcalls.refresh_catalogue, self.scatter_gather
-        )
         self.catalogue_lease = CatalogueLease(*common, upcalls.refresh_catalogue, upcalls.local_reply)
+        self.databases = Databases(*common, upcalls.create_database, self.catalogue_lease)
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
@@ -400,6 +399,7 @@ class Components:
             cross_shard=self.cross_shard,
             scatter_gather=self.scatter_gather,
             databases=self.databases,
+            flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather),
         )
         dispatcher = Dispatcher(self.admission, self.router, executors)
         self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher, self.traffic)

@@ -79,7 +79,7 @@ class CatalogueLease(Commands):
             return self._is_alone
         if now_ns >= self._requested_ns + LEASE_NS // 2:
             self._requested_ns = now_ns
-            self._delay(now_ns, partial(self._read, lambda _: None))  # The caller may be running a script.
+            self._delay(now_ns, partial(self.read, lambda _: None))  # The caller may be running a script.
         return self.is_settled
 
     def catch_up(self, done: OnCaughtUp) -> None:
@@ -91,7 +91,7 @@ class CatalogueLease(Commands):
             else:
                 self.after_expiry(self.context.definitions_changed_ns, partial(on_read, error))
 
-        self._read(on_read)
+        self.read(on_read)
 
     def after_expiry(self, since_ns: int, then: Callable[[], None]) -> None:
         """Call `then` once the leases that other nodes had at the time `since_ns` have expired."""
@@ -100,7 +100,8 @@ class CatalogueLease(Commands):
         else:
             self._delay(since_ns + EXPIRY_WAIT_NS, then)
 
-    def _read(self, done: OnCaughtUp) -> None:
+    def read(self, done: OnCaughtUp) -> None:
+        """Catch up with a linearizable read in the metadata group, which also renews the lease."""
         metadata, now_ns = self.router.default, self.context.now_ns
         self._requested_ns = now_ns
         if (rejection := self.admission.rejection_ignoring_scripts(metadata, write=False)) is not None:

@@ -19,6 +19,7 @@ from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Con
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.scatter_gather import ScatterGather, is_splittable
 from comity.node.groups.base import GroupHandle
@@ -63,7 +64,8 @@ class Executors:
     scatter_gather: ScatterGather
     """Splits a command or a pipeline into independent parts, one for each group."""
     databases: Databases
-    """Runs FLUSHALL, FLUSHDB in a database without a log, and the reads of databases that do not exist."""
+    """Runs the reads of databases that do not exist."""
+    flushes: Flushes
 
 
 class Dispatcher:
@@ -126,8 +128,10 @@ class Dispatcher:
                 if connection.proxied_group == NO_GROUP:
                     return self._dequeue_alone(connection, self.executors.local, info)
                 error = MALFORMED_RELAY
-            elif (info.is_flush or info.kind == LOCAL) and databases.executes_flush(connection, info, args):
-                return self._dequeue_alone(connection, databases, info)
+            elif (info.is_flush or info.kind == LOCAL) and self.executors.flushes.executes(
+                connection, info, args
+            ):
+                return self._dequeue_alone(connection, self.executors.flushes, info)
             elif info.may_name_database and names_database(args, connection.database):
                 return self._dequeue_alone(connection, self.executors.cross_shard, info)
             elif not table.exists:

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import OK, Client, started
 
-from comity.node.dispatch import batched_flush
+from comity.node.dispatch import flushes
 
 
 @pytest.mark.parametrize(
     "definition", ["gossip", "quorum PARTITION hash SHARDS 2", "quorum REPLICAS 1", "paxos"]
 )
 def test_flushes_delete_all_keys_of_a_leaderless_database(definition, monkeypatch):
-    monkeypatch.setattr(batched_flush, "BATCH_KEYS", 4)
+    monkeypatch.setattr(flushes, "BATCH_KEYS", 4)
     cluster = started()
     zero = Client(cluster)
     assert zero.pipeline(f"KEYSPACE CREATE :db1 REPLICATION {definition}", "SET job 1") == [OK, OK]

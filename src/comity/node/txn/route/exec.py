@@ -94,12 +94,17 @@ class ExecRouter(Stage):
         """Handle EXEC, or CLIENT ONCE with EXEC."""
         connection, args, index = request.connection, request.commands[0], self.admission.command_index
         if connection.exec_must_catch_up and not connection.multi_failed:
-            self.databases.catch_up_before_exec(request)
+            self.databases.catch_up(request, partial(self._on_caught_up, request))
             return
         txn = self.order.open(connection, index.by_name[b"EXEC"], args)
         reason = client_once_error(index, [*args[:4], b"GET", b"key"]) if len(args) > 1 else None
         if reason := reason or self._close_multi(txn):
             self.retries.fail(txn, reason)
+
+    def _on_caught_up(self, request: ClientRequest) -> None:
+        """Dispatch EXEC again, now that its FLUSHALL or SELECT knows every database."""
+        request.connection.exec_must_catch_up = False
+        self.clients.requeue([request])
 
     def _close_multi(self, txn: Transaction) -> bytes | None:
         """Take the queued commands and the watches from the connection, and route them if they may run."""

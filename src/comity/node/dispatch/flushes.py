@@ -1,4 +1,4 @@
-"""FLUSHDB and FLUSHALL when some of the groups have no log.
+"""FLUSHALL, which first has to know every database, and FLUSHDB when some of the groups have no log.
 
 The keys of such a group are listed and then deleted in batches. A group with a log executes the command
 itself. The flush is not atomic: a key that is written while it runs may remain.
@@ -8,17 +8,84 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
-from comity.node.clients.connection import ClientRequest
+from comity.formats.versions import WITH_LEADERLESS_FLUSHES
+from comity.node.clients.command_info import LOG, CommandInfo
+from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
+from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
+from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import ScatterGather, parse_scan_page
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.requests import error_of
 from comity.node.runtime.errors import MOVED
+from comity.store.compat import replies
+from comity.store.compat.arguments import syntax_error
 
 BATCH_KEYS = 256
+FLUSHALL_UNSUPPORTED = (
+    b"-ERR FLUSHALL with CLIENT ONCE is not supported in keyspace '%b' (%b): nothing was done; send it "
+    b"without CLIENT ONCE\r\n"
+)
+
+
+@dataclass(eq=False)
+class Flushes(Commands):
+    """The executor of the flushes that cannot go straight to their groups."""
+
+    databases: Databases
+    scatter_gather: ScatterGather
+
+    def executes(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether a command is a client's FLUSHALL, or its FLUSHDB in a database that has no log."""
+        if info.name != "flushdb":
+            return self.databases.flushes_all(connection, info, args)
+        table = self.router.tables[connection.database]
+        return (
+            table.exists
+            and connection.proxied_group == NO_GROUP
+            and self.context.format >= WITH_LEADERLESS_FLUSHES
+            and any(map(_lacks_log, table.default_owner.groups))
+        )
+
+    def submit(self, request: ClientRequest) -> None:
+        """Execute a flush."""
+        if request.info.name == "flushdb":
+            request.connection.add_outstanding(LOG, NO_GROUP)
+            self._flush_in_batches(request)
+        else:
+            self.databases.catch_up(request, partial(self._flush_all, request))
+
+    def _flush_all(self, request: ClientRequest) -> None:
+        """Empty every group that FLUSHALL covers. Inside CLIENT ONCE, fail instead if one of them
+        has no log.
+        """
+        for group in self.router.flushed_groups():
+            if _lacks_log(group):
+                if request.info.all_databases:
+                    self._flush_in_batches(request)
+                    return
+                names = group.keyspace_name.encode(), group.protocol.name.encode()
+                self.clients.deliver([request], [FLUSHALL_UNSUPPORTED % names])
+                return
+        request.connection.withdraw_outstanding()  # Submitting counts the command as outstanding again.
+        request.info = self.admission.command_index.by_name[b"FLUSHALL"]
+        self.scatter_gather.submit(request)
+
+    def _flush_in_batches(self, request: ClientRequest) -> None:
+        options = [word.upper() for word in request.commands[0][1:]]
+        if options in ([], [b"ASYNC"], [b"SYNC"]):
+            BatchedFlush(self.scatter_gather, request).flush_next_group()
+        else:
+            self.clients.deliver([request], [replies.error(syntax_error().text)])
+
+
+def _lacks_log(group: GroupHandle) -> bool:
+    """Return whether a group serves keys without a log. A frozen or closed group serves none."""
+    return not (group.has_log or group.frozen or group.closed_reason)
 
 
 class BatchedFlush:
