@@ -21,7 +21,8 @@ from comity.node.dispatch.admission import Admission, account_dequeued_bytes, un
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.removals import only_removes
-from comity.node.dispatch.scatter_gather import ScatterGather, is_splittable
+from comity.node.dispatch.scatter_gather import ScatterGather
+from comity.node.dispatch.sub_requests import is_splittable
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import is_proxied_write
 from comity.node.groups.router import KeyRouter

@@ -18,7 +18,8 @@ from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.local import Commands
-from comity.node.dispatch.scatter_gather import ScatterGather, parse_scan_page
+from comity.node.dispatch.scatter_gather import ScatterGather
+from comity.node.dispatch.sub_requests import parse_scan_page
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.keyed.requests import error_of
 from comity.node.runtime.errors import MOVED

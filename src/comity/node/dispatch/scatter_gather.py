@@ -18,7 +18,6 @@ from functools import partial
 from itertools import islice
 
 import msgspec
-from xxhash import xxh3_64_intdigest
 
 from comity.formats import resp
 from comity.formats.versions import WITH_SHORT_CURSORS
@@ -29,6 +28,7 @@ from comity.node.dispatch.admission import Admission, account_dequeued_bytes, un
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
+from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
 from comity.node.groups.base import GroupGuarantees, GroupHandle
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
@@ -36,18 +36,9 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.replica import LINEARIZABLE
-from comity.store.command import (
-    ALL_SHARDS_TIP,
-    ALL_SUCCEEDED_TIP,
-    MULTI_SHARD_TIP,
-    RANGE_SCAN_TIP,
-    SUM_REPLIES_TIP,
-)
 from comity.store.command_table import keys_of
-from comity.store.commands.ranges import cursor_after, range_options
 from comity.store.compat.cursors import parse_cursor, position_argument
 from comity.store.errors import CommandError
-from comity.store.leaderless.keyed_store import CLIENT
 
 LOOKAHEAD_COMMANDS = 16
 """How many commands at the head of a pipeline are examined. The pipeline is split only if they go to more
@@ -61,31 +52,13 @@ COMBINED_REPLY_TOO_LARGE = (
 )
 RETRY_LATER = b""
 """The placeholder for the reply to a read that will be retried."""
-NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
-
-
-class SubRequest(msgspec.Struct, eq=False):
-    """The part of a command or pipeline that one group executes."""
-
-    group: GroupHandle
-    connection: Connection
-    """The internal connection on which the part's commands are queued."""
-    count: int
-    """The number of commands in this part. A multi-key command becomes one command per key if the group has
-    no log.
-    """
-    positions: list[int]
-    """The positions of this part's keys, or pipelined commands, in the original request. It is empty for a
-    range command or a command without keys.
-    """
-    replies: list[bytes] = []
 
 
 class FanOut(msgspec.Struct, eq=False):
     """A request whose sub-requests are in progress."""
 
     request: ClientRequest
-    merge: Callable[[FanOut, KeyRouter], bytes] | None
+    merge: Merge | None
     """Combines the replies into one. None for a pipeline, in which each command keeps its own reply."""
     parts: list[SubRequest]
     unstarted_parts: deque[SubRequest]
@@ -135,8 +108,7 @@ class ScatterGather(GroupHandle):
         part, no part is started.
         """
         if request.count > 1:
-            parts = self._split_pipeline(request)
-            self._start(FanOut(request, None, parts, deque(parts), len(parts)))
+            self._start(request, None, self._split_pipeline(request))
             return
         connection, info, args = request.connection, request.info, request.commands[0]
         if info.is_range_command:
@@ -153,15 +125,11 @@ class ScatterGather(GroupHandle):
         if rejection := next(filter(None, refusals), None):
             self.clients.answer(connection, rejection, info, args)
             return
-        self._start(
-            FanOut(
-                request, MERGE_FUNCTION_BY_TIPS[frozenset(info.command.tips)], parts, deque(parts), len(parts)
-            )
-        )
+        self._start(request, MERGE_FUNCTION_BY_TIPS[frozenset(info.command.tips)], parts)
 
-    def _start(self, fan_out: FanOut) -> None:
+    def _start(self, request: ClientRequest, merge: Merge | None, parts: list[SubRequest]) -> None:
         """Count the request as outstanding, and start up to `MAX_CONCURRENT_PARTS` of its parts."""
-        request = fan_out.request
+        fan_out = FanOut(request, merge, parts, deque(parts), len(parts))
         request.connection.add_outstanding(request.mode, self.number, request.count)
         for part in fan_out.parts:
             part.connection.on_output = partial(self._on_output, fan_out, part)
@@ -402,147 +370,6 @@ class ScatterGather(GroupHandle):
                 return
             replies = [reply for reply in replies if reply != MOVED]
         error = error_of(replies, writes)
-        self.clients.deliver([request], [error or fan_out.merge(fan_out, self.router)])
-
-
-# -- merge functions
-
-
-def _merge_sum(fan_out: FanOut, router: KeyRouter) -> bytes:
-    return resp.integer(sum([int(reply[1:-2]) for part in fan_out.parts for reply in part.replies]))
-
-
-def _merge_in_key_order(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Merge the replies into one array with an item for each key, in argument order."""
-    found: dict[int, bytes] = {}
-    for part in fan_out.parts:
-        items = [item for reply in part.replies for item in _array_items(reply)]
-        found.update(zip(part.positions, items, strict=True))
-    return resp.array([found[position] for position in range(len(found))])
-
-
-def _merge_first(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Return the reply of the first part, which stands for all of them when none has failed."""
-    return fan_out.parts[0].replies[0]
-
-
-def _merge_any(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Return one of the non-null replies, chosen pseudorandomly, or null if there is none."""
-    found = [part.replies[0] for part in fan_out.parts if part.replies[0] not in NULL_REPLIES]
-    number = -fan_out.parts[0].connection.number
-    return found[number % len(found)] if found else fan_out.parts[0].replies[0]
-
-
-def _merge_key_lists(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Concatenate lists of keys, leaving out the keys that have migrated away from their group."""
-    count, bodies = 0, []
-    for part in fan_out.parts:
-        reply = part.replies[0]
-        if part.group.number in router.migration_sources:
-            reply = resp.array(
-                [item for item in _array_items(reply) if _owns(router, part.group, _bulk_payload(item))]
-            )
-        head, _, body = reply.partition(b"\r\n")
-        count += int(head[1:])
-        bodies.append(body)
-    return b"*%d\r\n%b" % (count, b"".join(bodies))
-
-
-def _merge_scan_pages(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Merge SCAN pages. The next cursor is the lowest unfinished cursor, and keys beyond it are dropped.
-
-    Each group answers with a position in hash order, so every group can resume from the same one.
-    """
-    listed = []
-    for part in fan_out.parts:
-        _, _, body = part.replies[0].partition(b"\r\n")
-        end = _bulk_end(body, 0)
-        listed.append((part.group, int(_bulk_payload(body[:end])), _array_items(body[end:])))
-    cursor = min([following for _, following, _ in listed if following], default=0)
-    found = [
-        item
-        for group, _, items in listed
-        for item in items
-        if (not cursor or _scan_position(group, _bulk_payload(item)) < cursor)
-        and _owns(router, group, _bulk_payload(item))
-    ]
-    requested = parse_cursor(
-        fan_out.request.commands[0][1], fan_out.parts[0].group.context.format >= WITH_SHORT_CURSORS
-    )
-    return resp.array([resp.bulk(requested.encode_next(cursor)), resp.array(found)])
-
-
-def _merge_ranges(fan_out: FanOut, router: KeyRouter) -> bytes:
-    """Merge ordered pages of a range, up to the limit or the first group that has more keys."""
-    limit, backwards = range_options(fan_out.request.commands[0])
-    found: list[bytes] = []
-    following = b""
-    for part in fan_out.parts:
-        _, _, body = part.replies[0].partition(b"\r\n")
-        end = _bulk_end(body, 0)
-        following, items = body[:end], _array_items(body[end:])
-        room = limit - len(found)
-        found += items[:room]
-        if len(items) > room:
-            following = resp.bulk(cursor_after(_bulk_payload(found[-1]), backwards))
-        if following not in NULL_REPLIES:
-            break
-    return resp.array([following, resp.array(found)])
-
-
-def parse_scan_page(reply: bytes) -> tuple[bytes, list[bytes]]:
-    """Return the cursor and the keys in a reply to SCAN."""
-    _, _, body = reply.partition(b"\r\n")
-    end = _bulk_end(body, 0)
-    return _bulk_payload(body[:end]), [_bulk_payload(item) for item in _array_items(body[end:])]
-
-
-def _scan_position(group: GroupHandle, key: bytes) -> int:
-    """Return the position of a key in its group's scan order."""
-    return xxh3_64_intdigest(key if group.has_log else CLIENT + key)
-
-
-def _owns(router: KeyRouter, group: GroupHandle, key: bytes) -> bool:
-    return router.still_owns(group.number, key)
-
-
-def _bulk_end(data: bytes, start: int) -> int:
-    """Return the end offset of the RESP bulk string or null that begins at `start`."""
-    end = data.index(b"\r\n", start) + 2
-    size = int(data[start + 1 : end - 2]) if data[start] == 0x24 else -1  # "$"
-    return end if size < 0 else end + size + 2
-
-
-def _bulk_payload(item: bytes) -> bytes:
-    """Return the content of an encoded RESP bulk string."""
-    return item[item.index(b"\r\n") + 2 : -2]
-
-
-def _array_items(reply: bytes) -> list[bytes]:
-    """Split a RESP array of bulk strings into its encoded items."""
-    found, at = [], reply.index(b"\r\n") + 2
-    while at < len(reply):
-        end = _bulk_end(reply, at)
-        found.append(reply[at:end])
-        at = end
-    return found
-
-
-MERGE_FUNCTION_BY_TIPS: dict[frozenset[str], Callable[[FanOut, KeyRouter], bytes]] = {
-    frozenset({MULTI_SHARD_TIP, SUM_REPLIES_TIP}): _merge_sum,
-    frozenset({MULTI_SHARD_TIP}): _merge_in_key_order,
-    frozenset({ALL_SHARDS_TIP, SUM_REPLIES_TIP}): _merge_sum,
-    frozenset({ALL_SHARDS_TIP, ALL_SUCCEEDED_TIP}): _merge_first,
-    frozenset({ALL_SHARDS_TIP, "nondeterministic_output"}): _merge_any,
-    frozenset({ALL_SHARDS_TIP, "nondeterministic_output_order"}): _merge_key_lists,
-    frozenset({"request_policy:special", "nondeterministic_output"}): _merge_scan_pages,
-    frozenset({RANGE_SCAN_TIP}): _merge_ranges,
-}
-"""The function that merges the replies, for each set of Redis command tips (request and response policies).
-Commands with other tips, such as atomic ones, cannot be split.
-"""
-
-
-def is_splittable(info: CommandInfo) -> bool:
-    """Return whether a command can be split into independent parts for several groups."""
-    return frozenset(info.command.tips) in MERGE_FUNCTION_BY_TIPS
+        self.clients.deliver(
+            [request], [error or fan_out.merge(request.commands[0], fan_out.parts, self.router)]
+        )

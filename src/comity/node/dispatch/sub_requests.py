@@ -1,0 +1,163 @@
+"""The parts into which scatter-gather splits a command, and the merging of their replies."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from comity.formats import resp
+from comity.formats.reply_arrays import split_array
+from comity.formats.versions import WITH_SHORT_CURSORS
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
+from comity.store.command import (
+    ALL_SHARDS_TIP,
+    ALL_SUCCEEDED_TIP,
+    MULTI_SHARD_TIP,
+    RANGE_SCAN_TIP,
+    SUM_REPLIES_TIP,
+)
+from comity.store.commands.ranges import cursor_after, range_options
+from comity.store.compat.cursors import parse_cursor
+from comity.store.leaderless.keyed_store import CLIENT
+
+NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
+
+
+class SubRequest(msgspec.Struct, eq=False):
+    """The part of a command or pipeline that one group executes."""
+
+    group: GroupHandle
+    connection: Connection
+    """The internal connection on which the part's commands are queued."""
+    count: int
+    """The number of commands in this part. A multi-key command becomes one command per key if the group has
+    no log.
+    """
+    positions: list[int]
+    """The positions of this part's keys, or pipelined commands, in the original request. It is empty for a
+    range command or a command without keys.
+    """
+    replies: list[bytes] = []
+
+
+Merge = Callable[[list[bytes], list[SubRequest], KeyRouter], bytes]
+"""Combines the replies to the parts of a command into one."""
+
+
+def _merge_sum(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    return resp.integer(sum([int(reply[1:-2]) for part in parts for reply in part.replies]))
+
+
+def _merge_in_key_order(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    """Merge the replies into one array with an item for each key, in argument order."""
+    found: dict[int, bytes] = {}
+    for part in parts:
+        items = [item for reply in part.replies for item in split_array(reply)]
+        found.update(zip(part.positions, items, strict=True))
+    return resp.array([found[position] for position in range(len(found))])
+
+
+def _merge_first(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    """Return the reply of the first part, which stands for all of them when none has failed."""
+    return parts[0].replies[0]
+
+
+def _merge_any(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    """Return one of the non-null replies, chosen pseudorandomly, or null if there is none."""
+    found = [part.replies[0] for part in parts if part.replies[0] not in NULL_REPLIES]
+    number = -parts[0].connection.number
+    return found[number % len(found)] if found else parts[0].replies[0]
+
+
+def _merge_key_lists(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    """Concatenate lists of keys, leaving out the keys that have migrated away from their group."""
+    count, bodies = 0, []
+    for part in parts:
+        reply = part.replies[0]
+        if part.group.number in router.migration_sources:
+            reply = resp.array(
+                [
+                    item
+                    for item in split_array(reply)
+                    if router.still_owns(part.group.number, _bulk_payload(item))
+                ]
+            )
+        head, _, body = reply.partition(b"\r\n")
+        count += int(head[1:])
+        bodies.append(body)
+    return b"*%d\r\n%b" % (count, b"".join(bodies))
+
+
+def _merge_scan_pages(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    """Merge SCAN pages. The next cursor is the lowest unfinished cursor, and keys beyond it are dropped.
+
+    Each group answers with a position in hash order, so every group can resume from the same one.
+    """
+    pages = [(part.group, *parse_scan_page(part.replies[0])) for part in parts]
+    cursor = min(filter(None, [int(following) for _, following, _ in pages]), default=0)
+    found = [
+        resp.bulk(key)
+        for group, _, keys in pages
+        for key in keys
+        if (not cursor or _scan_position(group, key) < cursor) and router.still_owns(group.number, key)
+    ]
+    requested = parse_cursor(args[1], parts[0].group.context.format >= WITH_SHORT_CURSORS)
+    return resp.array([resp.bulk(requested.encode_next(cursor)), resp.array(found)])
+
+
+def _merge_ranges(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
+    """Merge ordered pages of a range, up to the limit or the first group that has more keys."""
+    limit, backwards = range_options(args)
+    found: list[bytes] = []
+    following = b""
+    for part in parts:
+        following, page = split_array(part.replies[0])
+        items = split_array(page)
+        room = limit - len(found)
+        found += items[:room]
+        if len(items) > room:
+            following = resp.bulk(cursor_after(_bulk_payload(found[-1]), backwards))
+        if following not in NULL_REPLIES:
+            break
+    return resp.array([following, resp.array(found)])
+
+
+def parse_scan_page(reply: bytes) -> tuple[bytes, list[bytes]]:
+    """Return the cursor and the keys in a reply to SCAN."""
+    cursor, keys = split_array(reply)
+    return _bulk_payload(cursor), list(map(_bulk_payload, split_array(keys)))
+
+
+def _scan_position(group: GroupHandle, key: bytes) -> int:
+    """Return the position of a key in its group's scan order."""
+    return xxh3_64_intdigest(key if group.has_log else CLIENT + key)
+
+
+def _bulk_payload(item: bytes) -> bytes:
+    """Return the content of an encoded RESP bulk string."""
+    return item[item.index(b"\r\n") + 2 : -2]
+
+
+MERGE_FUNCTION_BY_TIPS: dict[frozenset[str], Merge] = {
+    frozenset({MULTI_SHARD_TIP, SUM_REPLIES_TIP}): _merge_sum,
+    frozenset({MULTI_SHARD_TIP}): _merge_in_key_order,
+    frozenset({ALL_SHARDS_TIP, SUM_REPLIES_TIP}): _merge_sum,
+    frozenset({ALL_SHARDS_TIP, ALL_SUCCEEDED_TIP}): _merge_first,
+    frozenset({ALL_SHARDS_TIP, "nondeterministic_output"}): _merge_any,
+    frozenset({ALL_SHARDS_TIP, "nondeterministic_output_order"}): _merge_key_lists,
+    frozenset({"request_policy:special", "nondeterministic_output"}): _merge_scan_pages,
+    frozenset({RANGE_SCAN_TIP}): _merge_ranges,
+}
+"""The function that merges the replies, for each set of Redis command tips (request and response policies).
+Commands with other tips, such as atomic ones, cannot be split.
+"""
+
+
+def is_splittable(info: CommandInfo) -> bool:
+    """Return whether a command can be split into independent parts for several groups."""
+    return frozenset(info.command.tips) in MERGE_FUNCTION_BY_TIPS
