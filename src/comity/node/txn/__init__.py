@@ -19,7 +19,7 @@ can are executed by the groups, during the commit. Groups also check the version
     anything else in several groups           fetched      read_sets    coordinator
       the same, if it writes nothing          fetched      lock_free    -
 
-A stage only calls later ones, which `make lint` checks. If an attempt fails, the stage passes the reason to
+A stage imports only later ones, which `make lint` checks. If an attempt fails, the stage passes the reason to
 `retries.py`, which alone decides whether to route again, execute again, or give up, and with which error.
-`reply/order.py` alone sends replies and moves commands in and out of a connection's queue.
+`reply/order.py` alone answers a transaction, or puts its command back in the connection's queue.
 """

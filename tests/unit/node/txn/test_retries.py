@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
+from pathlib import Path
+
 import pytest
 from tests.support.memory_client import OK, Client, started
 
+from comity.node import txn
 from comity.node.groups import proxy
 
 
@@ -58,3 +62,18 @@ def test_held_command_is_counted_and_monitored_once(cluster, monkeypatch, comman
         assert client.receive(within_ms=50) == []
     assert not isinstance(client.receive()[0], str)
     assert (info.calls - calls, len(monitor.receive())) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("pattern", "owner"),
+    [
+        (r"clients\.(deliver|requeue_commands|hold)|outstanding [-+]=|add_outstanding", "reply/order.py"),
+        (
+            r"order\.(requeue|return_to_sender)|\.conflicts \+|CONTENTION_ERROR|\bINDETERMINATE\b",
+            "retries.py",
+        ),
+    ],
+)
+def test_reply_order_and_retries_each_have_one_owner(pattern, owner):
+    folder = Path(txn.__file__).parent
+    assert [file for file in folder.rglob("*.py") if re.search(pattern, file.read_text())] == [folder / owner]
