@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import msgspec
+from comity.replica.options import Options
 
 MILLISECOND_NS = 1_000_000
 SECOND_NS = 1000 * MILLISECOND_NS
 
 
-class HeartbeatOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class HeartbeatOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The options of the fixed-timeout heartbeat detector."""
 
     # The time between heartbeats.
@@ -21,19 +21,16 @@ class HeartbeatOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown
     max_members: int = 2000
 
     def __post_init__(self) -> None:
-        _require_positive(self, "heartbeat")
+        self.check("heartbeat")
         if self.suspect_ns <= self.interval_ns:
             raise ValueError(
                 f"heartbeat option suspect_ns ({self.suspect_ns}) must be above interval_ns "
                 f"({self.interval_ns}), or every member is suspected between two heartbeats"
             )
-        if self.dead_ns < self.suspect_ns:
-            raise ValueError(
-                f"heartbeat option dead_ns ({self.dead_ns}) must be at least suspect_ns ({self.suspect_ns})"
-            )
+        self.at_least("heartbeat", "dead_ns", "suspect_ns")
 
 
-class PhiOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PhiOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The options of the phi accrual detector (Hayashibara 2004)."""
 
     # The time between heartbeats, and the initial estimate of their mean interval.
@@ -53,7 +50,7 @@ class PhiOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     max_members: int = 2000
 
     def __post_init__(self) -> None:
-        _require_positive(self, "phi", but=("pause_ns",))
+        self.check("phi", ("pause_ns",))
         if not 0.5 <= self.suspect <= self.dead <= 10_000:
             raise ValueError(
                 "phi options must have 0.5 <= suspect <= dead <= 10000 (below 0.5 a member that is on time "
@@ -61,11 +58,9 @@ class PhiOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             )
         if self.window < 2:
             raise ValueError(f"phi option window must be 2 or more to have a deviation, not {self.window}")
-        if self.pause_ns < 0:
-            raise ValueError(f"phi option pause_ns must be 0 or more, not {self.pause_ns}")
 
 
-class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SwimOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The options of SWIM (Das, Gupta & Motivala 2002) with Lifeguard (Dadgar, Phillips & Currey 2018)."""
 
     # The protocol period T'.
@@ -102,10 +97,7 @@ class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     max_members: int = 2000
 
     def __post_init__(self) -> None:
-        _require_positive(self, "swim", but=("indirect", "confirmations", "health_max", "reconnect_periods"))
-        for name in ("indirect", "confirmations", "health_max", "reconnect_periods"):
-            if getattr(self, name) < 0:
-                raise ValueError(f"swim option {name} must be 0 or more, not {getattr(self, name)}")
+        self.check("swim", ("indirect", "confirmations", "health_max", "reconnect_periods"))
         if self.interval_ns < 2 * self.timeout_ns:
             raise ValueError(
                 f"swim option interval_ns ({self.interval_ns}) must be at least twice timeout_ns "
@@ -123,7 +115,7 @@ class SwimOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             )
 
 
-class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class GrayOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The thresholds for detecting gray failures."""
 
     # A disk becomes slow at this multiple of the other disks' median latency.
@@ -146,7 +138,7 @@ class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     max_members: int = 128
 
     def __post_init__(self) -> None:
-        _require_positive(self, "gray")
+        self.check("gray")
         if not 1 <= self.well_factor < self.slow_factor:
             raise ValueError(
                 f"gray option well_factor ({self.well_factor}) must be below slow_factor "
@@ -156,13 +148,6 @@ class GrayOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
             raise ValueError(
                 f"gray option silent_ns ({self.silent_ns}) must be above fresh_ns ({self.fresh_ns})"
             )
-
-
-def _require_positive(options: msgspec.Struct, kind: str, but: tuple[str, ...] = ()) -> None:
-    for name in options.__struct_fields__:
-        value = getattr(options, name)
-        if type(value) is int and value < 1 and name not in but:
-            raise ValueError(f"{kind} option {name} must be 1 or more, not {value}")
 
 
 PLAIN_SWIM = SwimOptions(local_health=False, dynamic_suspicion=False, buddy=False)

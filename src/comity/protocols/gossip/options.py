@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import msgspec
+from comity.replica.options import Options
 
 MILLISECOND_NS = 1_000_000
 KIB = 1024
 MIB = 1024 * KIB
 
 
-class GossipOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class GossipOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Options of one gossip keyspace, identical on every member. Durations are in nanoseconds.
 
     Raises `ValueError`, naming the option, for an invalid value or combination.
@@ -49,9 +49,7 @@ class GossipOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """A peer's timestamp that is further ahead than this does not advance the local clock."""
 
     def __post_init__(self) -> None:
-        for name in self.__struct_fields__:
-            if getattr(self, name) < 1:
-                raise ValueError(f"gossip option {name} must be 1 or more, not {getattr(self, name)}")
+        self.check("gossip")
         for larger, smaller, why in (
             ("idle_ns", "round_ns", "an idle replica must not gossip more often than a busy one"),
             ("round_ns", "retry_ns", "a retry must happen before the next round"),
@@ -62,8 +60,4 @@ class GossipOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
                 "a log shorter than a message would always need full state",
             ),
         ):
-            if getattr(self, larger) < getattr(self, smaller):
-                raise ValueError(
-                    f"gossip option {larger} ({getattr(self, larger)}) must be at least {smaller} "
-                    f"({getattr(self, smaller)}): {why}"
-                )
+            self.at_least("gossip", larger, smaller, why=why)

@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from comity.protocols.paxos.messages import MAX_KEYS
+from comity.replica.options import Options
 
 MILLISECOND_NS = 1_000_000
 MIB = 1024 * 1024
@@ -12,7 +11,7 @@ BACKOFF_ROUNDS = 4
 """The maximum backoff, in quorum round trips, on a slow network. A competing write needs two."""
 
 
-class PaxosOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class PaxosOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The options of a CASPaxos keyspace, identical on all replicas. Durations are in nanoseconds.
 
     Invalid values raise a `ValueError` that names the option.
@@ -64,24 +63,14 @@ class PaxosOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fie
     """The limit on the total size of the values migrated concurrently, unless a single one is larger."""
 
     def __post_init__(self) -> None:
-        for name in self.__struct_fields__:
-            value = getattr(self, name)
-            if value < 1:
-                raise ValueError(f"paxos option {name} must be 1 or more, not {value}")
-        _at_least(self, "retry_max_ns", "retry_ns")
-        _at_least(self, "backoff_max_ns", "backoff_ns")
-        _at_least(self, "max_waiting", "max_round_operations")
-        _at_least(self, "max_tombstones", "collect_window")
+        self.check("paxos")
+        self.at_least("paxos", "retry_max_ns", "retry_ns")
+        self.at_least("paxos", "backoff_max_ns", "backoff_ns")
+        self.at_least("paxos", "max_waiting", "max_round_operations")
+        self.at_least("paxos", "max_tombstones", "collect_window")
         if self.max_message_items > MAX_KEYS:
             raise ValueError(
                 f"paxos option max_message_items must be {MAX_KEYS} or less, not {self.max_message_items}"
             )
         if self.reserve_ballots < 16:
             raise ValueError(f"paxos option reserve_ballots must be 16 or more, not {self.reserve_ballots}")
-
-
-def _at_least(options: PaxosOptions, larger: str, smaller: str) -> None:
-    """Raise `ValueError` if the option named `larger` is below the option named `smaller`."""
-    large, small = getattr(options, larger), getattr(options, smaller)
-    if large < small:
-        raise ValueError(f"paxos option {larger} ({large}) must be at least {smaller} ({small})")

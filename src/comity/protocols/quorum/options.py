@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import msgspec
-
 from comity.protocols.quorum.arithmetic import LAST_WRITER_WINS, SIBLINGS
+from comity.replica.options import Options
 
 MILLISECOND_NS = 1_000_000
 SECOND_NS = 1000 * MILLISECOND_NS
@@ -13,7 +12,7 @@ KIB = 1024
 MIB = 1024 * KIB
 
 
-class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class QuorumOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Options of one quorum keyspace, identical on every node. Durations are in nanoseconds.
 
     Raises `ValueError`, naming the option, for an invalid value or combination.
@@ -79,11 +78,7 @@ class QuorumOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fi
     """Tombstones examined per collection pass."""
 
     def __post_init__(self) -> None:
-        for name in self.__struct_fields__:
-            value = getattr(self, name)
-            minimum = 0 if name in {"n", "r", "w"} else 1
-            if type(value) is int and value < minimum:
-                raise ValueError(f"quorum option {name} must be {minimum} or more, not {value}")
+        self.check("quorum", ("n", "r", "w"))
         if self.conflicts not in {LAST_WRITER_WINS, SIBLINGS}:
             raise ValueError(
                 f"quorum option conflicts must be {LAST_WRITER_WINS} or {SIBLINGS}, not {self.conflicts!r}"

@@ -13,41 +13,23 @@ Each protocol derives its message types from those in `messages`.
 """
 
 from comity.replica.logged.core import Handler, LoggedCore
-from comity.replica.logged.durability import DebugTrail, DurabilityTracker
+from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.durable import DurableLog
 from comity.replica.logged.follower_reads import ReadIndexClient
 from comity.replica.logged.heartbeats import LONG_AGO_NS, HeartbeatRounds, next_aligned_ns
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
-from comity.replica.logged.messages import (
-    COMMAND,
-    MEMBERS,
-    NOOP,
-    Entry,
-    Message,
-    Natural,
-    flaw_of,
-    flaw_of_snapshot,
-)
-from comity.replica.logged.options import KIB, MIB, MILLISECOND_NS, LogOptions
-from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress, ProgressState
-from comity.replica.logged.recovery import (
-    Appended,
-    Base,
-    LogRecovery,
-    base_record,
-    entry_record,
-    entry_records,
-)
+from comity.replica.logged.messages import COMMAND, MEMBERS, NOOP, Entry, Natural, flaw_of, flaw_of_snapshot
+from comity.replica.logged.options import MILLISECOND_NS, LogOptions
+from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
+from comity.replica.logged.recovery import Appended, Base, LogRecovery, base_record, entry_record
 from comity.replica.logged.replicator import Replicator
-from comity.replica.logged.snapshots import IncomingSnapshot, PartialSnapshot, Transfer
+from comity.replica.logged.snapshots import IncomingSnapshot, PartialSnapshot
 
 __all__ = [
     "COMMAND",
     "ENTRY_OVERHEAD_BYTES",
-    "KIB",
     "LONG_AGO_NS",
     "MEMBERS",
-    "MIB",
     "MILLISECOND_NS",
     "NOOP",
     "PROBE",
@@ -55,7 +37,6 @@ __all__ = [
     "SNAPSHOT",
     "Appended",
     "Base",
-    "DebugTrail",
     "DurabilityTracker",
     "DurableLog",
     "Entry",
@@ -66,17 +47,13 @@ __all__ = [
     "LogOptions",
     "LogRecovery",
     "LoggedCore",
-    "Message",
     "Natural",
     "PartialSnapshot",
     "Progress",
-    "ProgressState",
     "ReadIndexClient",
     "Replicator",
-    "Transfer",
     "base_record",
     "entry_record",
-    "entry_records",
     "flaw_of",
     "flaw_of_snapshot",
     "next_aligned_ns",

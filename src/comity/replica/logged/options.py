@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-import msgspec
+from collections.abc import Collection
+
+from comity.replica.options import Options
 
 MILLISECOND_NS = 1_000_000
 KIB = 1024
 MIB = 1024 * KIB
 
 
-class LogOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class LogOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """The log options of a group, identical on all its members. Durations are in nanoseconds.
 
     Invalid values raise a `ValueError` that names the option.
@@ -34,20 +36,8 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     snapshot_retry_ns: int = 500 * MILLISECOND_NS
     """The retransmission timeout of a snapshot chunk. It backs off to eight times this value."""
 
-    def check(self, protocol: str, may_be_zero: frozenset[str] = frozenset()) -> None:
-        """Validate the shared options. Integers must be positive, except those named in `may_be_zero`."""
-        for name in self.__struct_fields__:
-            value, minimum = getattr(self, name), 0 if name in may_be_zero else 1
-            if type(value) is int and value < minimum:
-                raise ValueError(f"{protocol} option {name} must be {minimum} or more, not {value}")
-        self.at_least(protocol, "max_inflight_bytes", "max_append_bytes")
-        self.at_least(protocol, "max_log_bytes", "keep_log_bytes")
-
-    def at_least(self, protocol: str, larger: str, smaller: str, factor: int = 1) -> None:
-        """Raise `ValueError` unless option `larger` is at least `factor` times option `smaller`."""
-        large, small = getattr(self, larger), getattr(self, smaller)
-        if large < small * factor:
-            times = f"{factor} times " if factor > 1 else ""
-            raise ValueError(
-                f"{protocol} option {larger} ({large}) must be at least {times}{smaller} ({small})"
-            )
+    def check(self, owner: str, may_be_zero: Collection[str] = ()) -> None:
+        """Validate the shared options as well as the integers."""
+        super().check(owner, may_be_zero)
+        self.at_least(owner, "max_inflight_bytes", "max_append_bytes")
+        self.at_least(owner, "max_log_bytes", "keep_log_bytes")
