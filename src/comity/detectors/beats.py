@@ -7,8 +7,9 @@ import heapq
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 
-from comity.detectors.detector import Detector, Status, _no_log
+from comity.detectors.detector import Detector, Status
 from comity.detectors.messages import Heartbeat
+from comity.detectors.options import HeartbeatOptions, PhiOptions
 from comity.replica import NEVER, NodeId, SeededRng, Send
 
 
@@ -45,16 +46,14 @@ class BeatDetector(Detector):
         node: NodeId,
         members: Iterable[NodeId],
         stream: SeededRng,
-        *,
-        interval_ns: int,
-        max_members: int,
-        incarnation: int = 0,
-        note: Callable[..., None] = _no_log,
+        options: HeartbeatOptions | PhiOptions,
+        incarnation: int,
+        note: Callable[..., None],
     ) -> None:
         super().__init__(node, note)
         self.incarnation = incarnation
-        self.interval_ns = interval_ns
-        self.max_members = max_members
+        self.interval_ns = options.interval_ns
+        self.max_members = options.max_members
         self.stream = stream
         """The random generator for the jitter of the first heartbeat."""
         self._initial_members = sorted({*members} - {node})

@@ -27,15 +27,7 @@ class HeartbeatDetector(BeatDetector):
         note: Callable[..., None] = _no_log,
     ) -> None:
         self.options = options or HeartbeatOptions()
-        super().__init__(
-            node,
-            members,
-            stream,
-            interval_ns=self.options.interval_ns,
-            max_members=self.options.max_members,
-            incarnation=incarnation,
-            note=note,
-        )
+        super().__init__(node, members, stream, self.options, incarnation, note)
         self._timeouts = (self.options.suspect_ns, self.options.dead_ns)
 
     def timeouts(self, node: NodeId) -> tuple[int, int]:

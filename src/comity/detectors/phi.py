@@ -111,15 +111,7 @@ class PhiDetector(BeatDetector):
         note: Callable[..., None] = _no_log,
     ) -> None:
         self.options = options or PhiOptions()
-        super().__init__(
-            node,
-            members,
-            stream,
-            interval_ns=self.options.interval_ns,
-            max_members=self.options.max_members,
-            incarnation=incarnation,
-            note=note,
-        )
+        super().__init__(node, members, stream, self.options, incarnation, note)
         self._windows: dict[NodeId, Window] = {}
         self._suspect_deviations = deviations_of(self.options.suspect)
         self._dead_deviations = deviations_of(self.options.dead)
