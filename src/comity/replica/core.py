@@ -98,8 +98,8 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
     members: bytes = b""
 
 
-class Core(abc.ABC):
-    """The replication state machine of one replica, like etcd's `RawNode`.
+class BaseCore(abc.ABC):
+    """What the host needs of every core, whether it has a log (`Core`) or not (`KeyedCore`).
 
     Subclasses append their outputs to `effects` and keep `deadline_ns` up to date.
     """
@@ -111,8 +111,6 @@ class Core(abc.ABC):
 
     def __init__(self) -> None:
         self.effects = Effects()
-
-    # -- lifecycle
 
     @abc.abstractmethod
     def start(self, now_ns: int) -> None:
@@ -133,6 +131,27 @@ class Core(abc.ABC):
     def busy(self) -> bool:
         """Whether `take` has work to do or effects to return. If False, the host may skip the call."""
         return True
+
+    @abc.abstractmethod
+    def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
+        """Handle a message from `sender`. Invalid messages are counted, logged and dropped, never raised."""
+
+    def peer_lost(self, now_ns: int, peer: NodeId) -> None:
+        """Handle a hint, possibly wrong, that `peer` has exited: its port refuses connections."""
+
+    @abc.abstractmethod
+    def check(self) -> None:
+        """Raise `InvariantBroken` if an invariant is violated. Cheap enough for every simulation step."""
+
+    @abc.abstractmethod
+    def status(self) -> Mapping[str, Any]:
+        """Return JSON-compatible status. That of a `Core` has at least role, term, leader, commit index,
+        last index and members.
+        """
+
+
+class Core(BaseCore):
+    """The replication state machine of one replica in a protocol with a log, like etcd's `RawNode`."""
 
     # -- requests of this node's clients
 
@@ -210,17 +229,10 @@ class Core(abc.ABC):
 
     # -- peers
 
-    @abc.abstractmethod
-    def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """Handle a message from `sender`. Invalid messages are counted, logged and dropped, never raised."""
-
     def awaited(self, now_ns: int, peer: NodeId) -> None:
         """Note that clients of node `peer` are waiting for a commit, so the leader should send it new commit
         indexes promptly.
         """
-
-    def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """Handle a hint, possibly wrong, that `peer` has exited: its port refuses connections."""
 
     def node_changed(self, now_ns: int, node: NodeId) -> None:
         """Handle the failure detector marking `node` as down or up; see `CoreContext.silent`."""
@@ -271,16 +283,6 @@ class Core(abc.ABC):
         """Note that the received snapshot at `index` has durably replaced the state machine."""
 
     # -- introspection
-
-    @abc.abstractmethod
-    def check(self) -> None:
-        """Raise `InvariantBroken` if an invariant is violated. Cheap enough for every simulation step."""
-
-    @abc.abstractmethod
-    def status(self) -> Mapping[str, Any]:
-        """Return JSON-compatible status: at least role, term, leader, commit index, last index and
-        members.
-        """
 
     @property
     @abc.abstractmethod

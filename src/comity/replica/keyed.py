@@ -13,8 +13,8 @@ from typing import Any, Protocol
 
 import msgspec
 
-from comity.replica.core import NEVER, Codec, CoreContext
-from comity.replica.effects import Answered, Effects, NodeId, Refused, RequestId, Unknown
+from comity.replica.core import BaseCore, Codec, CoreContext
+from comity.replica.effects import Answered, NodeId, Refused, RequestId, Unknown
 from comity.replica.guarantees import Guarantees
 from comity.replica.views import View
 
@@ -141,41 +141,12 @@ class LatticeSemantics(Protocol):
         """Return True if `collect` would shrink `state` enough to justify rewriting it."""
 
 
-class KeyedCore(abc.ABC):
-    """The replication state machine of one replica in a protocol without a shared log.
-
-    Subclasses append their outputs to `effects` and keep `deadline_ns` up to date.
-    """
-
-    deadline_ns: int = NEVER
-    effects: Effects
-
-    def __init__(self) -> None:
-        self.effects = Effects()
-
-    @abc.abstractmethod
-    def start(self, now_ns: int) -> None:
-        """Start the replica. Called once, before any other input."""
+class KeyedCore(BaseCore):
+    """The replication state machine of one replica in a protocol without a shared log."""
 
     @abc.abstractmethod
     def view(self, now_ns: int, view: View) -> None:
         """Adopt a view from the metadata group, unless it is older than the current one."""
-
-    @abc.abstractmethod
-    def wake(self, now_ns: int) -> None:
-        """Handle expired timers. Called at or after `deadline_ns`; an early call is harmless."""
-
-    def take(self, now_ns: int) -> Effects:
-        """Return the effects produced since the last call, and leave `effects` empty. Called at the end of an
-        event-loop iteration.
-        """
-        taken, self.effects = self.effects, Effects()
-        return taken
-
-    @property
-    def busy(self) -> bool:
-        """Whether `take` has work to do or effects to return."""
-        return True
 
     @abc.abstractmethod
     def execute(self, now_ns: int, request: RequestId, operation: Operation) -> None:
@@ -187,13 +158,6 @@ class KeyedCore(abc.ABC):
     @abc.abstractmethod
     def abandon(self, now_ns: int, request: RequestId) -> Refused | Unknown:
         """Cancel a timed-out request. Return `Refused` if it can never take effect, otherwise `Unknown`."""
-
-    @abc.abstractmethod
-    def receive(self, now_ns: int, sender: NodeId, message: Any) -> None:
-        """Handle a message from `sender`. Invalid messages are counted, logged and dropped, never raised."""
-
-    def peer_lost(self, now_ns: int, peer: NodeId) -> None:
-        """Handle a hint, possibly wrong, that the process of `peer` has exited."""
 
     @abc.abstractmethod
     def persisted(self, now_ns: int, writes: int) -> None:
@@ -219,14 +183,6 @@ class KeyedCore(abc.ABC):
         needs the view before it.
         """
         return 0
-
-    @abc.abstractmethod
-    def check(self) -> None:
-        """Raise `InvariantBroken` if an invariant is violated. Must be cheap."""
-
-    @abc.abstractmethod
-    def status(self) -> Mapping[str, Any]:
-        """Return the replica's status as JSON-compatible values."""
 
     @property
     @abc.abstractmethod
