@@ -205,6 +205,45 @@ def of_majorities(
     )
 
 
+def of_all_replicas(
+    replicas: int, *, read: RoundTrips, write: RoundTrips, lease_wait_ns: int, drift_ppm: int
+) -> Guarantees:
+    """Return the guarantees of a log whose writes wait for all replicas in the metadata group's view.
+
+    `lease_wait_ns` is how long a new view waits for the read leases of the old one, or 0 without leases.
+    """
+    alone = replicas == 1
+    weaker = weaker_reads(replicas, write)
+    return Guarantees(
+        levels=("linearizable", *weaker),
+        weaker=weaker,
+        partition="C",
+        otherwise="C",
+        pacelc_reason="every write waits for all active replicas",
+        read_quorum=1 if lease_wait_ns else replicas,
+        write_quorum=replicas,
+        crash_faults=replicas - 1,
+        read_round_trips=read,
+        write_round_trips=write,
+        control_group=True,
+        failover_ns=0 if alone else lease_wait_ns,
+        clocks=f"clock drift must stay within {drift_ppm:,} ppm; otherwise a lease read may be stale"
+        if lease_wait_ns and not alone
+        else "",
+        loss=(
+            "no acknowledged write is lost as long as one active replica keeps its disk. A write that "
+            "returned an error or no reply may or may not have taken effect"
+        ),
+        staleness="linearizable reads are never stale",
+        minority="writes and linearizable reads fail at the request deadline",
+        majority=(
+            "the side with a majority of the metadata group continues with the active replicas that it can "
+            "reach; one is enough. Service resumes once that group has detected the failure"
+            + (f" and the leases have expired ({spelled(lease_wait_ns)})" if lease_wait_ns else "")
+        ),
+    )
+
+
 _UNITS = ((3_600_000_000_000, "h"), (60_000_000_000, "min"), (1_000_000_000, "s"), (1_000_000, "ms"))
 
 

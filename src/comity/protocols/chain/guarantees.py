@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from comity.protocols.chain.options import LEASE, ChainOptions
-from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
-from comity.replica.guarantees import RoundTrips, spelled, weaker_reads
+from comity.replica import Guarantees
+from comity.replica.guarantees import RoundTrips, of_all_replicas, spelled
 
 
 def write_round_trips(replicas: int) -> RoundTrips:
@@ -24,33 +26,14 @@ def promise(options: ChainOptions, replicas: int) -> Guarantees:
     lease = options.reads == LEASE
     write = write_round_trips(replicas)
     read: RoundTrips = (0, 0) if alone else (0, 1) if lease else (1, 1)
-    return Guarantees(
-        levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
-        partition="C",
-        otherwise="C",
+    wait_ns, drift_ppm = options.lease_wait_ns, options.clock_drift_ppm
+    return replace(
+        of_all_replicas(replicas, read=read, write=write, lease_wait_ns=wait_ns, drift_ppm=drift_ppm),
         pacelc_reason=(
             "a write is acknowledged once every replica in the chain has it. A replica that was removed "
             "from the chain rejects linearizable reads"
         ),
-        read_quorum=1 if lease else replicas,
-        write_quorum=replicas,
-        crash_faults=replicas - 1,
-        read_round_trips=read,
-        write_round_trips=write,
-        weaker=weaker_reads(replicas, write),
-        control_group=True,
-        failover_ns=0 if alone else options.lease_wait_ns,
         convergence_ns=options.lease_wait_ns + options.silent_ns + options.heartbeat_ns,
-        clocks=(
-            f"clock drift must stay within {options.clock_drift_ppm:,} ppm; otherwise a lease read may be "
-            "stale"
-            if lease and not alone
-            else ""
-        ),
-        loss=(
-            "no acknowledged write is lost as long as one active replica keeps its disk. A write that "
-            "returned an error or no reply may or may not have taken effect"
-        ),
         staleness=(
             "linearizable reads are never stale: a replica checks with the tail if its log has "
             "uncommitted writes. Weaker reads lag by the time that an acknowledgement takes to travel "
@@ -66,13 +49,5 @@ def promise(options: ChainOptions, replicas: int) -> Guarantees:
                 else ", and so do linearizable reads"
             )
             + ". Weaker reads return the data from before the partition"
-        ),
-        majority=(
-            "the side with a majority of the metadata group continues with the active replicas that it can "
-            "reach; one is enough. Service resumes once that group has detected the failure and the leases "
-            f"have expired ({spelled(options.lease_wait_ns)})"
-            if lease
-            else "the side with a majority of the metadata group continues with the active replicas that it "
-            "can reach; one is enough. Service resumes once that group has detected the failure"
         ),
     )

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from comity.protocols.primary_backup.options import EVERY, LEASE, PrimaryBackupOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
-from comity.replica.guarantees import ANYWHERE, PRIMARY, RoundTrips, spelled, weaker_reads
+from comity.replica.guarantees import ANYWHERE, PRIMARY, RoundTrips, of_all_replicas, spelled
 
 SINGLE_REPLICA = "not applicable: the keyspace has only one replica"
 
@@ -20,10 +22,9 @@ def _sync_mode_guarantees(options: PrimaryBackupOptions, replicas: int) -> Guara
     lease = options.reads == LEASE
     write: RoundTrips = (0, 0) if alone else (1, 2)
     read: RoundTrips = (0, 0) if alone else (0, 1) if lease else (1, 2)
-    return Guarantees(
-        levels=(LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL),
-        partition="C",
-        otherwise="C",
+    wait_ns, drift_ppm = options.lease_ns if lease and not alone else 0, options.clock_drift_ppm
+    return replace(
+        of_all_replicas(replicas, read=read, write=write, lease_wait_ns=wait_ns, drift_ppm=drift_ppm),
         pacelc_reason=(
             "a write is acknowledged once the primary and every backup have it on disk. A linearizable "
             "read is served "
@@ -34,25 +35,7 @@ def _sync_mode_guarantees(options: PrimaryBackupOptions, replicas: int) -> Guara
             )
             + ". A partitioned replica is removed from the active set and serves neither"
         ),
-        read_quorum=1 if lease else replicas,
-        write_quorum=replicas,
-        crash_faults=replicas - 1,
-        read_round_trips=read,
-        write_round_trips=write,
-        weaker=weaker_reads(replicas, write),
-        control_group=True,
-        failover_ns=options.lease_ns if lease and not alone else 0,
         convergence_ns=options.lease_ns + options.silent_ns + options.heartbeat_ns,
-        clocks=(
-            f"clock drift must stay within {options.clock_drift_ppm:,} ppm; otherwise a lease read may be "
-            "stale"
-            if lease and not alone
-            else ""
-        ),
-        loss=(
-            "no acknowledged write is lost as long as one active replica keeps its disk. A write that "
-            "returned an error or no reply may or may not have taken effect"
-        ),
         staleness=(
             "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
             f"which usually lags by one network message plus {_commit_lag(options)}. "
@@ -64,11 +47,6 @@ def _sync_mode_guarantees(options: PrimaryBackupOptions, replicas: int) -> Guara
             if alone
             else "writes and linearizable reads fail at the request deadline. Weaker reads return the data "
             "from before the partition"
-        ),
-        majority=(
-            "the side with a majority of the metadata group continues with the active replicas that it can "
-            "reach; one is enough. Service resumes once that group has detected the failure"
-            + (f" and the leases have expired ({spelled(options.lease_ns)})" if lease and not alone else "")
         ),
     )
 
