@@ -15,9 +15,10 @@ from comity.node.txn.validate import read_sets
 from comity.simulator.mutants.mutation import Mutant, always
 from comity.simulator.mutants.plans import BRIEF_PARTITIONS, bad_links, often, quick, world
 from comity.simulator.settings import Settings
+from comity.store.values.balance import Path, split
 from comity.store.values.node import Node
 from comity.store.values.rows import Rows
-from comity.store.values.tree import Path, Tree
+from comity.store.values.tree import Tree
 
 _host_init, _allocate_value_id, _delete_value = Host.__init__, Rows.allocate_value_id, Rows.delete_value
 _rows_init = Rows.__init__
@@ -52,7 +53,7 @@ def inserted_uncounted(self: Tree, path: Path, leaf: Node, at: int, size: int, v
         size += len(value) if isinstance(value, bytes) else 8
     leaf.size += size
     self.nodes.content_bytes += size
-    self._split(path, leaf, at)
+    self.root = split(self.nodes, path, leaf, at)
 
 
 def start_reading_by_local_clock(self: Host, *arguments: Any, **options: Any) -> None:

@@ -43,7 +43,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     # Trees and caches
     "ReplicatedLimits.node_entries": (8, 128),
     "StoreLimits.cache_bytes": (1000,),
-    "store.values.tree.MAX_LEAF_BYTES": (64,),
+    "store.values.balance.MAX_LEAF_BYTES": (64,),
     "store.machine.state_machine.PREFETCH_THRESHOLD_MISSES": (0,),
     "store.types.lists.commands.SCAN_STEP_ELEMENTS": (3,),
     "store.scripts.overlay.MAX_SHORTCUT_BYTES": (24, 120),

@@ -20,9 +20,9 @@ from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
+from comity.store.values.balance import MAX_LEAF_BYTES
 from comity.store.values.node import Node
 from comity.store.values.rows import LAST_ROW, Packed, Rows, pack_node
-from comity.store.values.tree import MAX_LEAF_BYTES
 from comity.store.values.value import Value
 
 FETCH = b"COMITY.FETCH"

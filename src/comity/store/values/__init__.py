@@ -1,6 +1,6 @@
 """Collection values (hashes, lists, sets, sorted sets, streams), stored as B-trees.
 
-`tree` is the counted B-tree, whose root is stored in the key's record. `rows` stores and caches the other
-nodes. `value` combines one or more trees into the value of a key. `store/types` gives the elements their
-meaning.
+`tree` is the counted B-tree, whose root is stored in the key's record. `balance` splits and merges its nodes,
+and `rows` stores and caches those below the root. `value` combines one or more trees into the value of a key.
+`store/types` gives the elements their meaning.
 """

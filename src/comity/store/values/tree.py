@@ -4,8 +4,8 @@ A tree is a map (keys and values), a set (keys only) or a sequence (values only,
 nodes count the entries under each child, so position, rank and range lookups take one step per level.
 
 The root is stored in the key's record, so a small collection is a single inline leaf. When it outgrows that,
-it is split into separate rows (`Rows`), which merge back as it shrinks. A node that a flush may be writing is
-copied before it is changed (see `Node.epoch`).
+it is split into separate rows (`Rows`), which merge back as it shrinks (`balance`). A node that a flush may
+be writing is copied before it is changed (see `Node.epoch`).
 
 `add`, `append`, `drop`, `move`, `push` and `pop` know beforehand how the counts will change, so they adjust
 them on the way down and record no path. They walk down a second time only if the leaf must be split or
@@ -16,18 +16,13 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, chain, pairwise
+from itertools import accumulate, chain
 from typing import Any, TypeVar
 
+from comity.store.values.balance import MAX_LEAF_BYTES, Path, build, rebalance, split, split_off
 from comity.store.values.journal import Action
 from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.rows import ValueRows
-
-MAX_LEAF_BYTES = 8 << 10
-"""The size limit of a leaf that has more than one entry. It does not apply if splitting is disabled."""
-
-Path = list[tuple[Node, int]]
-"""The (inner node, child index) pairs from the root down to a leaf."""
 
 Context = TypeVar("Context")
 
@@ -137,9 +132,7 @@ class Tree:
         return len(known) - before
 
     def append(self, key: bytes, value: bytes) -> int:
-        """Do what `put` does, but without a search if the key is higher than all others. Return the new
-        length.
-        """
+        """Put an entry, without a search if its key is higher than all others. Return the new length."""
         root = node = self.root
         rows = self.nodes.rows
         if rows.journals or root.epoch != rows.epoch:
@@ -165,7 +158,7 @@ class Tree:
             length, limit = root.subtree_entry_count, rows.leaf_entries
             rows.dirty_bytes += ENTRY_BYTES + size
         if node.size > MAX_LEAF_BYTES or len(keys) > limit:
-            self._split(*self._writable_edge(left=False), len(keys) - 1)
+            self.root = split(self.nodes, *self._writable_edge(left=False), len(keys) - 1)
         return length
 
     def add(self, key: bytes) -> None:
@@ -190,7 +183,7 @@ class Tree:
         node.size += size
         self.nodes.content_bytes += size
         if node.size > MAX_LEAF_BYTES or len(node.keys) > limit:
-            self._split(*self._writable_leaf_for_key(key), bisect_left(node.keys, key))
+            self.root = split(self.nodes, *self._writable_leaf_for_key(key), bisect_left(node.keys, key))
 
     def move(self, old: bytes, new: bytes) -> None:
         """Replace the key `old` of a set with `new`, which has the same length and is known to be new.
@@ -219,7 +212,7 @@ class Tree:
         if len(keys) < rows.min_leaf_entries:  # Rebalancing may replace the root, so complete the removal.
             root.subtree_entry_count -= 1
             self.nodes.content_bytes -= size
-            self._rebalance(*self._writable_leaf_for_key(old))
+            self.root = rebalance(rows, *self._writable_leaf_for_key(old))
             self.add(new)
             return
         at = bisect_right(root.keys, new) - 1
@@ -235,7 +228,7 @@ class Tree:
         node.size += size
         rows.dirty_bytes += ENTRY_BYTES + size
         if node.size > MAX_LEAF_BYTES or len(keys) > rows.leaf_entries:
-            self._split(*self._writable_leaf_for_key(new), bisect_left(keys, new))
+            self.root = split(self.nodes, *self._writable_leaf_for_key(new), bisect_left(keys, new))
 
     def remove(self, key: bytes) -> bool:
         """Remove a key, and return True if it existed."""
@@ -265,7 +258,7 @@ class Tree:
         node.size -= size
         self.nodes.content_bytes -= size
         if len(node.keys) < rows.min_leaf_entries and node is not self.root:
-            self._rebalance(*self._writable_leaf_for_key(key))
+            self.root = rebalance(rows, *self._writable_leaf_for_key(key))
 
     # -- by position
 
@@ -318,68 +311,39 @@ class Tree:
             length, limit = root.subtree_entry_count, rows.leaf_entries
             rows.dirty_bytes += ENTRY_BYTES + size
         if node.size > MAX_LEAF_BYTES or len(values) > limit:
-            self._split(*self._writable_leaf_at(0 if left else length - 1))
+            self.root = split(self.nodes, *self._writable_leaf_at(0 if left else length - 1))
         return length
 
     def extend(self, values: Sequence[bytes], *, left: bool = False) -> None:
-        """Do what `push` does for each value, one leaf at a time."""
-        sizes = list(map(len, values))
-        start = 0
+        """Push each value in turn, filling a whole leaf at a time."""
+        rows, sizes, start = self.nodes.rows, list(map(len, values)), 0
         while start < len(values):
             path, leaf = self._writable_edge(left)
-            stop = start + self._reserve(path, leaf, sizes, start)
-            if left:
-                leaf.values[:0] = values[start:stop][::-1]
+            room = (rows.leaf_entries if path else rows.max_inline_entries) - len(leaf.values)
+            totals = [] if room <= 0 or rows.journals else list(accumulate(sizes[start : start + room]))
+            if count := bisect_right(totals, MAX_LEAF_BYTES - leaf.size):
+                if left:
+                    leaf.values[:0] = values[start : start + count][::-1]
+                else:
+                    leaf.values += values[start : start + count]
+                leaf.size += totals[count - 1]
+                self._count_added(path, count, totals[count - 1])
+                start += count
+            if start == len(values):
+                return
+            if path and not rows.journals and len(leaf.values) <= rows.leaf_entries:
+                self._count_added(path, 1, sizes[start])
+                self.root = split_off(self.nodes, path, leaf, values[start], left)
             else:
-                leaf.values += values[start:stop]
-            if stop < len(values):
-                self._push_beyond_room(path, leaf, values[stop], left)
-            start = stop + 1
+                self._finish_insert(path, leaf, 0 if left else len(leaf.values), 0, values[start])
+            start += 1
 
-    def _push_beyond_room(self, path: Path, leaf: Node, value: bytes, left: bool) -> None:
-        """Push a value for which `_reserve` found no room in the outermost leaf.
-
-        Splitting that leaf would leave the value on its own, so the two halves are built without copying.
-        """
-        rows = self.nodes.rows
-        if not path or rows.journals or len(leaf.values) > rows.leaf_entries:
-            self._finish_insert(path, leaf, 0 if left else len(leaf.values), 0, value)
-            return
-        size = len(value)
-        self._adjust_counts(path, 1)
+    def _count_added(self, path: Path, count: int, size: int) -> None:
+        """Account for `count` new entries of `size` bytes in total, below the last node of `path`."""
         self.nodes.content_bytes += size
-        rows.dirty_bytes += ENTRY_BYTES + size
-        moved = [value]
-        if left:  # As in any split, the left half keeps its row.
-            moved, leaf.values = leaf.values, moved
-        right = Node([], moved, None, rows.epoch, sum(map(len, moved)))
-        leaf.size += size - right.size
-        parent, place = path.pop()
-        assert parent.counts is not None
-        parent.values.insert(place + 1, self.nodes.add(right))
-        parent.counts[place : place + 1] = len(leaf.values), len(moved)
-        parent.size += 8
-        if 0 < rows.inner_entries < len(parent.values):
-            self._split(path, parent, place + 1)
-
-    def _reserve(self, path: Path, leaf: Node, sizes: list[int], start: int) -> int:
-        """Return how many entries with the sizes `sizes[start:]` fit into a writable leaf, and add them to
-        all counts and sizes. The caller must then insert them.
-        """
-        rows = self.nodes.rows
-        room = (rows.leaf_entries if path else rows.max_inline_entries) - len(leaf.values)
-        if room <= 0 or rows.journals:
-            return 0
-        totals = list(accumulate(sizes[start : start + room]))
-        count = bisect_right(totals, MAX_LEAF_BYTES - leaf.size)
-        if count:
-            size = totals[count - 1]
-            leaf.size += size
-            self.nodes.content_bytes += size
-            if path:
-                rows.dirty_bytes += ENTRY_BYTES * count + size
-                self._adjust_counts(path, count)
-        return count
+        if path:
+            self.nodes.rows.dirty_bytes += ENTRY_BYTES * count + size
+            self._adjust_counts(path, count)
 
     def pop(self, left: bool, check: Callable[[Context, Any], None], context: Context) -> Any:
         """Remove and return the first or last value of a sequence, or key of a set. `check` is first called
@@ -413,7 +377,7 @@ class Tree:
             and len(entries) < rows.min_leaf_entries
             and (not entries or self._may_merge(siblings, left))
         ):
-            self._rebalance(*self._writable_edge(left))
+            self.root = rebalance(rows, *self._writable_edge(left))
         return entry
 
     def _may_merge(self, siblings: list[int], left: bool) -> bool:
@@ -476,42 +440,10 @@ class Tree:
     # -- bulk loading
 
     def fill(self, keys: list[bytes], values: list[Any]) -> None:
-        """Bulk-load sorted entries into an empty tree, which is much faster than inserting them one
-        by one.
-        """
-        rows = self.nodes.rows
-        if self.nodes.collection_id in rows.journals:
-            rows.journals[self.nodes.collection_id].invalidate()
-        root = Node(keys, values, None, rows.epoch)
-        self.nodes.content_bytes += root.size
-        if self._fits(root, rows.max_inline_entries):
-            self.root = root
-            return
-        step = rows.leaf_entries - rows.leaf_entries // 4
-        parts = [
-            Node(keys[at : at + step], values[at : at + step], None, rows.epoch)
-            for at in range(0, root.own_entry_count, step)
-        ]
-        level = [leaf for part in parts for leaf in _split_by_size(part)]
-        separators = [
-            b"",
-            *(separator_key(left.keys[-1], right.keys[0]) for left, right in pairwise(level) if keys),
-        ]
-        step = rows.inner_entries - rows.inner_entries // 4
-        while len(level) > 1:
-            starts = range(0, len(level), step)
-            groups = [(separators[at : at + step], level[at : at + step]) for at in starts]
-            separators = [group[0][0] for group in groups if group[0]]
-            level = [
-                Node(
-                    [b"", *below[1:]] if keys else [],
-                    [self.nodes.add(node) for node in children],
-                    [node.entry_count for node in children],
-                    rows.epoch,
-                )
-                for below, children in groups
-            ]
-        self.root = level[0]
+        """Bulk-load sorted entries into an empty tree, which is much faster than inserting each."""
+        if journal := self.nodes.rows.journals.get(self.nodes.collection_id):
+            journal.invalidate()
+        self.root = build(self.nodes, keys, values)
 
     # -- copy-on-write updates
 
@@ -574,7 +506,7 @@ class Tree:
             self.nodes.content_bytes += grown
             if path:
                 self.nodes.rows.dirty_bytes += grown
-            self._split(path, leaf, at)
+            self.root = split(self.nodes, path, leaf, at)
         return before
 
     def _finish_insert(self, path: Path, leaf: Node, at: int, size: int, value: Any) -> None:
@@ -599,45 +531,7 @@ class Tree:
         else:
             limit = rows.max_inline_entries
         if leaf.size > MAX_LEAF_BYTES or len(leaf.keys or leaf.values) > limit:
-            self._split(path, leaf, at)
-
-    def _fits(self, node: Node, limit: int) -> bool:
-        """Return True if a node is within `limit` entries and the leaf size limit, or if `limit` is 0."""
-        count = node.own_entry_count
-        return not limit or (
-            count <= limit and (node.size <= MAX_LEAF_BYTES or node.counts is not None or count < 2)
-        )
-
-    def _split(self, path: Path, node: Node, at: int) -> None:
-        """Split a node if it has become too large by growing at index `at`, and then its ancestors
-        as needed.
-        """
-        rows = self.nodes.rows
-        limit = rows.leaf_entries if path else rows.max_inline_entries
-        while not self._fits(node, limit):
-            inner = node.counts is not None
-            full = rows.inner_entries if inner else rows.leaf_entries
-            if not path:
-                below = self.nodes.add(node)
-                self.root = Node([b""] if node.keys else [], [below], [node.entry_count], rows.epoch)
-                path.append((self.root, 0))
-            parent, place = path.pop()
-            assert parent.counts is not None
-            for cut in reversed(split_points(node.own_entry_count, at, full)):
-                right = node.split(cut)
-                separator = b""
-                if right.keys:
-                    separator = right.keys[0] if inner else separator_key(node.keys[-1], right.keys[0])
-                    parent.keys.insert(place + 1, separator)
-                    if inner:
-                        right.size -= len(separator)
-                        right.keys[0] = b""
-                parent.values.insert(place + 1, self.nodes.add(right))
-                moved = right.entry_count
-                parent.counts[place] -= moved
-                parent.counts.insert(place + 1, moved)
-                parent.size += len(separator) + 8
-            node, at, limit = parent, place + 1, rows.inner_entries
+            self.root = split(self.nodes, path, leaf, at)
 
     def _adjust_counts(self, path: Path, more: int) -> None:
         """Add `more`, which may be negative, to the entry counts along a path."""
@@ -657,82 +551,4 @@ class Tree:
         self.nodes.content_bytes += leaf.size - before
         if path:
             self._adjust_counts(path, start - stop)
-            self._rebalance(path, leaf)
-
-    def _rebalance(self, path: Path, leaf: Node) -> None:
-        """Merge or remove a leaf if it has become small, and then its ancestors as needed."""
-        rows = self.nodes.rows
-        node, few = leaf, rows.min_leaf_entries
-        while path and node.own_entry_count < few:
-            node, place = path.pop()
-            if not self._merge_or_remove_child(node, place):
-                return
-            few = rows.inner_entries // 4
-        root = self.root
-        while root.counts is not None and len(root.counts) < 2:
-            if not root.counts:
-                root = self.root = leaf  # The tree is now empty.
-                break
-            number = root.values[0]
-            root = self.root = rows.load_for_update(number)
-            rows.drop(number)
-
-    def _merge_or_remove_child(self, parent: Node, place: int) -> bool:
-        """Remove an empty child, or merge a small one with a sibling. Return True if the parent may shrink
-        too.
-        """
-        values, counts, keys, rows = parent.values, parent.counts, parent.keys, self.nodes.rows
-        assert counts is not None
-        if counts[place]:
-            if len(values) == 1:
-                return True  # There is no sibling, but the parent itself may be merged.
-            place = max(1, place)
-            one, other = rows.load(values[place - 1]), rows.load(values[place])
-            limit = rows.leaf_entries if one.counts is None else rows.inner_entries
-            if (
-                one.own_entry_count + other.own_entry_count > limit // 2
-                or one.size + other.size > MAX_LEAF_BYTES
-            ):
-                return False
-            rows.load_for_update(values[place - 1]).merge_right_sibling(other, keys[place] if keys else b"")
-            counts[place - 1] += counts[place]
-        rows.drop(values.pop(place))
-        del counts[place]
-        parent.size -= 8
-        if keys:
-            parent.size -= len(keys.pop(place))
-            if keys and not place:
-                parent.size -= len(keys[0])
-                keys[0] = b""
-        return True
-
-
-def split_points(count: int, at: int, full: int) -> Sequence[int]:
-    """Return the indexes at which to split a node of `count` entries that grew at index `at`.
-
-    Growth at one end is likely to continue there, so in that case the other parts are left full.
-    """
-    if at == 0:
-        return range(1, count, full)
-    if at == count - 1:
-        return range(full, count, full) or (at,)
-    step = (count + 1) // 2 if count <= 2 * full else full - full // 4
-    return range(step, count, step)
-
-
-def _split_by_size(leaf: Node) -> Iterator[Node]:
-    """Yield a leaf, halved repeatedly until each part is within the size limit."""
-    if leaf.own_entry_count > 1 and leaf.size > MAX_LEAF_BYTES:
-        right = leaf.split(leaf.own_entry_count // 2)
-        yield from _split_by_size(leaf)
-        yield from _split_by_size(right)
-    else:
-        yield leaf
-
-
-def separator_key(left: bytes, right: bytes) -> bytes:
-    """Return the shortest key that is greater than `left` and not greater than `right`."""
-    length = min(len(left), len(right))
-    differing_bits = (int.from_bytes(left[:length]) ^ int.from_bytes(right[:length])).bit_length()
-    common = length - (differing_bits + 7) // 8
-    return right[: common + 1]
+            self.root = rebalance(self.nodes.rows, path, leaf)

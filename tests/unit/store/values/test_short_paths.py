@@ -11,11 +11,17 @@ import pytest
 from comity.store.engines import layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.state import expiry
+from comity.store.values import balance
 from comity.store.values import tree as trees
 from comity.store.values.journal import Journal
 from comity.store.values.node import Node
 from comity.store.values.rows import Rows, ValueRows, engine_writes, pack_node
 from comity.store.values.tree import Tree
+
+
+def limit_leaves(monkeypatch) -> None:
+    for module in (trees, balance):
+        monkeypatch.setattr(module, "MAX_LEAF_BYTES", 300)
 
 
 class Collection:
@@ -44,7 +50,7 @@ class Collection:
 
 @pytest.mark.parametrize("inline_limit", [0, 4, 32])
 def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit, monkeypatch):
-    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    limit_leaves(monkeypatch)
     chooser = random.Random(inline_limit)
     short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
     keys: list[bytes] = []
@@ -78,7 +84,7 @@ def test_single_element_edits_build_the_same_nodes_as_general_ones(inline_limit,
 
 @pytest.mark.parametrize("inline_limit", [0, 4, 32])
 def test_moves_and_appends_build_the_same_nodes_as_general_edits(inline_limit, monkeypatch):
-    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    limit_leaves(monkeypatch)
     chooser = random.Random(inline_limit)
     short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
     keys = [chooser.randbytes(chooser.choice([6, 6, 6, 120])) for _ in range(150)]
@@ -102,7 +108,7 @@ def test_moves_and_appends_build_the_same_nodes_as_general_edits(inline_limit, m
 
 @pytest.mark.parametrize("inline_limit", [0, 4, 32])
 def test_putting_several_entries_builds_the_same_nodes_as_single_insertions(inline_limit, monkeypatch):
-    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    limit_leaves(monkeypatch)
     chooser = random.Random(inline_limit)
     for _ in range(100):
         short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
@@ -116,7 +122,7 @@ def test_putting_several_entries_builds_the_same_nodes_as_single_insertions(inli
 
 @pytest.mark.parametrize("inline_limit", [0, 4, 16])
 def test_extending_builds_the_same_nodes_as_single_pushes(inline_limit, monkeypatch):
-    monkeypatch.setattr(trees, "MAX_LEAF_BYTES", 300)
+    limit_leaves(monkeypatch)
     chooser = random.Random(inline_limit)
     short, general = Collection(inline_limit, is_general=False), Collection(inline_limit, is_general=True)
     for step in range(100):
@@ -149,7 +155,7 @@ def test_separator_is_the_shortest_prefix_of_the_right_key_above_the_left_one():
     keys = sorted({bytes(key) for length in range(4) for key in product([0, 1, 128, 255], repeat=length)})
     for left, right in combinations(keys, 2):
         prefixes = (right[:length] for length in range(len(right) + 1))
-        assert trees.separator_key(left, right) == next(prefix for prefix in prefixes if prefix > left)
+        assert balance.separator_key(left, right) == next(prefix for prefix in prefixes if prefix > left)
 
 
 @pytest.mark.parametrize("seed", range(10))

@@ -8,10 +8,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from comity.store.engines.memory import MemoryEngine
+from comity.store.values import balance
 from comity.store.values import tree as trees
+from comity.store.values.balance import separator_key
 from comity.store.values.node import Node, size_of
 from comity.store.values.rows import ROW_BITS, Rows, ValueRows, engine_writes
-from comity.store.values.tree import Tree, separator_key
+from comity.store.values.tree import Tree
 
 keys = st.binary(min_size=1, max_size=3)
 values = st.sampled_from([b"", b"v", b"x" * 30, b"x" * 300])
@@ -22,6 +24,7 @@ places = st.integers(0, 60)
 def _small_nodes():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(trees, "MAX_LEAF_BYTES", 200)
+        patch.setattr(balance, "MAX_LEAF_BYTES", 200)
         yield
 
 
