@@ -16,16 +16,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import Any
 
-from comity.checkers.datatypes.base import (
-    REFUSED,
-    Action,
-    DataType,
-    Goal,
-    RegisterView,
-    Step,
-    Use,
-    show,
-)
+from comity.checkers.datatypes.base import REFUSED, Action, Goal, RegisterView, Step, Use, show
 from comity.checkers.datatypes.commands import (
     READ_COMMANDS,
     Apply,
@@ -46,37 +37,20 @@ from comity.checkers.datatypes.kv_effects import (
     set_options,
     use_of,
 )
-from comity.checkers.datatypes.register import READS, WRITES, FailedCas, NilRead, compare_and_set
+from comity.checkers.datatypes.register import READS, WRITES, CasRegister
 from comity.checkers.history import Operation, Outcome
 
 INTEGER_REPLY_COMMANDS = INCREMENTS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
 
 
-class KeyValue(DataType):
-    """A map of keys to values, checked key by key.
+class KeyValue(CasRegister):
+    """A map of keys to values, checked key by key. Each key is a register with more operations.
 
     `initial` is the value of an unwritten key: None for absent, or "" if the source reads a missing key as
     empty. See `Semantics` for `nil_read` and `failed_cas`.
     """
 
     name = "kv"
-
-    def __init__(
-        self,
-        *,
-        initial: Any = None,
-        nil_read: NilRead = "initial",
-        failed_cas: FailedCas = "did-not-happen",
-    ) -> None:
-        self._initial = initial
-        self._nil_read = nil_read
-        self._failed_cas = failed_cas
-
-    def initial(self) -> Any:
-        return self._initial
-
-    def step(self, state: Any, operation: Operation) -> Any:
-        return self.action(operation).step(state)
 
     def split(self, operation: Operation) -> Hashable:
         if operation.f != "txn":
@@ -113,10 +87,6 @@ class KeyValue(DataType):
         return False
 
     def counts(self, operation: Operation) -> bool:
-        if operation.f == "cas" and operation.outcome is Outcome.FAIL:
-            return self._failed_cas == "compare-failed"
-        if operation.f in READS and operation.result is None and self._nil_read == "wildcard":
-            return False
         if operation.f == "EXEC" and operation.result is None and operation.outcome is Outcome.OK:
             # Aborted by WATCH: the transaction had no effect and observed nothing.
             return False
@@ -127,21 +97,13 @@ class KeyValue(DataType):
 
     def action(self, operation: Operation) -> Action:
         f, value, outcome = operation.f, operation.value, operation.outcome
-        if f in READS:
-            if outcome is Outcome.INFO:
-                return Action(lambda state: state, True)
-            return _read(operation.result)
-        if f in WRITES:
-            return _write(value)
+        if f in READS or f in WRITES or f == "cas":
+            return super().action(operation)
         if f in DELETES:
             return _write(None)
         if f == "append":
             tail = value if isinstance(value, str) else None
             return Action(_concatenate(value, outcome is Outcome.OK), False, appends=tail)
-        if f == "cas":
-            if not isinstance(value, tuple) or len(value) != 2:
-                raise self.unsuitable(operation, f"cas takes [from, to], not {show(value)}")
-            return compare_and_set(operation)
         if f == "txn":
             return Action(self._transaction_step(operation), False)
         try:
@@ -244,8 +206,6 @@ class KeyValue(DataType):
         return use_of(operation)
 
     def describe(self, operation: Operation) -> str:
-        if operation.f in READS and operation.outcome is Outcome.OK:
-            return f"{operation.f} → {show(operation.result)}"
         if operation.f.isupper():
             parts = [operation.f, *(show(argument) for argument in arguments_of(operation))]
             if operation.outcome is Outcome.OK:
