@@ -87,26 +87,18 @@ class TwoChoices:
 
     def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
         one, other = pick_two(nodes, self._random)
-        return (
-            other
-            if (1 + other.in_flight) * other.observed_latency < (1 + one.in_flight) * one.observed_latency
-            else one
-        )
+        return other if self.load(other) < self.load(one) else one
+
+    def load(self, node: Candidate) -> float:
+        """Estimate how long one more request to `node` would take."""
+        return (1 + node.in_flight) * node.observed_latency
 
 
-class ResourceBased:
+class ResourceBased(TwoChoices):
     """Like `TwoChoices`, but uses the latency that nodes report, which reflects the load from all clients."""
 
-    def __init__(self, draw: RandomSource) -> None:
-        self._random = draw
-
-    def choose(self, nodes: Sequence[Node], key: bytes) -> Node:
-        one, other = pick_two(nodes, self._random)
-        return (
-            other
-            if (1 + other.in_flight) * other.reported_latency < (1 + one.in_flight) * one.reported_latency
-            else one
-        )
+    def load(self, node: Candidate) -> float:
+        return (1 + node.in_flight) * node.reported_latency
 
 
 def pick_two(nodes: Sequence[Node], draw: RandomSource) -> tuple[Node, Node]:
