@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Sequence
 from typing import Any
 
-from comity.checkers.datatypes.base import REFUSED, Action, Goal, RegisterView, Step, Use, show
+from comity.checkers.datatypes.base import REFUSED, Action, Goal, Step, Use, show
 from comity.checkers.datatypes.commands import (
     READ_COMMANDS,
     Apply,
@@ -37,7 +37,7 @@ from comity.checkers.datatypes.kv_effects import (
     set_options,
     use_of,
 )
-from comity.checkers.datatypes.register import READS, WRITES, CasRegister
+from comity.checkers.datatypes.register import READS, WRITES, CasRegister, read_action, write_action
 from comity.checkers.history import Operation, Outcome
 
 INTEGER_REPLY_COMMANDS = INCREMENTS | {"APPEND", "STRLEN", "SETNX", "DEL", "UNLINK", "EXISTS"}
@@ -100,7 +100,7 @@ class KeyValue(CasRegister):
         if f in READS or f in WRITES or f == "cas":
             return super().action(operation)
         if f in DELETES:
-            return _write(None)
+            return write_action(None)
         if f == "append":
             tail = value if isinstance(value, str) else None
             return Action(_concatenate(value, outcome is Outcome.OK), False, appends=tail)
@@ -134,9 +134,9 @@ class KeyValue(CasRegister):
         ):
             raise BadArguments(f"the reply to {operation.f} must be an integer, not {show(reply)}")
         if operation.f == "GET" and known:
-            return _read(text_of(reply))
+            return read_action(text_of(reply))
         if operation.f == "SET" and len(arguments) == 1:
-            return _write(text_of(arguments[0]))
+            return write_action(text_of(arguments[0]))
         if operation.f in COMMANDS_RETURNING_OLD_VALUE or "GET" in set_options(operation):
             reply = text_of(reply)
         return Action(
@@ -169,9 +169,9 @@ class KeyValue(CasRegister):
         for f, _, value in filled:
             if f == "r":
                 if known:
-                    steps.append(_read(value).step)
+                    steps.append(read_action(value).step)
             elif f == "w":
-                steps.append(_write(value).step)
+                steps.append(write_action(value).step)
             else:
                 steps.append(_concatenate(value, known))
 
@@ -215,14 +215,6 @@ class KeyValue(CasRegister):
 
     def describe_state(self, state: Any) -> str:
         return "no value" if state is None else show(state)
-
-
-def _read(value: Any) -> Action:
-    return Action(lambda state: state if state == value else REFUSED, True, RegisterView(False, value))
-
-
-def _write(value: Any) -> Action:
-    return Action(lambda _: value, False, RegisterView(True, value))
 
 
 def _concatenate(tail: Any, known: bool) -> Step:

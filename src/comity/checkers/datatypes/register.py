@@ -5,17 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, Literal
 
-from comity.checkers.datatypes.base import (
-    ANYTHING,
-    REFUSED,
-    Action,
-    DataType,
-    Goal,
-    RegisterView,
-    Step,
-    Use,
-    show,
-)
+from comity.checkers.datatypes.base import ANYTHING, REFUSED, Action, DataType, Goal, RegisterView, Use, show
 from comity.checkers.history import Operation, Outcome
 
 READS = frozenset({"read", "get", "r"})
@@ -56,14 +46,12 @@ class Register(DataType):
         return operation.f in WRITES, operation.value
 
     def action(self, operation: Operation) -> Action:
-        value = operation.value
         if operation.f in WRITES:
-            return Action(lambda _: value, False, RegisterView(True, value))
+            return write_action(operation.value)
         if operation.f in READS:
             if operation.outcome is Outcome.INFO:
-                return Action(_unchanged, True)
-            result = operation.result
-            return Action(_equals(result), True, RegisterView(False, result))
+                return Action(lambda state: state, True)
+            return read_action(operation.result)
         raise self.unsuitable(operation, f"a {self.name} supports read and write")
 
     def needless(self, operations: Sequence[Operation]) -> set[int]:
@@ -153,6 +141,16 @@ class CasRegister(Register):
         }
 
 
+def read_action(value: Any) -> Action:
+    """Return the action of a read that returned `value`."""
+    return Action(lambda state: state if state == value else REFUSED, True, RegisterView(False, value))
+
+
+def write_action(value: Any) -> Action:
+    """Return the action of a write of `value`."""
+    return Action(lambda _: value, False, RegisterView(True, value))
+
+
 def compare_and_set(operation: Operation) -> Action:
     """Return the action for a cas [from, to]. A failed outcome is taken to mean that the comparison
     failed.
@@ -227,11 +225,3 @@ def _goal(operation: Operation, origins: Callable[[Any], frozenset[Any]]) -> Goa
 
 def _written_value(operation: Operation) -> Any:
     return operation.value[1] if operation.f == "cas" else operation.value
-
-
-def _equals(value: Any) -> Step:
-    return lambda state: state if state == value else REFUSED
-
-
-def _unchanged(state: Any) -> Any:
-    return state
