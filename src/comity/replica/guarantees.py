@@ -174,6 +174,15 @@ def weaker_reads(write_quorum: int, write_round_trips: RoundTrips) -> dict[str, 
     return dict.fromkeys(("sequential", "causal", "session", "eventual"), service)
 
 
+def log_staleness(eager_commit: bool, commit_notify_ns: int) -> str:
+    """Describe how stale the reads of a log may be, given how soon its leader announces a commit."""
+    delay = "one event-loop iteration" if eager_commit else spelled(commit_notify_ns)
+    return (
+        "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
+        f"which usually lags by one network message plus {delay}"
+    )
+
+
 def of_majorities(
     replicas: int, *, round_trips: RoundTrips, log: bool = False, failover_ns: int = 0
 ) -> Guarantees:

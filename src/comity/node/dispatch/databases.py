@@ -82,10 +82,6 @@ class Databases(Commands):
 
     # -- creation
 
-    def ensure(self, database: int) -> bool:
-        """Return whether a database exists. If not, start to create it."""
-        return self.creation_rejection(database) is None
-
     def creation_rejection(self, database: int) -> bytes | None:
         """Return None if a database exists. Otherwise start to create it and return `HELD`, or return the
         error that prevents its creation.

@@ -52,6 +52,7 @@ class GossipCore(RegisterCore):
     """
 
     protocol = "gossip"
+    join_tokens = staticmethod(joined_tokens)
 
     def __init__(
         self, context: CoreContext, options: GossipOptions, cells: Cells, semantics: LatticeSemantics
@@ -457,10 +458,6 @@ class GossipCore(RegisterCore):
         """Return True if all writes in a session token are on this replica's disk."""
         seen = decode_token(token)
         return seen is not None and dominates(self.pending_acks.durable_vector, seen)
-
-    def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """Merge two session tokens. An invalid token counts as empty."""
-        return joined_tokens(first, second)
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's state and counters for status output and the dashboard."""

@@ -86,6 +86,7 @@ class PaxosCore(RegisterCore):
     """
 
     protocol = "paxos"
+    join_tokens = staticmethod(merge_tokens)
 
     def __init__(
         self, context: CoreContext, options: PaxosOptions, cells: Cells, semantics: RegisterSemantics
@@ -423,10 +424,6 @@ class PaxosCore(RegisterCore):
     def is_read_quorum(self, nodes: Nodes[NodeId]) -> bool:
         """Return True if `nodes` is a quorum, and therefore intersects every other quorum."""
         return self.quorums.has_quorum(nodes)
-
-    def join_tokens(self, first: bytes, second: bytes) -> bytes:
-        """Merge two session tokens into one that covers the writes of both."""
-        return merge_tokens(first, second)
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica, or return ""."""

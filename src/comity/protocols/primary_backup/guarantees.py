@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from comity.protocols.primary_backup.options import EVERY, LEASE, PrimaryBackupOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
-from comity.replica.guarantees import ANYWHERE, PRIMARY, RoundTrips, of_all_replicas, spelled
+from comity.replica.guarantees import ANYWHERE, PRIMARY, RoundTrips, log_staleness, of_all_replicas
 
 SINGLE_REPLICA = "not applicable: the keyspace has only one replica"
 
@@ -37,10 +37,8 @@ def _sync_mode_guarantees(options: PrimaryBackupOptions, replicas: int) -> Guara
         ),
         convergence_ns=options.lease_ns + options.silent_ns + options.heartbeat_ns,
         staleness=(
-            "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
-            f"which usually lags by one network message plus {_commit_lag(options)}. "
-            "On a partitioned replica, "
-            "the lag grows until the partition heals"
+            f"{log_staleness(options.eager_commit, options.commit_notify_ns)}. "
+            "On a partitioned replica, the lag grows until the partition heals"
         ),
         minority=(
             SINGLE_REPLICA
@@ -144,8 +142,3 @@ def _loss_limit_scope(options: PrimaryBackupOptions) -> str:
 def _lagging_backups_phrase(options: PrimaryBackupOptions) -> str:
     """Return a phrase that says which backups must lag before a partitioned primary stops writing."""
     return "missing on any backup" if options.loss_counts == EVERY else "missing on every reachable backup"
-
-
-def _commit_lag(options: PrimaryBackupOptions) -> str:
-    """Return a phrase for how long the primary may take to announce a commit to the backups."""
-    return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)

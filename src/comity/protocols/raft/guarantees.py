@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.protocols.raft.options import RaftOptions
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION, Guarantees
-from comity.replica.guarantees import RoundTrips, counted, spelled, weaker_reads
+from comity.replica.guarantees import RoundTrips, counted, log_staleness, spelled, weaker_reads
 
 
 def promise(options: RaftOptions, replicas: int) -> Guarantees:
@@ -43,10 +43,8 @@ def promise(options: RaftOptions, replicas: int) -> Guarantees:
             "may not have taken effect"
         ),
         staleness=(
-            "linearizable reads are never stale. Weaker reads return what the local replica has applied, "
-            f"which usually lags by one network message plus {_commit_lag(options)}. "
-            "In a minority partition, "
-            "the lag grows until the partition heals"
+            f"{log_staleness(options.eager_commit, options.commit_notify_ns)}. "
+            "In a minority partition, the lag grows until the partition heals"
         ),
         minority=(
             "not applicable: the keyspace has only one replica"
@@ -59,8 +57,3 @@ def promise(options: RaftOptions, replicas: int) -> Guarantees:
             f"about {election}, or sooner if they detect that its process has exited"
         ),
     )
-
-
-def _commit_lag(options: RaftOptions) -> str:
-    """Describe how long a leader may take to tell its followers about a commit."""
-    return "one event-loop iteration" if options.eager_commit else spelled(options.commit_notify_ns)
