@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from comity.formats import resp
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_COLLECTIONS, WITH_NEWER_ACL_RULES
+from comity.formats.versions import REQUIRES_FINALIZE, SUPPORTED, WITH_COLLECTIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_join_tokens, with_tokens, with_users
 from comity.keyspaces.creation import Edit
 from comity.node.auth.acl import DEFAULT_USER_NAME
@@ -19,7 +19,7 @@ from comity.node.control.join_tokens import hash_token, new_token
 from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, DATABASE, Denial
-from comity.security.rule_formats import rule_needing_format_9
+from comity.security.rule_formats import rule_needing_upgrade
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
 from comity.store.compat import replies
 from comity.store.compat.arguments import integer, integer_at_least
@@ -228,11 +228,11 @@ class UserCommands(Commands):
 
         That requires the users in `present` to have the given rules, and those in `deleted` to be gone.
         """
-        if self.context.format < WITH_NEWER_ACL_RULES:
+        if self.context.format < SUPPORTED.newest:
             # The first change also stores the users of the startup configuration.
             current = self.updates.control.catalogue
             changed = [rules for name, rules in wanted(current).items() if current.users.get(name) != rules]
-            if rule := rule_needing_format_9(changed):
+            if rule := rule_needing_upgrade(changed, self.context.format):
                 return resp.error(f"ERR {rule} {REQUIRES_FINALIZE}")
 
         def edit(catalogue: Catalogue) -> Catalogue:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from comity.formats.versions import FIRST, WITH_NEWER_ACL_RULES
+from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import MetadataGroup
@@ -19,7 +19,7 @@ from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
-from comity.security.rule_formats import rule_needing_format_9
+from comity.security.rule_formats import rule_needing_upgrade
 
 LEASE_NS = 2500 * MILLISECOND_NS
 LEASE_EXPIRY_WAIT_NS = 3000 * MILLISECOND_NS
@@ -94,9 +94,7 @@ class AclLease:
         if not (self.metadata.ready and self.metadata.is_leader):
             return
         initial_users = self.metadata.initial_users
-        if self.context.format >= WITH_NEWER_ACL_RULES or not (
-            rule := rule_needing_format_9(initial_users.values())
-        ):
+        if not (rule := rule_needing_upgrade(initial_users.values(), self.context.format)):
             self.metadata.propose(with_users(self.metadata.catalogue, initial_users), lambda _: None)
         elif self.context.format > FIRST and not self._has_reported_withheld_users:
             # A new cluster has the first format only until it has chosen one.
