@@ -1,0 +1,142 @@
+"""A value of every registered type survives each way of leaving a keyspace and coming back."""
+
+from __future__ import annotations
+
+from copy import copy
+from functools import partial
+
+import pytest
+from tests.support.backup_setup import start_backup
+
+from comity.backup.restore_online import restore_commands
+from comity.ops.export.rdb_file import RdbFile as ExportedFile
+from comity.ops.export.snapshot import take_snapshot
+from comity.ops.importer.payloads import canonical_value
+from comity.ops.importer.rdb_values import write_entries
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import RdbFile
+from comity.store.rdb.flavors import Flavor
+from comity.store.types.data_type import replacing
+from comity.store.types.registry import TYPE_BY_NAME, TYPES
+
+LATER_MS = 1 << 42
+NUMBERS = " ".join(map(str, range(600)))
+"""Enough elements for a tree with rows, and for a second page of a live import."""
+
+SAMPLES = {
+    "string": ("SET @ value", "GET @"),
+    "hash": (
+        f"HSET @ {NUMBERS}; HPEXPIREAT @ {LATER_MS - 1} FIELDS 1 2",
+        "HGETALL @; HPEXPIRETIME @ FIELDS 2 0 2",
+    ),
+    "list": (f"RPUSH @ {NUMBERS} 0", "LRANGE @ 0 -1"),
+    "set": (f"SADD @ {NUMBERS} a", "SMEMBERS @"),
+    "zset": (f"ZADD @ {NUMBERS} -inf low 0.1 tenth", "ZRANGE @ 0 -1 WITHSCORES"),
+    "stream": (
+        "XADD @ 1-1 a 1; XADD @ 2-1 b 2; XADD @ 3-1 c 3; XGROUP CREATE @ g 0; "
+        "XREADGROUP GROUP g reader COUNT 2 STREAMS @ >; XDEL @ 1-1",
+        "XRANGE @ - +; XPENDING @ g; XINFO GROUPS @",
+    ),
+}
+"""For each type, the commands that write a value at the key `@`, and those that read all of it."""
+
+
+class Samples:
+    """A cluster whose keyspace `k` has the sample of each type. It is also an import's source and sink."""
+
+    def __init__(self):
+        self.backup = start_backup(count=1)
+        self.do = self.backup.do
+        self.do("KEYSPACE", "CREATE", "k")
+        for name in TYPE_BY_NAME:
+            self.run(f"{SAMPLES[name][0]}; PEXPIREAT @ {LATER_MS}", f"k:{name}")
+        self.wanted = self.contents("k")
+
+    def run(self, commands, key):
+        return [self.do(*each.replace("@", key).split()) for each in commands.split(";")]
+
+    def contents(self, prefix):
+        return {
+            name: self.run(f"TYPE @; PEXPIRETIME @; {SAMPLES[name][1]}", f"{prefix}:{name}")
+            for name in TYPE_BY_NAME
+        }
+
+    def exported(self, directory, flavor):
+        nodes = copy(self.backup)
+        nodes._connections = {}
+        with take_snapshot(nodes, ["1"], directory, lambda: None) as taken:
+            return b"".join(ExportedFile(taken, flavor).parts())
+
+    def wants(self, database, key):
+        return True
+
+    def put_dump(self, database, key, expires_ms, dump):
+        self.do("RESTORE", key, expires_ms, dump, "ABSTTL")
+
+    def put_commands(self, database, key, expires_ms, commands):
+        for command in replacing(key, expires_ms, commands):
+            self.do(*command)
+
+    def call(self, command):
+        return self.do(*command)
+
+    try_call = call_if_known = call
+
+    def now_ms(self):
+        return self.backup.wall_ms()
+
+
+@pytest.fixture
+def samples():
+    return Samples()
+
+
+def test_every_type_has_a_sample_of_that_type():
+    assert SAMPLES.keys() == TYPE_BY_NAME.keys()
+    for name, (type_name, expires_ms, *replies) in Samples().wanted.items():
+        assert (type_name.decode(), expires_ms) == (name, LATER_MS)
+        assert all(replies)
+
+
+def test_dump_and_restore_keep_every_type(samples):
+    for name in TYPE_BY_NAME:
+        dump = samples.do("DUMP", f"k:{name}")
+        samples.put_dump(0, f"copy:{name}", LATER_MS, dump)
+        assert canonical_value(samples.do("DUMP", f"copy:{name}"), 0) == canonical_value(dump, 0) is not None
+    assert samples.contents("copy") == samples.wanted
+
+
+@pytest.mark.parametrize("flavor", Flavor)
+@pytest.mark.parametrize("small_bytes", [0, 1 << 20], ids=["large values", "small values"])
+def test_export_and_import_keep_every_type(samples, tmp_path, flavor, small_bytes):
+    file = RdbFile(FileReader([samples.exported(tmp_path, flavor)]))
+    file.entries = partial(file.entries, small_bytes)
+    assert samples.do("DEL", *(f"k:{name}" for name in TYPE_BY_NAME)) == len(TYPES)
+    write_entries(file, samples, samples.now_ms())
+    assert samples.contents("k") == samples.wanted
+
+
+def test_live_import_keeps_every_type_that_has_a_reader(samples):
+    for each in TYPES:
+        if each.source_reader:
+            key = f"k:{each.name}".encode()
+            samples.put_commands(0, key, LATER_MS, list(each.source_reader.commands(samples, key)))
+    assert samples.contents("k") == samples.wanted
+
+
+def test_migration_keeps_every_type(samples):
+    samples.do("KEYSPACE", "ALTER", "k", "REPLICATION", "chain", "SHARDS", 2)
+    for _ in range(100):
+        samples.backup.sleep(0.1)
+        if [b"k", b"chain", b"linearizable", b"active"] in samples.do("KEYSPACE", "LIST"):
+            break
+    else:
+        pytest.fail(f"the migration has not ended: {samples.do('KEYSPACE', 'LIST')}")
+    assert samples.contents("k") == samples.wanted
+
+
+def test_backup_restored_under_another_name_keeps_every_type(samples):
+    for commands in restore_commands(samples.backup.image(samples.backup.moment()), "k", "copy"):
+        for command in commands:
+            samples.do(*command)
+    assert samples.contents("copy") == samples.wanted
