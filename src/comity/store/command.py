@@ -12,6 +12,7 @@ from comity.formats.versions import (
     WITH_ENTRY_FORMATS,
 )
 from comity.store.errors import CommandError
+from comity.store.script_forms import NO_FORM, ScriptForm
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 
@@ -91,6 +92,9 @@ class Command:
     - "shard_channels": channels that hash to slots, as keys do.
     - "streams": its keys follow the word STREAMS.
     - "stores": a STORE or STOREDIST option may name a further key.
+    - "reads_any_key": patterns, through which it may read keys that it does not name.
+    - "lists_keys": no keys. It lists or counts those of a database.
+    - "names_database": its key and another database.
     - "secret": possibly passwords, which MONITOR and SLOWLOG redact.
     """
     first_key: int
@@ -123,6 +127,7 @@ class Command:
     """The position of the numkeys argument, or 0 if the command has none."""
     timeout_at: int = 0
     """The position of a blocking command's timeout in seconds, or 0 if it has none."""
+    script: ScriptForm = NO_FORM
 
     def may_add(self, args: list[bytes]) -> bool:
         """Return whether a call may add data, so that `maxmemory` rejects it."""
@@ -155,6 +160,7 @@ def command(
     subcommands: tuple[Command, ...] = (),
     numkeys_at: int = 0,
     timeout_at: int = 0,
+    script: ScriptForm = NO_FORM,
 ) -> Command:
     """Build a table entry from a `usage` string, which is the name followed by the syntax.
 
@@ -195,6 +201,7 @@ def command(
         subcommands=subcommands,
         numkeys_at=numkeys_at,
         timeout_at=timeout_at,
+        script=script,
     )
 
 

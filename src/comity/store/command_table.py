@@ -132,6 +132,10 @@ SINGLE_KEY_COMMANDS = frozenset(
     and entry.flags.isdisjoint({"streams", "stores"})
 )
 """The names of the commands whose only key is their first argument."""
+LISTING_COMMANDS = frozenset(name for name, entry in TABLE.items() if "lists_keys" in entry.flags)
+COMMANDS_READING_UNDECLARED_KEYS = frozenset(
+    name for name, entry in TABLE.items() if "reads_any_key" in entry.flags
+)
 
 
 def nested_command(args: list[bytes]) -> list[bytes]:

@@ -18,7 +18,6 @@ from comity.store.scripts.fast_calls import with_fast_path
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
 from comity.store.scripts.net_writes import net_writes
 from comity.store.scripts.overlay import Overlay
-from comity.store.scripts.shortcuts import SHORTCUTS
 
 COMMANDS = (
     "set s 1;INCRBY s 2;GET s;get;LPUSH s x;RPUSH l a b;SADD t a;LRANGE l 0 -1;HSET h f v;HGET h f;SPOP t;"
@@ -85,19 +84,19 @@ def test_write_that_changes_nothing_is_validated_but_not_replicated(protocol):
     overlay = Overlay(new_context(WITH_DATABASES))
     overlay.set_protocol(protocol)
     call = with_fast_path(overlay.call, overlay, 10_000, None)
-    setup = parse("RPUSH l a;SADD u a;XADD x * f v;ZADD z 1 a")
+    setup = parse("RPUSH l a;SADD u a;XADD x 1000-0 f v;ZADD z 1 a")
     for args in setup + parse(NO_OPS):
         call(args)
     assert overlay.effects == setup
     assert b"none" in overlay.reads.keys() & overlay.touched_keys
 
 
-def test_fast_path_passes_on_foreign_keys_excess_writes_and_all_commands_after_select():
+def test_fast_path_passes_on_foreign_keys_excess_writes_and_commands_on_databases():
     overlay = Overlay(StateMachine(1, MemoryEngine()).context)
     call = with_fast_path(lambda args: b"general", overlay, 6, lambda key: key == b"k")
-    commands = parse("SET k 1;SET k 2;GET other;GET k;select 1;GET k")
+    commands = parse("SET k 1;SET k 2;GET other;GET k;select 1;MOVE k 1;SORT_RO k")
     passed_on = [call(args) == b"general" for args in commands]
-    assert passed_on == [False, True, True, False, True, True]
+    assert passed_on == [False, True, True, False, True, True, True]
 
 
 def test_move_to_a_foreign_key_is_passed_on():
@@ -136,7 +135,7 @@ TEMPLATES = (
     "XADD K MAXLEN ~ N * F V;XADD K MAXLEN ~ N * F;XADD K MAXLEN N * F V;XTRIM K MAXLEN ~ N;XTRIM K MAXLEN N;"
     "LPUSH K V;RPUSH K F F;LPOP K;RPOP K;RPOP K N;LREM K 1 F;LREM K -1 F;LREM K N F"
 )
-"""Commands with shortcuts, in which K is a key, F a field, V a value and N mostly a number."""
+"""Commands with predictions, in which K is a key, F a field, V a value and N mostly a number."""
 SETTLING_TEMPLATES = (
     "PTTL K;TYPE K;XLEN K;XREVRANGE K + - COUNT 2;HLEN K;HDEL K F;ZRANGE K 0 -1 WITHSCORES;LSET K 0 V;"
     "SADD K F;RPOPLPUSH K K;SMOVE K K F;RENAME K K;COPY K K REPLACE;DEL K K;MGET K K;KEYS *;PEXPIRE K N;"
@@ -256,8 +255,7 @@ def test_a_few_slow_calls_count_as_a_whole_slice_of_work():
 
 
 @pytest.mark.parametrize("is_long", [False, True])
-def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long):
-    assert {args[0] for args in parse(TEMPLATES)} == SHORTCUTS.keys()
+def test_random_commands_give_the_same_replies_and_state_with_predictions(is_long):
     lua, text, deferred = Lua(print), b"return {redis.pcall(unpack(ARGV))}", 0
     for seed in range(6 if is_long else 35):
         draw, context = random.Random(seed), filled_context()
@@ -268,7 +266,7 @@ def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long)
             expected = run_script(lua, text, args, general.call, general)
             assert run_script(lua, text, args, call, fast) == expected, (seed, args)
             deferred += any(draft.writes for draft in fast.drafts.values())
-            # A shortcut may read a key for a command that then turns out to be invalid.
+            # A prediction may read a key for a command that then turns out to be invalid.
             assert validated_reads(fast).items() >= validated_reads(general).items()
         assert dump(context) == before
         assert effects(context, encode_effects([], fast.effects, fast.now_ms)) == b"+OK\r\n"
@@ -278,7 +276,7 @@ def test_random_commands_give_the_same_replies_and_state_with_shortcuts(is_long)
 
 
 @pytest.mark.parametrize("length", [0, 3, 100, 400])
-def test_list_shortcuts_match_the_handlers_at_both_ends(length):
+def test_list_predictions_match_the_handlers_at_both_ends(length):
     lua, text, draw = Lua(print), b"return {redis.pcall(unpack(ARGV))}", random.Random(length)
     templates = ["LPUSH K F", "RPUSH K F F", "LLEN K", "LREM K 1 F", "LREM K -1 F"]
     templates += ["RPOPLPUSH K K", "RPOPLPUSH K s"]

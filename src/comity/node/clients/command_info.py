@@ -58,7 +58,7 @@ class CommandInfo:
         """The smallest valid number of arguments. Like `max_args`, it includes the command name."""
         self.max_args = command.arity if command.arity > 0 else 1 << 62
         self.first_key = command.first_key
-        self.reads_patterns = command.name in (b"SORT", b"SORT_RO")
+        self.reads_patterns = "reads_any_key" in command.flags
         """Whether the command may read the keys that match a pattern among its arguments."""
         alone = command.last_key == command.first_key and not (
             "stores" in command.flags or self.reads_patterns

@@ -1,6 +1,6 @@
 """The model: the ordinary handlers on one store in memory for each database, one request at a time.
 
-It has no batches, overlays, shortcuts or budgets, and `redis.call` goes straight to a handler. The rules that
+It has no batches, overlays, drafts or budgets, and `redis.call` goes straight to a handler. The rules that
 the node applies in comity (databases, functions, ACLs, `maxmemory`, CLIENT ONCE) are stated here again, as
 Redis has them. Every request starts from immutable `Data` and returns its changes, so a search can undo it.
 """

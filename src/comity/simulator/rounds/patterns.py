@@ -1,4 +1,4 @@
-"""Steps that matter only among concurrent clients, or that reach the shortcuts for common scripts."""
+"""Steps that matter only among concurrent clients, or that reach the script forms of common commands."""
 
 from __future__ import annotations
 

@@ -46,10 +46,10 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.values.balance.MAX_LEAF_BYTES": (64,),
     "store.machine.state_machine.PREFETCH_THRESHOLD_MISSES": (0,),
     "store.types.lists.commands.SCAN_STEP_ELEMENTS": (3,),
-    "store.scripts.overlay.MAX_SHORTCUT_BYTES": (24, 120),
-    "store.scripts.list_shortcuts.READ_AHEAD_ELEMENTS": (2,),
-    "store.scripts.list_shortcuts.MAX_SEARCHED_ELEMENTS": (4,),
-    "store.scripts.list_shortcuts.MAX_REWRITTEN_ELEMENTS_PER_WRITE": (1,),
+    "store.script_forms.MAX_DRAFT_BYTES": (24, 120),
+    "store.types.lists.drafts.READ_AHEAD_ELEMENTS": (2,),
+    "store.types.lists.drafts.MAX_SEARCHED_ELEMENTS": (4,),
+    "store.types.lists.drafts.MAX_REWRITTEN_ELEMENTS_PER_WRITE": (1,),
     # Partial fetches
     "store.commands.patches.LARGE_BYTES": (1, 1, 500),
     "store.commands.migration.PART_BYTES": (40,),
@@ -64,7 +64,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.scripts.lua.MAX_UNPACKED_BYTES": (16, 40),
     "store.scripts.lua.MAX_UNSLICED_ELEMENTS": (6,),
     "store.scripts.lua.RESULT_ELEMENTS_PER_SLICE": (8,),
-    "store.scripts.lua.MAX_DIRECT_ELEMENTS": (2,),
+    "store.script_forms.MAX_DIRECT_ELEMENTS": (2,),
     "store.scripts.lua.MAX_CACHED_SOURCE_BYTES": (100,),
     # Buffers
     "NodeLimits.connection_commands": (3,),

@@ -39,9 +39,9 @@ def move(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 COMMANDS = (
     command(
-        "MOVE key db", 3, "write fast", move, "generic", "1.0.0", "Move a key to another database",
-        key=ONE_KEY, access=READ_UPDATE_ACCESS, complexity="O(N) in the length of the value",
-        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
+        "MOVE key db", 3, "write fast names_database", move, "generic", "1.0.0",
+        "Move a key to another database", key=ONE_KEY, access=READ_UPDATE_ACCESS,
+        complexity="O(N) in the length of the value", slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
     ),
     command(
         "SWAPDB index1 index2", 3, "connection write fast dangerous noscript no_multi", node_only, "server",

@@ -25,6 +25,7 @@ from comity.store.command import (
     command,
     move_events,
 )
+from comity.store.commands import drafts
 from comity.store.compat.arguments import NO_SUCH_KEY, WRONG_DATABASE, integer, syntax_error
 from comity.store.compat.cursors import Cursor, bucket_start, parse_cursor
 from comity.store.compat.glob import matcher
@@ -228,18 +229,18 @@ COMMANDS = (
     command(
         "DEL key...", -2, "write removes per_key", delete, "generic", "1.0.0", "Delete keys", key=ALL_KEYS,
         access=DELETE_ACCESS, complexity="O(N) in the number of keys",
-        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
+        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST, script=drafts.DEL,
     ),
     command(
         "UNLINK key...", -2, "write fast removes per_key", delete, "generic", "4.0.0",
         "Delete keys; the same as DEL", key=ALL_KEYS, access=DELETE_ACCESS,
         complexity="O(N) in the number of keys", tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}",
-        min_format=FIRST, event="del",
+        min_format=FIRST, event="del", script=drafts.DEL,
     ),
     command(
         "EXISTS key...", -2, "readonly fast per_key", exists, "generic", "1.0.0", "Count the keys that exist",
         key=ALL_KEYS, access=METADATA_ACCESS, complexity="O(N) in the number of keys",
-        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
+        tips=f"{MULTI_SHARD_TIP} {SUM_REPLIES_TIP}", min_format=FIRST, script=drafts.EXISTS,
     ),
     command(
         "TYPE key", 2, "readonly fast", type_, "generic", "1.0.0", "Return the type of a value", key=ONE_KEY,
@@ -268,21 +269,21 @@ COMMANDS = (
         event="copy_to",
     ),
     command(
-        "RANDOMKEY", 1, "readonly", randomkey, "generic", "1.0.0", "Return a random key",
+        "RANDOMKEY", 1, "readonly lists_keys", randomkey, "generic", "1.0.0", "Return a random key",
         tips=f"{ALL_SHARDS_TIP} nondeterministic_output", min_format=FIRST,
     ),
     command(
-        "KEYS pattern", 2, "readonly dangerous", keys, "generic", "1.0.0",
+        "KEYS pattern", 2, "readonly dangerous lists_keys", keys, "generic", "1.0.0",
         "List all keys that match a pattern", complexity="O(N) in the number of all keys",
         slow_on=SLOW_ON_MANY_KEYS, tips=f"{ALL_SHARDS_TIP} nondeterministic_output_order", min_format=FIRST,
     ),
     command(
-        "SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, "readonly", scan, "generic", "2.8.0",
-        "Iterate over the keys", complexity="O(N) in COUNT", slow_on="COUNT is large",
+        "SCAN cursor [MATCH pattern] [COUNT count] [TYPE type]", -2, "readonly lists_keys", scan, "generic",
+        "2.8.0", "Iterate over the keys", complexity="O(N) in COUNT", slow_on="COUNT is large",
         tips="nondeterministic_output request_policy:special", min_format=FIRST,
     ),
     command(
-        "DBSIZE", 1, "readonly fast", dbsize, "server", "1.0.0", "Count all keys",
+        "DBSIZE", 1, "readonly fast lists_keys", dbsize, "server", "1.0.0", "Count all keys",
         tips=f"{ALL_SHARDS_TIP} {SUM_REPLIES_TIP}", min_format=FIRST,
     ),
     command(

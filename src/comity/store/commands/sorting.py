@@ -136,13 +136,13 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
 _SYNTAX = "key [BY by-pattern] [LIMIT offset count] [{GET get-pattern}...] [ASC|DESC] [ALPHA]"
 COMMANDS = (
     command(
-        f"SORT {_SYNTAX} [STORE stored]", -2, "write denyoom movablekeys stores unpredictable", sort,
-        "generic", "1.0.0", "Sort a list, a set or a sorted set", key=ONE_KEY,
+        f"SORT {_SYNTAX} [STORE stored]", -2, "write denyoom movablekeys stores reads_any_key unpredictable",
+        sort, "generic", "1.0.0", "Sort a list, a set or a sorted set", key=ONE_KEY,
         access=(*READ_ACCESS, "OW update"), complexity="O(N log N) in the elements",
         min_format=WITH_COLLECTIONS, event="sortstore",
     ),
     command(
-        f"SORT_RO {_SYNTAX}", -2, "readonly unpredictable", sort, "generic", "7.0.0",
+        f"SORT_RO {_SYNTAX}", -2, "readonly reads_any_key unpredictable", sort, "generic", "7.0.0",
         "Read-only variant of SORT", key=ONE_KEY, access=READ_ACCESS, complexity="O(N log N) in the elements",
         min_format=WITH_COLLECTIONS,
     ),

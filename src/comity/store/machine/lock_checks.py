@@ -5,7 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from comity.formats.versions import SUPPORTED
-from comity.store.command_table import INTERNAL, TABLE, arity_fits, find, keys_of
+from comity.store.command_table import (
+    COMMANDS_READING_UNDECLARED_KEYS,
+    INTERNAL,
+    TABLE,
+    arity_fits,
+    find,
+    keys_of,
+)
 from comity.store.commands.eviction import NAME as EVICT
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import READ_KEYS
@@ -14,7 +21,6 @@ from comity.store.commands.two_phase import VERSIONS
 from comity.store.payloads.batches import Batch
 from comity.store.scripts.effects import decode_effects as effects_of
 from comity.store.scripts.listings import LIST_KEYS
-from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS
 from comity.store.state.txn_table import TxnTable
 
 INTERNAL_READS = frozenset({READ_KEYS, FETCH, VERSIONS})

@@ -8,6 +8,7 @@ from typing import NamedTuple
 from comity.formats.resp import OK, integer
 from comity.formats.versions import WITH_GROUP_LOCKS, WITH_VALIDATED_LISTINGS
 from comity.store.command import Command
+from comity.store.command_table import LISTING_COMMANDS
 from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.transfers import MOVE_FROM
@@ -16,7 +17,7 @@ from comity.store.compat import replies
 from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
-from comity.store.scripts.listings import LISTING_COMMANDS, listing_of
+from comity.store.scripts.listings import listing_of
 from comity.store.scripts.overlay import Overlay
 
 ParseIndex = Callable[[bytes], int | bytes]

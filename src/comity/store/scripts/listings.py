@@ -24,7 +24,6 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 
-LISTING_COMMANDS = frozenset({b"KEYS", b"SCAN", b"RANDOMKEY", b"DBSIZE"})
 LIST_KEYS = b"COMITY.LIST"
 
 POSITIONS = 1 << 8 * HASH_BYTES
@@ -66,7 +65,7 @@ _decode_listed = msgspec.msgpack.Decoder(ListedKeys).decode
 
 
 def listing_of(args: list[bytes], now_ms: int) -> Listing:
-    """Return all that one of the `LISTING_COMMANDS` may depend on. Raises `CommandError` if it is invalid."""
+    """Return all that a command such as KEYS may depend on. Raises `CommandError` if it is invalid."""
     name = args[0].upper()
     if name == b"DBSIZE":
         return Listing(None, now_ms)

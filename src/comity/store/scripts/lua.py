@@ -16,6 +16,7 @@ from lupa import lua51
 from comity.formats import resp
 from comity.store.compat import replies
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
+from comity.store.script_forms import EMPTY_ARRAY, OK_STATUS, Reply
 from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
 
@@ -73,16 +74,7 @@ RESULT_ELEMENTS_PER_SLICE = 10_000
 """A slice ends after this many elements of an array that a script returns."""
 ELEMENT_OVERHEAD_BYTES = 16
 """The overhead charged for each element of a script's reply, on top of its length."""
-MAX_DIRECT_ELEMENTS = 100
-"""The length limit of an array in a `Reply`, whose elements are passed on the Lua stack."""
 
-Reply = bytes | int | tuple[bytes | int | None, ...]
-"""An encoded reply, or one that is ready for Lua: an integer, False for null, `(value,)` for either of those
-or a short string, `(text, True)` for a status, `(text, False)` for an error, or `(None, 0, *elements)` for a
-short array.
-"""
-OK_STATUS: Reply = (b"OK", True)
-EMPTY_ARRAY: Reply = (None, 0)
 Call = Callable[[list[bytes]], Reply]
 """Executes a command and returns its reply."""
 

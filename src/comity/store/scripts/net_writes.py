@@ -8,14 +8,11 @@ original writes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from itertools import chain
+from collections.abc import Mapping
 from operator import itemgetter
 
-from comity.store.scripts.list_shortcuts import net_list_writes
-from comity.store.scripts.overlay import Draft
-
-Commands = list[list[bytes]]
+from comity.store.command_table import TABLE
+from comity.store.script_forms import Commands, Draft
 
 MIN_MERGED_COMMANDS = 32
 """Shorter lists of commands are not worth merging."""
@@ -23,37 +20,9 @@ MIN_MERGED_COMMANDS = 32
 _name_of = itemgetter(0)
 
 
-def _hash_writes(key: bytes, draft: Draft) -> Commands:
-    names: list[bytes] = []
-    for args in draft.writes:
-        names += args[2::2]  # This is the field of HINCRBY too.
-    command, fields = [b"HSET", key], draft.content
-    for name in dict.fromkeys(names):
-        command += name, fields[name]
-    return [command]
-
-
-def _counter_writes(key: bytes, draft: Draft) -> Commands:
-    return [[b"INCRBY", key, b"%d" % len(draft.writes)]]
-
-
-def _sorted_set_writes(key: bytes, draft: Draft) -> Commands:
-    return [[b"ZADD", key, *chain.from_iterable(map(itemgetter(2, 3), draft.writes))]]
-
-
-_Merge = Callable[[bytes, Draft], Commands]
-_FAMILIES: dict[bytes, _Merge] = {
-    b"HSET HMSET HINCRBY": _hash_writes,
-    b"INCR": _counter_writes,
-    b"ZADD": _sorted_set_writes,
-    b"LPUSH RPUSH LPOP RPOP LREM": net_list_writes,
+_MERGES = {
+    spelling: command.script.merge for name, command in TABLE.items() for spelling in (name, name.lower())
 }
-_MERGES: dict[bytes, _Merge] = {
-    spelling: merge
-    for names, merge in _FAMILIES.items()
-    for spelling in (*names.split(), *names.lower().split())
-}
-"""The function that merges a key's writes, if they all belong to its family, by command name."""
 
 
 def net_writes(commands: Commands, drafts: Mapping[bytes, Draft]) -> Commands:

@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import merge
-from typing import Any, NamedTuple, cast
+from typing import NamedTuple, cast
 
-import hiredis
 import msgspec
 from xxhash import xxh3_64_digest
 
@@ -25,12 +24,11 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError, LimitError
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES
-from comity.store.payloads.batches import SET_SPELLINGS
+from comity.store.script_forms import Draft
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
-from comity.store.scripts.listings import LISTING_COMMANDS, as_read, digest_of, listing_of
+from comity.store.scripts.listings import as_read, digest_of, listing_of
 from comity.store.state.context import CommandContext
-from comity.store.types.streams.references import POLICIES
 from comity.store.values.node import Node
 from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
 from comity.store.values.tree import Tree
@@ -43,20 +41,12 @@ EPOCH = -2
 changed.
 """
 
-COMMANDS_READING_UNDECLARED_KEYS = frozenset({b"SORT", b"SORT_RO"})
-"""Commands that may read keys that they do not name."""
 
 STALE = b"-TRYAGAIN a key that the script had read has changed\r\n"
 """The `Overlay.abort_reason` of a run that has to be repeated."""
 OUTGROWN = b"-TRYAGAIN the script is too long to run without interruption\r\n"
 """The `Overlay.abort_reason` of a run that has to be repeated as a long script."""
 
-MAX_SHORTCUT_BYTES = 8 << 10
-"""The size limit of a write that takes a shortcut, of a string that one returns, and of a hash that one
-loads.
-"""
-UNCHANGED = (0,)
-"""A shortcut's reply 0 to a write that has changed nothing, and so need not be replicated."""
 
 _FORBIDDEN_FLAGS = frozenset({"connection", "noscript", "internal"})
 """The flags of commands that scripts may not call."""
@@ -86,19 +76,6 @@ class _OverlayRows(Rows):
         if node is None:
             node = self.dirty[number] = self.underlying.load(number).copy(EPOCH)
         return node
-
-
-class Draft(msgspec.Struct, gc=False):
-    """A key as the `shortcuts` of a script's commands see it."""
-
-    content: Any
-    """None for a missing key, a string, a collection that must not be changed, or a shortcut's model of one.
-    It reflects `writes`.
-    """
-    now_ms: int
-    """The time of the run."""
-    writes: list[list[bytes]] = []
-    """The write commands that have been answered, but not executed on the overlay."""
 
 
 class Overlay(CommandContext):
@@ -157,7 +134,7 @@ class Overlay(CommandContext):
         self.needs_memory = False
         """Whether `maxmemory` applies to the commit of a cross-shard request; see `txn.lua.memory`."""
         self.drafts: dict[bytes, Draft] = {}
-        """The keys that shortcuts are using. A command handler must not access one before `settle`."""
+        """The keys that script forms are using. A command handler must not access one before `settle`."""
         self.touched_keys: set[bytes] = set()
         """The keys that commands have accessed since the caller last cleared this set."""
         self.written_bytes = 0
@@ -233,9 +210,11 @@ class Overlay(CommandContext):
         return cell if cell[0].__class__ is bytes else (self.copy_on_write(cell[0]), cell[1], cell[2])
 
     def open_draft(self, key: bytes) -> Draft:
-        """Return a new draft of a key, and record the read as `ignoring_deletions` would. The underlying
-        state must not have changed since the overlay was created.
+        """Return the draft of a key. For a new one, record the read as `ignoring_deletions` would. The
+        underlying state must not have changed since the overlay was created.
         """
+        if (draft := self.drafts.get(key)) is not None:
+            return draft
         cell = self.dirty.get(key) or self.hot.get(key)
         if cell is None:
             below = self.underlying
@@ -328,10 +307,10 @@ class Overlay(CommandContext):
         return self.count_reply(self._execute_and_record(args, command))
 
     def _execute_and_record(self, args: list[bytes], command: Command) -> bytes:
-        is_listing = command.name in LISTING_COMMANDS
+        is_listing = "lists_keys" in command.flags
         if not (self.underlying.has_all_keys or command.first_key or is_listing):
             return _CROSSSLOT_ERROR
-        keys = () if command.name in COMMANDS_READING_UNDECLARED_KEYS else keys_of(command, args)
+        keys = () if "reads_any_key" in command.flags else keys_of(command, args)
         if self.revalidates and (self.abort_reason or not self.are_reads_current(keys or self.reads)):
             self.abort_reason = self.abort_reason or STALE
             return self.abort_reason
@@ -346,14 +325,12 @@ class Overlay(CommandContext):
             self._record_listing(args, reply)
         self.touched_keys.update(keys or (*self.reads, *self.dirty))
         if writes and reply[:1] != b"-":
-            if command.name in NONDETERMINISTIC_COMMANDS:
-                self.effects += _deterministic_form(command.name, args, reply)
-            else:
-                self.effects.append(args)
+            rewrite = command.script.rewrite
+            self.effects += rewrite(args, reply) if rewrite else [args]
         return reply
 
     def _record_listing(self, args: list[bytes], reply: bytes) -> None:
-        """Record what the reply to one of the `LISTING_COMMANDS` depends on in the underlying state."""
+        """Record what the reply to a command such as KEYS depends on in the underlying state."""
         if self.listings is None or self.all_keys_deleted:
             return
         name, listing, below = args[0].upper(), listing_of(args, self.now_ms), self.underlying
@@ -399,6 +376,11 @@ class SpeculativeResult(NamedTuple):
     rejection: bytes = b""
 
 
+def _is_overwrite(given: list[bytes] | bytes) -> bool:
+    command = None if isinstance(given, bytes) else find(given[0])
+    return command is not None and len(given) == command.script.overwrite_length
+
+
 def speculate(
     below: CommandContext, commands: Sequence[list[bytes] | bytes], now_ms: int, index: int
 ) -> SpeculativeResult:
@@ -407,9 +389,10 @@ def speculate(
     Before format 10, raise `CommandError` if the current log entry has spent its budget for scans.
     """
     below.charge_visits(0)
-    plain = [given for given in commands if given[0] in SET_SPELLINGS and len(given) == 3]
-    if len(plain) == len(commands):  # Plain SETs do not depend on the current state.
-        effects = cast("list[list[bytes]]", plain)
+    if all(
+        map(_is_overwrite, commands)
+    ):  # No overlay is needed, which saves a quarter of a cross-shard MSET.
+        effects = cast("list[list[bytes]]", list(commands))
         return SpeculativeResult([OK] * len(effects), set(), {args[1] for args in effects}, effects)
     is_whole = below.format >= WITH_WHOLE_REQUESTS
     overlay = Overlay(below) if is_whole else _OverlayWithinBudgets(below)
@@ -432,30 +415,3 @@ def speculate(
     writes = set(overlay.dirty)
     reads = overlay.reads.keys() - writes
     return SpeculativeResult(replies, reads, writes, overlay.effects, overlay.abort_reason)
-
-
-NONDETERMINISTIC_COMMANDS = frozenset({b"SPOP", b"XADD"})
-"""Commands that may have a different effect when they are executed again."""
-
-
-def _xadd_id_index(args: list[bytes]) -> int:
-    """Return the index of the entry ID in the arguments of XADD."""
-    at = 2
-    flags = (b"NOMKSTREAM", *POLICIES)
-    while (word := args[at].upper()) in (*flags, b"MAXLEN", b"MINID", b"LIMIT"):
-        at += 1 if word in flags else 3 if args[at + 1] in (b"=", b"~") else 2
-    return at
-
-
-def _deterministic_form(name: bytes, args: list[bytes], reply: bytes) -> list[list[bytes]]:
-    """Rewrite a nondeterministic command into commands that reproduce the result in `reply`."""
-    if name == b"SPOP":
-        reader = hiredis.Reader()
-        reader.feed(reply)
-        found = reader.gets()
-        members = [found] if isinstance(found, bytes) else list(found or ())
-        return [[b"SREM", args[1], *members]] if members else []
-    if name == b"XADD" and reply[:1] == b"$" and reply[1:2] != b"-":
-        at = _xadd_id_index(args)
-        return [[*args[:at], reply[reply.index(b"\n") + 1 : -2], *args[at + 1 :]]]
-    return [args]

@@ -35,22 +35,21 @@ from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
 from comity.node.txn.lua.memory import OomCheck, declares_growth
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.transaction import ResolvedCommands
-from comity.store.command_table import arity_fits, find, keys_of
+from comity.store.command_table import (
+    COMMANDS_READING_UNDECLARED_KEYS,
+    LISTING_COMMANDS,
+    arity_fits,
+    find,
+    keys_of,
+)
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.compat import replies
 from comity.store.compat.arguments import recurring_integer
 from comity.store.errors import CommandError
+from comity.store.script_forms import Reply
 from comity.store.scripts.fast_calls import with_fast_path
-from comity.store.scripts.listings import LISTING_COMMANDS
-from comity.store.scripts.lua import (
-    LONG_SCRIPT_LIMITS,
-    SHORT_SCRIPT_LIMITS,
-    Call,
-    Program,
-    Reply,
-    ScriptError,
-)
-from comity.store.scripts.overlay import COMMANDS_READING_UNDECLARED_KEYS, OUTGROWN, Overlay
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Call, Program, ScriptError
+from comity.store.scripts.overlay import OUTGROWN, Overlay
 
 NO_SCRIPT = b"-NOSCRIPT No matching script. Please use EVAL.\r\n"
 KEY_OUTSIDE_SHARD = (

@@ -37,6 +37,7 @@ from comity.store.types.elements import (
     scan_elements,
     strings_reply,
 )
+from comity.store.types.hashes import drafts
 from comity.store.types.strings.commands import OVERFLOW, add_decimals, check_finite
 from comity.store.values.field_ttl import UnexpiredFields, set_deadline, unexpired_fields
 from comity.store.values.tree import Tree
@@ -261,12 +262,13 @@ COMMANDS = (
     command(
         "HSET key {field value}...", -4, "write denyoom fast", hset, "hash", "2.0.0", "Set fields of a hash",
         key=ONE_KEY, access=("RW update",), complexity="O(N) in the number of fields given",
-        min_format=WITH_COLLECTIONS,
+        min_format=WITH_COLLECTIONS, script=drafts.HSET,
     ),
     command(
         "HMSET key {field value}...", -4, "write denyoom fast", hmset, "hash", "2.0.0",
         "Deprecated form of HSET", key=ONE_KEY, access=("RW update",),
         complexity="O(N) in the number of fields given", min_format=WITH_COLLECTIONS, event="hset",
+        script=drafts.HMSET,
     ),
     command(
         "HSETNX key field value", 4, "write denyoom fast", hsetnx, "hash", "2.0.0",
@@ -275,12 +277,12 @@ COMMANDS = (
     ),
     command(
         "HGET key field", 3, "readonly fast", hget, "hash", "2.0.0", "Return the value of a field",
-        key=ONE_KEY, access=READ_ACCESS, min_format=WITH_COLLECTIONS,
+        key=ONE_KEY, access=READ_ACCESS, min_format=WITH_COLLECTIONS, script=drafts.HGET,
     ),
     command(
         "HMGET key field...", -3, "readonly fast", hmget, "hash", "2.0.0",
         "Return the values of several fields", key=ONE_KEY, access=READ_ACCESS,
-        complexity="O(N) in the number of fields given", min_format=WITH_COLLECTIONS,
+        complexity="O(N) in the number of fields given", min_format=WITH_COLLECTIONS, script=drafts.HMGET,
     ),
     command(
         "HDEL key field...", -3, "write fast removes", hdel, "hash", "2.0.0", "Remove fields of a hash",
@@ -314,11 +316,12 @@ COMMANDS = (
         "HGETALL key", 2, "readonly", hgetall, "hash", "2.0.0", "List the fields of a hash with their values",
         key=ONE_KEY, access=READ_ACCESS, complexity="O(N) in the size of the hash",
         slow_on=SLOW_ON_LARGE_HASH, tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
+        script=drafts.HGETALL,
     ),
     command(
         "HINCRBY key field increment", 4, "write denyoom fast", hincrby, "hash", "2.0.0",
         "Increment the integer in a hash field", key=ONE_KEY, access=READ_UPDATE_ACCESS,
-        min_format=WITH_COLLECTIONS,
+        min_format=WITH_COLLECTIONS, script=drafts.HINCRBY,
     ),
     command(
         "HINCRBYFLOAT key field increment", 4, "write denyoom fast", hincrbyfloat, "hash", "2.6.0",

@@ -45,6 +45,7 @@ from comity.store.types.elements import (
     split_numkeys,
     strings_reply,
 )
+from comity.store.types.lists import drafts
 from comity.store.values.tree import Tree
 from comity.store.values.value import LIST, Value
 
@@ -421,12 +422,12 @@ COMMANDS = (
     command(
         "LPUSH key element...", -3, "write denyoom fast", lpush, "list", "1.0.0",
         "Prepend elements to a list", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS,
+        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, script=drafts.LPUSH,
     ),
     command(
         "RPUSH key element...", -3, "write denyoom fast", rpush, "list", "1.0.0", "Append elements to a list",
         key=ONE_KEY, access=INSERT_ACCESS, complexity="O(N) in the number of elements given",
-        min_format=WITH_COLLECTIONS,
+        min_format=WITH_COLLECTIONS, script=drafts.RPUSH,
     ),
     command(
         "LPUSHX key element...", -3, "write denyoom fast", lpushx, "list", "2.2.0",
@@ -441,16 +442,16 @@ COMMANDS = (
     command(
         "LPOP key [count]", -2, "write fast removes", lpop, "list", "1.0.0",
         "Remove and return the first elements of a list", key=ONE_KEY, access=("RW access delete",),
-        complexity="O(N) in the count", min_format=WITH_COLLECTIONS,
+        complexity="O(N) in the count", min_format=WITH_COLLECTIONS, script=drafts.LPOP,
     ),
     command(
         "RPOP key [count]", -2, "write fast removes", rpop, "list", "1.0.0",
         "Remove and return the last elements of a list", key=ONE_KEY, access=("RW access delete",),
-        complexity="O(N) in the count", min_format=WITH_COLLECTIONS,
+        complexity="O(N) in the count", min_format=WITH_COLLECTIONS, script=drafts.RPOP,
     ),
     command(
         "LLEN key", 2, "readonly fast", llen, "list", "1.0.0", "Count the elements of a list", key=ONE_KEY,
-        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
+        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS, script=drafts.LLEN,
     ),
     command(
         "LINDEX key index", 3, "readonly", lindex, "list", "1.0.0", "Return the element at a position",
@@ -476,6 +477,7 @@ COMMANDS = (
         "LREM key count element", 4, "write removes", lrem, "list", "1.0.0",
         "Remove the elements that equal a value", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the length of the list", slow_on=SLOW_ON_LONG_LIST, min_format=WITH_COLLECTIONS,
+        script=drafts.LREM,
     ),
     command(
         "LINSERT key {BEFORE|AFTER} pivot element", 5, "write denyoom", linsert, "list", "2.2.0",
@@ -491,12 +493,13 @@ COMMANDS = (
         "LMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT}", 5, "write denyoom", lmove, "list", "6.2.0",
         "Pop an element from one list and push it to another", key=TWO_KEYS,
         access=("RW access delete", "RW insert"), min_format=WITH_COLLECTIONS, event=lmove_events,
+        script=drafts.LMOVE,
     ),
     command(
         "RPOPLPUSH source destination", 3, "write denyoom", rpoplpush, "list", "1.2.0",
         "Move the last element of a list to the beginning of another", key=TWO_KEYS,
         access=("RW access delete", "RW insert"), min_format=WITH_COLLECTIONS,
-        event=move_events("rpop", "lpush"),
+        event=move_events("rpop", "lpush"), script=drafts.RPOPLPUSH,
     ),
     command(
         "LMPOP numkeys key... {LEFT|RIGHT} [COUNT count]", -4, "write movablekeys removes", lmpop, "list",

@@ -33,6 +33,7 @@ from comity.store.types.elements import (
     strings_reply,
 )
 from comity.store.types.set_algebra import Inputs, difference, intersection, intersection_size, union
+from comity.store.types.sets import drafts
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
 from comity.store.values.value import SET, new_value
@@ -281,16 +282,16 @@ COMMANDS = (
     command(
         "SADD key member...", -3, "write denyoom fast", sadd, "set", "1.0.0", "Add members to a set",
         key=ONE_KEY, access=INSERT_ACCESS, complexity="O(N) in the number of members given",
-        min_format=WITH_COLLECTIONS,
+        min_format=WITH_COLLECTIONS, script=drafts.SADD,
     ),
     command(
         "SREM key member...", -3, "write fast removes", srem, "set", "1.0.0", "Remove members from a set",
         key=ONE_KEY, access=("RW delete",), complexity="O(N) in the number of members given",
-        min_format=WITH_COLLECTIONS,
+        min_format=WITH_COLLECTIONS, script=drafts.SREM,
     ),
     command(
         "SCARD key", 2, "readonly fast", scard, "set", "1.0.0", "Count the members of a set", key=ONE_KEY,
-        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
+        access=METADATA_ACCESS, min_format=WITH_COLLECTIONS, script=drafts.SCARD,
     ),
     command(
         "SISMEMBER key member", 3, "readonly fast", sismember, "set", "1.0.0",
@@ -316,6 +317,7 @@ COMMANDS = (
         "SPOP key [count]", -2, "write fast removes", spop, "set", "1.0.0",
         "Remove and return random members of a set", key=ONE_KEY, access=("RW access delete",),
         complexity="O(N) in the count", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
+        script=drafts.SPOP,
     ),
     command(
         "SMOVE source destination member", 4, "write fast", smove, "set", "1.0.0",

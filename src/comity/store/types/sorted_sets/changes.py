@@ -9,6 +9,7 @@ from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command, mpop_even
 from comity.store.compat.arguments import arity_error, integer, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.script_forms import REMOVAL
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
@@ -19,6 +20,7 @@ from comity.store.types.elements import (
     split_numkeys,
 )
 from comity.store.types.lists.commands import NOT_POSITIVE, clamp_index_range, parse_pop_count
+from comity.store.types.sorted_sets import drafts
 from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,
@@ -237,7 +239,7 @@ COMMANDS = (
         "ZADD key [NX|XX] [GT|LT] [CH] [INCR] {score member}...", -4, "write denyoom fast", zadd,
         "sorted-set", "1.2.0", "Add members to a sorted set, or change their scores", key=ONE_KEY,
         access=("RW update",), complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS,
-        event=_zadd_events,
+        event=_zadd_events, script=drafts.ZADD,
     ),
     command(
         "ZINCRBY key increment member", 4, "write denyoom fast", zincrby, "sorted-set", "1.2.0",
@@ -247,17 +249,17 @@ COMMANDS = (
     command(
         "ZREM key member...", -3, "write fast removes", zrem, "sorted-set", "1.2.0",
         "Remove members from a sorted set", key=ONE_KEY, access=("RW delete",),
-        complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS, script=REMOVAL,
     ),
     command(
         "ZREMRANGEBYRANK key start end", 4, "write removes", zremrangebyrank, "sorted-set", "2.0.0",
         "Remove the members between two ranks", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=REMOVAL,
     ),
     command(
         "ZREMRANGEBYSCORE key min max", 4, "write removes", zremrangebyscore, "sorted-set", "1.2.0",
         "Remove the members between two scores", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=REMOVAL,
     ),
     command(
         "ZREMRANGEBYLEX key min max", 4, "write removes", zremrangebylex, "sorted-set", "2.8.9",
@@ -267,12 +269,12 @@ COMMANDS = (
     command(
         "ZPOPMIN key [count]", -2, "write fast removes", zpopmin, "sorted-set", "5.0.0",
         "Remove and return the members with the lowest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=drafts.ZPOP,
     ),
     command(
         "ZPOPMAX key [count]", -2, "write fast removes", zpopmax, "sorted-set", "5.0.0",
         "Remove and return the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=drafts.ZPOP,
     ),
     command(
         "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes", zmpop, "sorted-set",

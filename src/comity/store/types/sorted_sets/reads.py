@@ -15,6 +15,7 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import format_double, member_key, random_positions, scan_elements
 from comity.store.types.lists.commands import clamp_index_range
+from comity.store.types.sorted_sets import drafts
 from comity.store.types.sorted_sets.order import (
     Scored,
     check_lex_bounds,
@@ -279,7 +280,7 @@ _STORE_ACCESS = ("OW update", "RO access")
 COMMANDS = (
     command(
         "ZCARD key", 2, "readonly fast", zcard, "sorted-set", "1.2.0", "Count the members of a sorted set",
-        key=ONE_KEY, access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
+        key=ONE_KEY, access=METADATA_ACCESS, min_format=WITH_COLLECTIONS, script=drafts.ZCARD,
     ),
     command(
         "ZSCORE key member", 3, "readonly fast", zscore, "sorted-set", "1.2.0",
@@ -324,7 +325,7 @@ COMMANDS = (
     command(
         "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrangebyscore,
         "sorted-set", "1.0.5", "Deprecated form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=drafts.ZRANGEBYSCORE,
     ),
     command(
         "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrevrangebyscore,

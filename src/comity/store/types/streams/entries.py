@@ -19,9 +19,11 @@ from comity.store.compat.arguments import (
 )
 from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError, LimitError
+from comity.store.script_forms import REMOVAL
 from comity.store.state.context import CommandContext
 from comity.store.types.blocking import parse_timeout_ms
 from comity.store.types.elements import TOO_LONG
+from comity.store.types.streams import drafts
 from comity.store.types.streams.references import ACKED, DELREF, POLICIES, trim_with_policy
 from comity.store.types.streams.state import (
     LAST_ID,
@@ -31,6 +33,7 @@ from comity.store.types.streams.state import (
     entries_between,
     entries_reply,
     format_id,
+    in_whole_nodes,
     metadata_of,
     next_id,
     pack,
@@ -42,9 +45,6 @@ from comity.store.types.streams.state import (
 )
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value
-
-NODE_ENTRIES = 100
-"""The number of entries in one node of a Redis stream. Approximate (`~`) trimming emulates these nodes."""
 
 UNBALANCED = b"ERR Unbalanced '%b' list of streams: for each stream key an ID or %b must be specified."
 ID_TOO_SMALL = b"ERR The ID specified in XADD is equal or smaller than the target stream top item"
@@ -105,13 +105,6 @@ def approximate_trim(length: bytes) -> _Trim:
     return _parse_trim_options([b"MAXLEN", b"~", length], 0)[0]
 
 
-def room_before_trim(max_length: int, length: int, added: int) -> int:
-    """Return how many more entries a stream takes before `MAXLEN ~ max_length` removes any. The result is
-    negative if it may do so now. The stream has `length` entries, and has had `added` in total.
-    """
-    return max_length - length + (length - added - 1) % NODE_ENTRIES if max_length > 0 else -1
-
-
 def _is_policy(ctx: CommandContext, word: bytes) -> bool:
     return word.upper() in POLICIES and ctx.format >= WITH_REDIS_8_COMMANDS
 
@@ -123,9 +116,7 @@ def _excess_entries(tree: Tree, trim: _Trim, added: int, *, whole_nodes: bool = 
     gone = length - max_length if max_length >= 0 else tree.rank(min_id)
     if limit >= 0:
         gone = min(gone, limit)
-    if approximate and whole_nodes and 0 < gone < length:
-        gone -= (added - length + gone) % NODE_ENTRIES  # Redis removes only whole nodes.
-    return gone if gone > 0 else 0  # noqa: FURB136 - `max` is slower
+    return in_whole_nodes(gone, length, added) if approximate and whole_nodes else max(gone, 0)
 
 
 def _trim_entries(ctx: CommandContext, value: Value, trim: _Trim, policy: bytes, added: int) -> int:
@@ -211,11 +202,9 @@ def _add_entry(
     if number <= last:
         raise CommandError(IDS_EXHAUSTED if last_place == LAST_ID else ID_TOO_SMALL)
     place = number.to_bytes(16)
-    length = value.trees[0].append(place, pack(fields))
+    value.trees[0].append(place, pack(fields))
     value.metadata = _make_metadata((place, deleted, added, groups, numbers))
-    if trim is not _NO_TRIM and (
-        policy or not trim.approximate or room_before_trim(trim.length, length, added) < 0
-    ):
+    if trim is not _NO_TRIM:
         _trim_entries(ctx, value, trim, policy, added)
     ctx.save(key, value)
     if ctx.blocked_keys:
@@ -454,16 +443,18 @@ COMMANDS = (
         "XADD key [NOMKSTREAM] [KEEPREF|DELREF|ACKED] [{MAXLEN|MINID} [=|~] threshold [LIMIT count]] id "
         "{field value}...", -5, "write denyoom fast", xadd, "stream", "5.0.0", "Add an entry to a stream",
         key=ONE_KEY, access=UPDATE_ACCESS, complexity=_LOOKUP_COMPLEXITY, tips="nondeterministic_output",
-        min_format=WITH_COLLECTIONS,
+        min_format=WITH_COLLECTIONS, script=drafts.XADD,
     ),
     command(
         "XTRIM key {MAXLEN|MINID} [=|~] threshold [LIMIT count] [KEEPREF|DELREF|ACKED]", -4, "write removes",
         xtrim, "stream", "5.0.0", "Remove the oldest entries of a stream", key=ONE_KEY, access=("RW delete",),
         complexity="O(N) in the entries removed", tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
+        script=drafts.XTRIM,
     ),
     command(
         "XDEL key id...", -3, "write fast removes", xdel, "stream", "5.0.0", "Remove entries of a stream",
         key=ONE_KEY, access=("RW delete",), complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
+        script=REMOVAL,
     ),
     command(
         "XSETID key last-id [ENTRIESADDED entries-added] [MAXDELETEDID max-deleted-id]", -3,

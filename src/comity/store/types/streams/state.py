@@ -22,6 +22,9 @@ from comity.store.values.value import STREAM, Value
 ZERO_ID = bytes(16)
 LAST_ID = b"\xff" * 16
 """The highest possible stream ID."""
+NODE_ENTRIES = 100
+"""The number of entries in one node of a Redis stream. Approximate (`~`) trimming emulates these nodes."""
+
 MAX_ID_PART = (1 << 64) - 1
 INVALID_ID_ERROR = b"ERR Invalid stream ID specified as stream command argument"
 UNKNOWN_READ_COUNT = -1
@@ -216,3 +219,12 @@ def entries_up_to(tree: Tree, metadata: StreamMetadata, place: bytes) -> int:
     if place > first or (metadata.deleted != ZERO_ID and metadata.deleted >= first):
         return UNKNOWN_READ_COUNT
     return metadata.added - len(tree) + (place == first)
+
+
+def in_whole_nodes(count: int, length: int, added: int) -> int:
+    """Return how many of the oldest `count` entries approximate trimming removes: Redis removes only whole
+    nodes. The stream has `length` entries, and has had `added` in total.
+    """
+    if 0 < count < length:
+        count -= (added - length + count) % NODE_ENTRIES
+    return count if count > 0 else 0  # noqa: FURB136 - `max` is slower

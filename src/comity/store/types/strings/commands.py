@@ -36,6 +36,7 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext, check_length
+from comity.store.types.strings import drafts
 from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds
 
 ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
@@ -385,14 +386,14 @@ def _getex_events(change: KeyChange) -> list[str]:
 COMMANDS = (
     command(
         "GET key", 2, "readonly fast basic", get, "string", "1.0.0", "Return the value of a key", key=ONE_KEY,
-        access=READ_ACCESS, min_format=FIRST,
+        access=READ_ACCESS, min_format=FIRST, script=drafts.GET,
     ),
     command(
         "SET key value [NX|XX|IFEQ ifeq-value|IFNE ifne-value|IFDEQ ifdeq-digest|IFDNE ifdne-digest] [GET] "
         "[EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|KEEPTTL]", -3,
         "write denyoom basic", set_, "string", "1.0.0",
         "Set the value of a key, with an optional condition and time to live", key=ONE_KEY,
-        access=("RW access update variable_flags",), min_format=FIRST,
+        access=("RW access update variable_flags",), min_format=FIRST, script=drafts.SET,
     ),
     command(
         "SETNX key value", 3, "write denyoom fast", setnx, "string", "1.0.0",
@@ -467,7 +468,7 @@ COMMANDS = (
     ),
     command(
         "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0", "Increment an integer by one",
-        key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST, event="incrby",
+        key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=FIRST, event="incrby", script=drafts.INCR,
     ),
     command(
         "DECR key", 2, "write denyoom fast", decr, "string", "1.0.0", "Decrement an integer by one",

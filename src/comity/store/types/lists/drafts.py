@@ -1,24 +1,33 @@
-"""The `shortcuts` for lists, which job queues use at both ends."""
+"""The script forms of lists, which job queues use at both ends."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
 from itertools import chain
 
 import msgspec
 
-from comity.store.scripts.lua import Reply
-from comity.store.scripts.overlay import MAX_SHORTCUT_BYTES, UNCHANGED, Draft, Overlay
+from comity.store.compat.replies import ZERO
+from comity.store.script_forms import (
+    MAX_DRAFT_BYTES,
+    UNCHANGED,
+    Commands,
+    Draft,
+    Reply,
+    ScriptForm,
+)
 from comity.store.values.tree import Tree
 from comity.store.values.value import LIST, Value
 
 READ_AHEAD_ELEMENTS = 32
 """Pops copy this many elements at a time from the list's tree."""
 MAX_SEARCHED_ELEMENTS = 128
-"""The length limit of a list that the shortcut of LREM searches."""
+"""The length limit of a list that the prediction of LREM searches."""
 MAX_MOVED_BYTES = 128
-"""The size limit of an element that the shortcut of RPOPLPUSH moves, and so adds to the log."""
+"""The size limit of an element that the prediction of RPOPLPUSH moves, and so adds to the log."""
 MAX_REWRITTEN_ELEMENTS_PER_WRITE = 8
-"""The limit on the elements that `net_list_writes` logs, some of which the list may have had before."""
+"""The limit on the elements that `_list_writes` logs, some of which the list may have had before."""
 
 
 class _List(msgspec.Struct):
@@ -64,7 +73,7 @@ class _List(msgspec.Struct):
 
 
 def _list(draft: Draft) -> _List | None:
-    """Return the model of a list, a new empty one for a missing key, or None if shortcuts do not apply."""
+    """Return the model of a list, a new empty one for a missing key, or None if there is no model."""
     value = draft.content
     if type(value) is _List:
         return value
@@ -73,19 +82,19 @@ def _list(draft: Draft) -> _List | None:
     if type(value) is not Value or value.kind is not LIST:
         return None
     count = len(value.trees[0])
-    if value.rows.content_bytes > count * MAX_SHORTCUT_BYTES:
+    if value.rows.content_bytes > count * MAX_DRAFT_BYTES:
         return None  # Reading ahead would load megabytes.
     model = draft.content = _List(value.trees[0], 0, count)
     return model
 
 
-def length(draft: Draft, args: list[bytes]) -> Reply | None:
+def _length(draft: Draft, args: list[bytes]) -> Reply | None:
     """Answer LLEN."""
     model = _list(draft)
     return None if model is None else model.length()
 
 
-def push(left: bool, draft: Draft, args: list[bytes]) -> Reply | None:
+def _push(left: bool, draft: Draft, args: list[bytes]) -> Reply | None:
     """Answer LPUSH or RPUSH."""
     model = _list(draft)
     if model is None:
@@ -95,8 +104,8 @@ def push(left: bool, draft: Draft, args: list[bytes]) -> Reply | None:
     return model.length()
 
 
-def pop(
-    left: bool, draft: Draft, args: list[bytes], max_bytes: int = MAX_SHORTCUT_BYTES
+def _pop(
+    left: bool, draft: Draft, args: list[bytes], max_bytes: int = MAX_DRAFT_BYTES
 ) -> tuple[bytes] | None:
     """Answer LPOP or RPOP without a count, if the list exists and the element has at most `max_bytes`."""
     if len(args) > 2 or draft.content is None or (model := _list(draft)) is None:
@@ -110,7 +119,7 @@ def pop(
     return (element,)
 
 
-def remove(draft: Draft, args: list[bytes]) -> Reply | None:
+def _remove(draft: Draft, args: list[bytes]) -> Reply | None:
     """Answer an LREM of one element from a short list."""
     model = _list(draft)
     if model is None or args[2] not in (b"1", b"-1") or model.length() > MAX_SEARCHED_ELEMENTS:
@@ -125,24 +134,22 @@ def remove(draft: Draft, args: list[bytes]) -> Reply | None:
     return 1
 
 
-def move_tail_to_head(overlay: Overlay, args: list[bytes]) -> Reply | None:
-    """Answer and record RPOPLPUSH, if the source exists. Each draft defers its half of the command."""
-    source = overlay.drafts.get(args[1]) or overlay.open_draft(args[1])
+def _move_tail_to_head(
+    draft_of: Callable[[bytes], Draft], args: list[bytes]
+) -> tuple[Reply, Commands] | None:
+    """Answer RPOPLPUSH, if the source exists."""
+    source = draft_of(args[1])
     if source.content is None or args[1] == args[2]:  # On one list, the order of the halves matters.
         return None
-    target = overlay.drafts.get(args[2]) or overlay.open_draft(args[2])
-    popping = [b"RPOP", args[1]]
-    if _list(target) is None or (reply := pop(False, source, popping, MAX_MOVED_BYTES)) is None:
+    target, popping = draft_of(args[2]), [b"RPOP", args[1]]
+    if _list(target) is None or (reply := _pop(False, source, popping, MAX_MOVED_BYTES)) is None:
         return None
     pushing = [b"LPUSH", args[2], reply[0]]
-    push(True, target, pushing)
-    source.writes.append(popping)
-    target.writes.append(pushing)
-    overlay.effects += pushing, popping  # Redis notifies of the two halves in this order.
-    return reply
+    _push(True, target, pushing)
+    return reply, [pushing, popping]
 
 
-def net_list_writes(key: bytes, draft: Draft) -> list[list[bytes]]:
+def _list_writes(key: bytes, draft: Draft) -> Commands:
     """Return commands that turn the list as it was before the deferred writes into its model."""
     model = draft.content
     if model is None or not (model.head or model.tail or model.length() < len(model.tree)):
@@ -159,3 +166,15 @@ def net_list_writes(key: bytes, draft: Draft) -> list[list[bytes]]:
     commands = [[b"LTRIM", key, b"%d" % model.start, b"%d" % (model.stop - 1)]]
     commands += [[name, key, *end] for name, end in ((b"LPUSH", head), (b"RPUSH", tail)) if end]
     return commands
+
+
+_NULLS = (b"$-1\r\n", b"*-1\r\n", b"_\r\n")
+
+LLEN = ScriptForm(_length)
+LPUSH = ScriptForm(partial(_push, True), merge=_list_writes)
+RPUSH = ScriptForm(partial(_push, False), merge=_list_writes)
+LPOP = ScriptForm(partial(_pop, True), merge=_list_writes, unchanged_replies=_NULLS)
+RPOP = ScriptForm(partial(_pop, False), merge=_list_writes, unchanged_replies=_NULLS)
+LREM = ScriptForm(_remove, merge=_list_writes, unchanged_replies=(ZERO,))
+LMOVE = ScriptForm(unchanged_replies=_NULLS)
+RPOPLPUSH = ScriptForm(predict_move=_move_tail_to_head, unchanged_replies=_NULLS)

@@ -1,0 +1,36 @@
+"""The script forms of sets."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import hiredis
+
+from comity.store.compat.replies import ZERO
+from comity.store.script_forms import (
+    UNCHANGED,
+    Commands,
+    Draft,
+    Reply,
+    ScriptForm,
+    count_elements,
+)
+from comity.store.values.value import SET
+
+
+def _remove_from_missing(draft: Draft, args: list[bytes]) -> Reply | None:
+    return UNCHANGED if draft.content is None else None
+
+
+def _remove_popped(args: list[bytes], reply: bytes) -> Commands:
+    reader = hiredis.Reader()
+    reader.feed(reply)
+    found = reader.gets()
+    members = [found] if isinstance(found, bytes) else list(found or ())
+    return [[b"SREM", args[1], *members]] if members else []
+
+
+SADD = ScriptForm(unchanged_replies=(ZERO,))
+SREM = ScriptForm(_remove_from_missing, unchanged_replies=(ZERO,))
+SCARD = ScriptForm(partial(count_elements, SET))
+SPOP = ScriptForm(rewrite=_remove_popped)
