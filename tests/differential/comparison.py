@@ -108,7 +108,7 @@ class Comparison:
             # The servers count memory differently. They agree that one byte is less than a key that stays.
             features = replace(features, memory_limits=(1,), flushes=False)
             without |= {"COPY"} if features.databases > 1 else set()  # Onto itself, it has two errors.
-        return replace(features, without=without)
+        return features.lacking(without)
 
     def steps(self, seed: int, count: int) -> list[Step]:
         generator = Generator(SeededRng(seed, "steps"), self.features(seed))

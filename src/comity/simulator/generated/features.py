@@ -8,7 +8,7 @@ from __future__ import annotations
 import msgspec
 
 from comity.replica import SeededRng
-from comity.simulator.generated.forms import KEY_LETTERS, MIXED_TYPES
+from comity.simulator.generated.forms import BY_TYPE, KEY_LETTERS, MIXED_TYPES
 
 
 class Features(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -83,6 +83,11 @@ class Features(msgspec.Struct, frozen=True, omit_defaults=True):
             large=random.chance(0.4),
             scale=scale,
         )
+
+    def lacking(self, names: frozenset[str]) -> Features:
+        """Leave out these commands and options, and the types of which no command remains."""
+        types = tuple(kind for kind in self.types if any(form.name not in names for form in BY_TYPE[kind]))
+        return msgspec.structs.replace(self, types=types or ("string",), without=self.without | names)
 
     def keys(self, kind: str) -> list[str]:
         """Return the keys of a data type."""

@@ -177,6 +177,23 @@ FILLING = {
 }
 """Plain writes, which are generated often so that the other commands find data."""
 
+READS = {
+    "string": ("GET {}",),
+    "hash": ("HGETALL {}", "HPEXPIRETIME {} FIELDS 6 a b c 0 1 2"),
+    "list": ("LRANGE {} 0 -1",),
+    "set": ("SMEMBERS {}",),
+    "sorted-set": ("ZRANGE {} 0 -1 WITHSCORES",),
+    "stream": ("XINFO STREAM {} FULL COUNT 0",),
+}
+"""The commands that read all of a value, by command group."""
+OWN_READS = {
+    "geo": READS["sorted-set"],
+    "hyperloglog": ("PFCOUNT {}",),
+    "equal-scores": READS["sorted-set"] + READS["list"],
+    "one-member": READS["set"],
+    "clock-ids": ("XLEN {}",),
+}
+
 SCANNING = parse(
     "LREM key rank element; LPOS key element COUNT 0; LINSERT key BEFORE pivot element; LRANGE key 0 -1; "
     "SORT key ALPHA; SMEMBERS key; SUNIONSTORE destination key key; SINTERCARD 2 key key; HGETALL key; "

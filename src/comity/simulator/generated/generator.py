@@ -7,7 +7,7 @@ from collections.abc import Callable
 from comity.replica import SeededRng
 from comity.simulator.generated import forms, programs
 from comity.simulator.generated.features import Features
-from comity.simulator.generated.forms import DATA_COMMANDS, MIXED_TYPES, Form
+from comity.simulator.generated.forms import DATA_COMMANDS, MIXED_TYPES, OWN_READS, READS, Form
 from comity.simulator.generated.steps import (
     PASSWORD,
     Command,
@@ -49,22 +49,6 @@ stored. Redis ignores further arguments of XPENDING, and checks those of a subco
 _UNWATCHED = ("XGROUP", "XREADGROUP", "XACK", "XCLAIM", "XAUTOCLAIM", "XSETID")
 """Commands that change a stream, which WATCH notices in comity and not in Redis."""
 
-_READS = {
-    "string": ("GET {}",),
-    "hash": ("HGETALL {}", "HPEXPIRETIME {} FIELDS 6 a b c 0 1 2"),
-    "list": ("LRANGE {} 0 -1",),
-    "set": ("SMEMBERS {}",),
-    "sorted-set": ("ZRANGE {} 0 -1 WITHSCORES",),
-    "stream": ("XINFO STREAM {} FULL COUNT 0",),
-}
-_OWN_READS = {
-    "geo": _READS["sorted-set"],
-    "hyperloglog": ("PFCOUNT {}",),
-    "equal-scores": _READS["sorted-set"] + _READS["list"],
-    "one-member": _READS["set"],
-    "clock-ids": ("XLEN {}",),
-}
-
 
 def setup(features: Features) -> list[Step]:
     """Return the steps that one client runs before the workload starts."""
@@ -81,12 +65,12 @@ def setup(features: Features) -> list[Step]:
 
 def final_reads(features: Features) -> Pipeline:
     """Return reads of all data that the workload can have written. They end in database 0."""
-    any_type = tuple(read for reads in _READS.values() for read in reads)
+    any_type = [read for reads in READS.values() for read in reads if read.split()[0] not in features.without]
     reads = {
         read.format(key): None
         for kind in features.types
         for key in features.keys(kind)
-        for read in ("PEXPIRETIME {}", *_OWN_READS.get(kind, any_type))
+        for read in ("PEXPIRETIME {}", *OWN_READS.get(kind, any_type))
     }
     database = [command("KEYS", "*"), *(command(*read.split()) for read in reads)]
     numbers = reversed(range(features.databases))
@@ -273,7 +257,7 @@ class Generator:
         key = self._values.key(kind)
         writes = forms.FILLING.get(kind, self._forms[kind])
         body = [self._fill(random.pick(writes), kind, key), *self._commands(2) * random.chance(0.4)]
-        reads = _OWN_READS.get(kind) or _READS.get(kind, _READS["string"])
+        reads = OWN_READS.get(kind) or READS.get(kind, READS["string"])
         read = command(*reads[0].format(key).split())
         if read.words[0] in self._features.without:
             read = command("EXISTS", key)

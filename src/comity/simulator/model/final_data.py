@@ -5,21 +5,17 @@ from __future__ import annotations
 from functools import cache
 
 from comity.simulator.generated.differences import mismatch
+from comity.simulator.generated.forms import READS
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Data, Key, Stored
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import Model, Request, Rules
-from comity.store.values.value import HASH, LIST, SET, SORTED_SET, STREAM
+from comity.store.types.registry import TYPE_BY_GROUP
+from comity.store.values.value import KINDS
 
 _CLOCK_ID_DIGITS = 13
-_READS = {
-    HASH.number: b"HGETALL %b",
-    LIST.number: b"LRANGE %b 0 -1",
-    SET.number: b"SMEMBERS %b",
-    SORTED_SET.number: b"ZRANGE %b 0 -1 WITHSCORES",
-    STREAM.number: b"XINFO STREAM %b FULL COUNT 0",
-}
+_READS = {TYPE_BY_GROUP[group].kind: reads for group, reads in READS.items()}
 
 
 class FinalData:
@@ -58,15 +54,15 @@ class FinalData:
 def _reads(model: Model, key: Key, stored: Stored | None, rules: Rules) -> list[Words]:
     """Return the commands that read all of a value."""
     assert stored is not None
-    name = key[1]
+    name, kind = key[1], KINDS.get(stored.kind)
 
     def read(*words: bytes) -> bytes:
         return next(model.outcomes(Request([list(words)], key[0]), {key: stored}, rules)).reply
 
-    reads = [[b"PEXPIRETIME", name], (_READS.get(stored.kind, b"GET %b") % name).split()]
-    if stored.kind == HASH.number and (fields := [item.text for item in parse(read(b"HKEYS", name)).items]):
+    reads = [[b"PEXPIRETIME", name], *(text.encode().replace(b"{}", name).split() for text in _READS[kind])]
+    if kind and kind.has_field_ttls and (fields := [item.text for item in parse(read(b"HKEYS", name)).items]):
         reads.append([b"HPEXPIRETIME", name, b"FIELDS", b"%d" % len(fields), *fields])
-    if stored.kind == STREAM.number and (items := parse(read(b"XINFO", b"STREAM", name)).items):
+    if reads[1][0] == b"XINFO" and (items := parse(read(b"XINFO", b"STREAM", name)).items):
         last_id = items[[item.text for item in items].index(b"last-generated-id") + 1].text
         if last_id.index(b"-") >= _CLOCK_ID_DIGITS:
             reads[1] = [b"XLEN", name]

@@ -6,7 +6,8 @@ from msgspec.structs import replace
 
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
-from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
+from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
+from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.generator import Features, setup
 from comity.simulator.generated.steps import Step, SwitchProtocol, command
 from comity.simulator.rounds import probes
@@ -24,6 +25,9 @@ MAX_FAULTS = 3
 MAX_FAULT_MS = 1500
 FAULT_KINDS = frozenset({*KINDS, *UPGRADE_FAULTS}) - {"rot", "remove", "replace"}
 """The faults after which every node is a healthy replica again, so that a round can end."""
+_NEWEST_COMMANDS = frozenset(
+    name for name, entry in DATA_COMMANDS.items() if entry.min_format > PREVIOUS_FORMATS.newest
+)
 
 
 def generated_case(
@@ -50,6 +54,7 @@ def generated_case(
         faults = (*faults[:1], *_upgrade(stream, count))
         thresholds = {name: value for name, value in thresholds.items() if name not in WORK_BUDGETS}
         features = replace(features, listings=False)  # Format 10 validates a script's listings.
+        features = features.lacking(_NEWEST_COMMANDS)
     if protocol != "raft":
         keyspaces += [_alter(f":db{number}", protocol) for number in range(1, features.databases)]
     # A node without a replica cannot see that a keyspace is full until a command writes to it, and one that
