@@ -35,11 +35,13 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.value import KINDS
 
 SCAN_COUNT = 10
 """The default COUNT of every SCAN call after the first."""
 FIRST_SCAN_COUNT = 128
 """The default COUNT of an iteration's first call, which therefore returns all of a small database."""
+_TYPE_NAMES = {kind.name.lower(): kind.name for kind in KINDS.values()}
 
 
 def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -175,7 +177,7 @@ def scan_options(args: Sequence[bytes], short_cursors: bool = True) -> ScanOptio
         if option == b"MATCH":
             pattern = value
         elif option == b"TYPE":
-            type_name = value.lower()
+            type_name = _TYPE_NAMES.get(value.lower(), value.lower())
         else:
             count = integer(value)
             if count < 1:
