@@ -45,10 +45,10 @@ _WORD = (1 << 64) - 1
 NOT_A_HYPERLOGLOG = b"WRONGTYPE Key is not a valid HyperLogLog string value."
 
 
-def murmur(data: bytes) -> int:
-    """Return Austin Appleby's MurmurHash64A of `data`, with Redis's seed."""
+def murmur(data: bytes, seed: int = SEED) -> int:
+    """Return Austin Appleby's MurmurHash64A of `data`."""
     size = len(data)
-    found = SEED ^ (size * _MULTIPLIER & _WORD)
+    found = seed ^ (size * _MULTIPLIER & _WORD)
     whole = size & ~7
     for at in range(0, whole, 8):
         word = int.from_bytes(data[at : at + 8], "little") * _MULTIPLIER & _WORD
