@@ -542,7 +542,7 @@ def test_5_4_2_figure_8_entry_of_an_earlier_term_is_not_committed_by_counting() 
     cluster.network.clear()
     cluster.receive(1, 2, AppendReply(4, 2))
     cluster.receive(1, 3, AppendReply(4, 2))
-    assert core.quorum_match() == 2, "entry 2 is on a majority"
+    assert core.as_leader.quorum_match() == 2, "entry 2 is on a majority"
     assert core.log.commit == 0, "and could still be overwritten by server 5, as in (d)"
     cluster.sync(1)
     cluster.receive(1, 2, AppendReply(4, 3))
@@ -617,7 +617,7 @@ def replacement_in_progress() -> tuple[Cluster, int]:
     target = members_of([1, 2, 3], [4, 5])
     for node in (4, 5):
         cluster.add(node)
-    core.append_members(0, target)
+    core.as_leader.append_members(0, target)
     cluster.turn(1)
     cluster.settle()
     request = cluster.administer(1, ReplaceMembers((3, 4, 5)))

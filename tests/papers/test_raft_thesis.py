@@ -528,8 +528,8 @@ def test_6_4_1_lease_starts_at_heartbeat_send_time_and_allows_for_drift() -> Non
     cluster.now_ns += 300 * MS  # The reply is delayed.
     cluster.receive(1, 2, HeartbeatReply(1, beat, 1))
     lease_ns = int(500 * MS * 0.95 / 1.05)
-    assert core.has_lease(sent_ns + lease_ns - 1)
-    assert not core.has_lease(sent_ns + lease_ns)
+    assert core.as_leader.has_lease(sent_ns + lease_ns - 1)
+    assert not core.as_leader.has_lease(sent_ns + lease_ns)
     cluster.check()
 
 
@@ -537,9 +537,9 @@ def test_6_4_1_lease_read_waits_for_commit_in_current_term() -> None:
     cluster = cluster_with_leader(3, LEASED)
     cluster.run(150 * MS)
     core = cluster[1]
-    core.first_index = core.log.last  # as if the entry of this term were still to be committed
+    core.as_leader.first_index = core.log.last  # as if the entry of this term were still to be committed
     cluster.propose(1, b"a")
-    core.first_index = core.log.last
+    core.as_leader.first_index = core.log.last
     request = cluster.read(1)
     assert cluster.outcome(1, request) is None
     cluster.settle()
@@ -578,13 +578,13 @@ def test_6_4_1_after_a_restart_a_vote_waits_for_an_election_timeout() -> None:
 def test_6_4_1_transfer_ends_the_lease_for_the_rest_of_the_term() -> None:
     cluster = cluster_with_leader(3, LEASED)
     cluster.run(150 * MS)
-    assert cluster[1].has_lease(cluster.now_ns)
+    assert cluster[1].as_leader.has_lease(cluster.now_ns)
     cluster.administer(1, TransferLeadership(3))
-    assert not cluster[1].has_lease(cluster.now_ns)
+    assert not cluster[1].as_leader.has_lease(cluster.now_ns)
     cluster.cut = {(1, 3), (3, 1)}
     cluster.run(1_000 * MS)
     assert cluster[1].elections.role is LEADER, "the transfer was aborted"
-    assert not cluster[1].has_lease(cluster.now_ns)
+    assert not cluster[1].as_leader.has_lease(cluster.now_ns)
     request = cluster.read(1)
     cluster.settle()
     assert isinstance(cluster.outcome(1, request), ReadAt), "reads fall back to heartbeat rounds"

@@ -36,7 +36,7 @@ def audit(host: Host) -> None:
     logs = [group for group in host.router.replicas.values() if isinstance(group, LogReplica)]
     lingers = [each.linger for group in logs for each in (group.writes, group.reads)]
     refused = any(batch.refused for group in logs for batch in group.writes.inflight_batches.values())
-    due = any(group.writes.expiry_due() for group in logs)
+    due = any(group.writes.proposer.expiry_due() for group in logs)
     if refused or due or any(each.until_ns < NEVER for each in lingers):
         return
     deadline_ns = host.deadline_ns

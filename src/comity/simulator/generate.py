@@ -148,7 +148,7 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
         duration_ms=mutant.duration_ms,
         per_second=mutant.per_second,
         protocol=mutant.trial or mutant.protocol,
-        fast_path=False,  # It would bypass the methods that the mutant replaces.
+        fast_path=False,  # Steps skip some methods that mutants replace, such as the handlers of a turn.
     )
     if mutant.plan is not None:
         settings, faults = mutant.plan(

@@ -30,8 +30,8 @@ class Oracle:
         self.applied_entry_count = 0
 
     def watch(self, node: int, group: LogReplica) -> None:
-        """Wrap the `take` method of a replica's core, to check the entries it applies and the terms
-        it leads.
+        """Wrap the `take` method of a replica's core, to check the entries it applies and the terms it leads.
+        Also wrap Raft's commit rule, to check its quorums.
         """
         core: Any = group.core
         take = core.take
@@ -47,6 +47,9 @@ class Oracle:
             return effects
 
         core.take = taken
+        if isinstance(core, RaftCore):
+            rule = core.as_leader.committable_index
+            core.as_leader.committable_index = lambda: _checked_quorum(name, core, rule())  # type: ignore[method-assign]
 
     def check_entry(self, node: int, group: LocalReplica, index: int, entry: Committed | Entry) -> None:
         """Check that no node has committed another entry at `index`."""
@@ -64,13 +67,11 @@ class Oracle:
 
     def check_fast_commit(self, node: int, group: LocalReplica, core: RaftCore, previous: int) -> None:
         """Check the entries after index `previous`, which a step of the fast path has committed. A leader
-        must have the quorum that the general path requires.
+        must have a quorum.
         """
         log = core.log
-        if core.leader == node and core.quorum_match() < log.commit:
-            raise ViolationFound(
-                "invariant", f"{_name_of(group)}: entry {log.commit} was committed without a quorum", node
-            )
+        if core.leader == node:
+            _checked_quorum(_name_of(group), core, log.commit)
         for index in range(max(previous, log.base) + 1, log.commit + 1):
             self.check_entry(node, group, index, log.entry(index))
 
@@ -84,6 +85,14 @@ class Oracle:
                 "election-safety", f"{name}: nodes {leader} and {node} are both leader in term {term}", node
             )
         self.election_count = len(self.leaders)
+
+
+def _checked_quorum(name: str, core: RaftCore, index: int) -> int:
+    """Return `index` after counting its copies as votes are counted, independently of the commit rule."""
+    holders = {node for node, peer in core.followers.progress.items() if peer.match >= index}
+    if not core.members.quorum(holders):
+        raise ViolationFound("invariant", f"{name}: entry {index} was committed without a quorum", core.node)
+    return index
 
 
 def _name_of(group: LocalReplica) -> str:

@@ -234,10 +234,12 @@ class Raft(RaftCore):
         self.pickled = b""
         """This core's pickled state, cached for further copies until the next step."""
 
-    def begin_leading(self, now_ns: int) -> None:
-        """Become leader and propose this node's input value."""
-        super().begin_leading(now_ns)
-        self.propose(now_ns, self.elections.term, bytes([self.value]))
+    def sync_role(self, now_ns: int) -> None:
+        """Propose this node's input value on becoming leader."""
+        is_elected = self.elections.changed and self.leader == self.node
+        super().sync_role(now_ns)
+        if is_elected:
+            self.propose(now_ns, self.elections.term, bytes([self.value]))
 
     def take(self, now_ns: int) -> Effects:
         """Return this step's effects, treating every log record as durable immediately."""

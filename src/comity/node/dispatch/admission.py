@@ -10,9 +10,11 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.audit import AUDIT_UNAVAILABLE
-from comity.node.clients.command_info import LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
+from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.dispatch.additions import adds_data
+from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
@@ -60,6 +62,26 @@ class Admission:
         if connection.needs_acl_check and self.access.denial(connection, info, args) is not None:
             return None
         return info
+
+    def command_rejection(
+        self, group: GroupHandle, info: CommandInfo, level: str, args: list[bytes] | None = None
+    ) -> bytes | None:
+        """Return the error if a group does not accept a command at a consistency level now, otherwise None.
+
+        Without `args`, the result holds for any arguments. With them, a removal or a call that adds nothing
+        may pass although the group is full.
+        """
+        if group.admission_epoch != self.context.admission_epoch:
+            self.refresh_rejections(group)
+        error = group.cached_rejections[info.admission_class]
+        if error and args:
+            if only_removes(args):
+                error = group.cached_rejections[REMOVES]
+            elif info.admission_class in (LOCAL, ADDS) and not adds_data(args):
+                error = group.cached_rejections[LOG]
+        if error is None and level not in group.guarantees.levels:
+            return unsupported_level_error(group, level)
+        return error
 
     def rejection(self, group: GroupHandle, write: bool, removes: bool = False) -> bytes | None:
         """Return the error if a group does not accept a read or a write now, otherwise None.

@@ -104,11 +104,8 @@ class DirectDispatch:
             and (not group.can_read_at_once or any(map(_session_tokens, map(_connection, arrivals))))
         ):
             return False  # These reads may have to wait for the replica.
-        if group.admission_epoch != self.context.admission_epoch:
-            self.admission.refresh_rejections(group)
         return (
-            group.cached_rejections[info.admission_class] is None
-            and level in group.guarantees.levels
+            self.admission.command_rejection(group, info, level) is None
             and not group.has_locks
             and (len(arrivals) == 1 or group.has_room_for(len(arrivals)))
         )

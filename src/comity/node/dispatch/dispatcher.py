@@ -14,13 +14,11 @@ from operator import itemgetter
 from comity.formats import resp
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_TRANSACTIONS
-from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandInfo
+from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
-from comity.node.dispatch.additions import adds_data
-from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
+from comity.node.dispatch.admission import Admission, account_dequeued_bytes
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.flushes import Flushes
-from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import is_splittable
 from comity.node.groups.base import GroupHandle
@@ -154,23 +152,13 @@ class Dispatcher:
                     and self.context.format >= WITH_TRANSACTIONS
                 ):
                     return self._dequeue_alone(connection, self.executors.cross_shard, info)
-                if group.admission_epoch != self.context.admission_epoch:
-                    self.admission.refresh_rejections(group)
-                error = group.cached_rejections[info.admission_class]
-                # The cached rejection assumes the worst. A removal, or a call that adds nothing, may pass.
-                if error:
-                    if only_removes(args):
-                        error = group.cached_rejections[REMOVES]
-                    elif info.admission_class in (LOCAL, ADDS) and not adds_data(args):
-                        error = group.cached_rejections[LOG]
                 level = connection.level or group.level
+                error = self.admission.command_rejection(group, info, level, args)
                 # A proxied command is never proxied again. Its sender has to find the right replica.
                 if connection.proxied_group not in (NO_GROUP, group.key):
                     error = MOVED
                 elif error is STOPPING and connection.proxied_group != NO_GROUP:
                     error = MOVED  # The proxying node keeps its client waiting and retries.
-                elif error is None and level not in group.guarantees.levels:
-                    error = unsupported_level_error(group, level)
                 if error is None and group.has_locks and level != EVENTUAL and group.is_blocked(args):
                     error = HELD
                     self.context.lock_contended = True

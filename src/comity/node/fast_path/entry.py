@@ -135,10 +135,15 @@ class FastPath:
         """Handle a durable WAL write."""
         context, node = self.context, self.node
         replica = self.replicas.get(node.wal.last_sole_group)
-        if context.on_fast_path and replica and replica.write_sequence == sequence:
-            node.wal.on_one_written()
+        if (
+            context.on_fast_path
+            and replica
+            and replica.write_sequence == sequence
+            and (written := node.wal.on_written(sequence))
+        ):
             node.disk.on_wal_written()
-            replica.on_wal_written()
+            replica.log.all_persisted()
+            replica.on_wal_written(written.released)
         else:
             context.on_fast_path = False
             self._on_any_wal_write(sequence)
@@ -165,7 +170,7 @@ class FastPath:
         """Return the replica of a group if it and the node are stable."""
         node, context = self.node, self.context
         replica = node.router.replicas.get(number)
-        # A subclass may have changed the rules that the fast path repeats.
+        # A subclass may have changed the methods that the fast path skips.
         if (
             type(replica) is not LogReplica
             or type(core := replica.core) is not RaftCore

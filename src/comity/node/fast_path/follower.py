@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-from comity.node.fast_path.replica import SLOW_WRITE_NS, StableReplica, encode
+from collections.abc import Sequence
+
+from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.outgoing_frames import pack_frames
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableFollower
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, Message, ReadIndexReply
-from comity.replica import NEVER, NodeId
-from comity.replica.logged import COMMAND
-from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
+from comity.replica import NEVER, NodeId, Record
 
 
 class Follower(StableReplica):
@@ -21,8 +21,6 @@ class Follower(StableReplica):
     rules: StableFollower
     may_postpone: bool
     """True only if nothing waits for entries to be applied."""
-    acknowledgement: Envelope
-    """The message that waits for the last WAL write."""
 
     def is_stable(self) -> bool:
         replica = self.replica
@@ -43,7 +41,7 @@ class Follower(StableReplica):
         context.admission_epoch += 1  # Postponed entries may have been applied.
         self.may_postpone = False
         replica.send_pending(context.now_ns)
-        core.end_follower_turn(context.now_ns)
+        core.as_follower.end_turn(context.now_ns)
         self.schedule()
         frames = self.take_messages()
         if context.frames:
@@ -52,110 +50,66 @@ class Follower(StableReplica):
         self.send(frames)
 
     def receive(self, peer: NodeId, message: Message) -> bool:
-        now_ns = self.context.now_ns
-        log = self.log
         if type(message) is Append:
-            wal = self.wal
-            if not (
-                wal.bytes_written < self.wal_limit_bytes
-                and wal.inflight is None
-                and (record := self.rules.on_append(now_ns, peer, message))
-            ):
-                return False
-            frame = wal.write_one(self.number, log.last, record)
-            acknowledgement = (self.number, KIND_CORE, encode(AppendReply(message.term, log.last)))
-            if (took_ns := self.write_now(wal.last_sequence, frame)) is None:
-                self.acknowledgement = acknowledgement
-                self.start_write(frame, [(peer, acknowledgement)])
-            else:
-                self.broadcast((peer,), acknowledgement)
-                log.all_persisted()
-                if took_ns < SLOW_WRITE_NS:
-                    self.record_fsync((now_ns, took_ns))
-                else:
-                    self.on_slow_write(took_ns)
-        elif type(message) is Heartbeat:
-            reply = self.rules.on_heartbeat(now_ns, peer, message)
-            if reply is None:
-                return False
-            if message.round:
-                self.broadcast((peer,), (self.number, KIND_CORE, encode(reply)))
-        else:
+            return self.receive_appends(peer, (message,))
+        if type(message) is not Heartbeat:
             return type(message) is ReadIndexReply and self._on_read_index_reply(peer, message)
-        if message.commit > log.commit:
-            replica = self.replica
-            entry = log.commit_next()
-            replica.committed_entries.append(entry)
-            replica.committed_bytes = size_bytes = replica.committed_bytes + len(entry.payload)
-            if not (self.may_postpone and replica.lazy.postpone(now_ns, entry, size_bytes)):
-                self._apply()
-            elif replica.committed_entries[0] is entry:
-                self.context.groups_with_postponed_entries[self.number] = None
-                if replica.lazy.deadline_ns < replica.scheduled_ns:
-                    self.schedule()
-        return True
-
-    def receive_appends(self, peer: NodeId, messages: list[Append]) -> bool:
-        """Store several delayed entries in one WAL write, and acknowledge them together."""
-        now_ns, log, wal = self.context.now_ns, self.log, self.wal
-        if not (
-            wal.bytes_written < self.wal_limit_bytes
-            and wal.inflight is None
-            and (records := self.rules.on_appends(now_ns, peer, messages))
-        ):
+        reply = self.rules.on_heartbeat(self.context.now_ns, peer, message)
+        if reply is None:
             return False
-        frame = wal.write_consecutive(self.number, log.last, records)
-        self.acknowledgement = (self.number, KIND_CORE, encode(AppendReply(self.rules.term, log.last)))
-        if (took_ns := self.write_now(wal.last_sequence, frame)) is None:
-            self.start_write(frame, [(peer, self.acknowledgement)])
-        else:
-            self.on_wal_written()
-            if took_ns < SLOW_WRITE_NS:
-                self.record_fsync((now_ns, took_ns))
-            else:
-                self.on_slow_write(took_ns)
-        self._commit_to(max(message.commit for message in messages))
+        if message.round:
+            self.broadcast((peer,), (self.number, KIND_CORE, encode(reply)))
+        if message.commit > self.log.commit:
+            self._follow_commit(message.commit)
         return True
 
-    def _commit_to(self, index: int) -> None:
-        """Commit the entries up to `index`, and apply or postpone them."""
-        replica = self.replica
-        entries = [self.log.commit_next() for _ in range(index - self.log.commit)]
-        if not entries:
-            return
-        replica.commit(entries)
-        if any(entry.kind != COMMAND or INTERNAL_COMMAND_PREFIX in entry.payload for entry in entries):
-            self.leave()
-        elif self.may_postpone and replica.lazy.postpone(
-            self.context.now_ns, entries[-1], replica.committed_bytes
-        ):
-            self.context.groups_with_postponed_entries[self.number] = None
-            self.schedule()
-        else:
-            self._apply()
+    def receive_appends(self, peer: NodeId, messages: Sequence[Append]) -> bool:
+        """Store the entries in one WAL write, and acknowledge them together."""
+        wal, log, number = self.wal, self.log, self.number
+        if wal.bytes_written >= self.wal_limit_bytes or wal.inflight is not None:
+            return False
+        records: list[tuple[int, int, bytes]] = []
+        commit = 0
+        for message in messages:
+            if (record := self.rules.on_append(peer, message)) is None:
+                if records:  # A turn writes these. It finds that the log already has their entries.
+                    self.core.effects.write += [Record(index, data) for _, index, data in records]
+                    log.await_last()
+                return False
+            records.append((number, log.last, record))
+            commit = max(commit, message.commit)
+        self.core.elections.on_leader_contact(self.context.now_ns)
+        acknowledgement = (number, KIND_CORE, encode(AppendReply(message.term, log.matched)))
+        if self.write(records) or not wal.hold_until_durable(peer, acknowledgement):
+            self.broadcast((peer,), acknowledgement)
+        if commit > log.commit:
+            self._follow_commit(commit)
+        return True
 
-    def on_wal_written(self) -> None:
-        self.log.all_persisted()
-        self.broadcast((self.replica.leader,), self.acknowledgement)
+    def on_wal_written(self, released: list[tuple[int, Envelope]]) -> None:
+        for peer, envelope in released:
+            self.broadcast((peer,), envelope)
+
+    def _follow_commit(self, leader_commit: int) -> None:
+        """Commit entries, and apply or postpone them."""
+        replica, index = self.replica, self.core.as_follower.committable_index(leader_commit)
+        if index <= self.log.commit or not self.commit_to(index):
+            return
+        lazy, newest = replica.lazy, replica.committed_entries[-1]
+        if not (self.may_postpone and lazy.postpone(self.context.now_ns, newest, replica.committed_bytes)):
+            self._apply()
+        elif replica.committed_entries[0] is newest:
+            self.context.groups_with_postponed_entries[self.number] = None
+            if lazy.deadline_ns < replica.scheduled_ns:
+                self.schedule()
 
     def _apply(self) -> None:
         """Apply the queued entries, and send the replies."""
-        replica = self.replica
-        entries = replica.committed_entries
-        replica.lazy.deadline_ns = NEVER
-        if replica.committed_bytes < self.ordinary_bytes and self.apply_ordinary(entries):
-            if replica.machine.applied == self.log.commit:
-                entries.clear()
-                replica.committed_bytes = 0
-            while entries and entries[0].index <= replica.machine.applied:
-                replica.committed_bytes -= len(entries.popleft().payload)
-        if entries:
-            self.apply_queued()
-        elif self.may_postpone:
-            return  # No client waits here.
+        self.replica.lazy.deadline_ns = NEVER
+        self.apply_queued()
         if not self.may_postpone:
             self.schedule()
-            self.may_postpone = replica.may_postpone_entries
+            self.may_postpone = self.replica.may_postpone_entries
         self.send_replies()
 
     def _on_read_index_reply(self, peer: NodeId, message: ReadIndexReply) -> bool:
@@ -163,7 +117,7 @@ class Follower(StableReplica):
         core, replica = self.core, self.replica
         if message.term != core.term or message.refused:
             return False
-        core.on_read_index_reply(self.context.now_ns, peer, message)
+        core.as_follower.on_read_index_reply(self.context.now_ns, peer, message)
         if core.effects.apply or core.read_index.waiting_reads or replica.committed_entries:
             self.leave()
         else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from comity.node.fast_path.replica import SLOW_WRITE_NS, StableReplica, encode
+from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE
@@ -27,6 +27,7 @@ class Leader(StableReplica):
     rules: StableLeader
     rounds: HeartbeatRounds
     followers: list[NodeId]
+    is_only_voter: bool
     announces_at_once: bool
     """False only if no follower has to learn of a commit at once."""
 
@@ -34,7 +35,7 @@ class Leader(StableReplica):
         replica, core, now_ns = self.replica, self.core, self.context.now_ns
         peers, writes = core.followers.peers, replica.writes
         self.rules, self.followers = StableLeader(core), [peer.node for peer in peers]
-        self.rounds = core.rounds
+        self.rounds, self.is_only_voter = core.rounds, len(core.members.voters) == 1
         self.announces_at_once = (
             core.options.eager_commit
             or not peers
@@ -42,7 +43,7 @@ class Leader(StableReplica):
         )
         return (
             not (replica.committed_entries or replica.traced_entries)
-            and not (writes.forwarded or writes.large_entry_pending)
+            and not (writes.proposer.forwarded or writes.proposer.large_entry_pending)
             and core.options.heartbeat_ns <= min(replica.bounds.request_deadline_ns, ROUND_TIMEOUT_NS)
             and self.context.events.is_announced_to(core.followers.progress)
         )
@@ -53,12 +54,12 @@ class Leader(StableReplica):
         if replica.eviction.budget is not None:
             replica.eviction.tick()
         if writes.linger.until_ns != NEVER:
-            writes.linger.tick(self.context.now_ns, writes.waiting_commands)
+            writes.linger.tick(self.context.now_ns, writes.queue.waiting_commands)
             if writes.linger.until_ns != NEVER and self._only_lingers():
                 self.context.dirty_groups.clear()  # The end of the wait was scheduled when it began.
                 return
         if replica.reads.awaiting_round and not replica.reads.held:
-            if not (writes.waiting_commands and not writes.held) and not writes.has_unsent_batches:
+            if not (writes.queue.waiting_commands and not writes.held) and not writes.has_unsent_batches:
                 self._start_read_round()
                 return
         elif (
@@ -81,7 +82,7 @@ class Leader(StableReplica):
     def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
         writes = self.writes
         try:
-            writes.on_forward(peer, body)
+            writes.proposer.on_forward(peer, body)
         except msgspec.DecodeError:
             return False
         self.announces_at_once = True
@@ -90,7 +91,8 @@ class Leader(StableReplica):
             and self.wal.inflight is None
             and self.rules.can_append()
             and self.replica.eviction.budget is None
-            and (batch := writes.take_sole_forwarded_batch())
+            and not (writes.queue.waiting_commands or writes.inflight_batches)
+            and (batch := writes.proposer.take_sole_batch())
         ):
             self._append(batch)
         else:
@@ -99,35 +101,26 @@ class Leader(StableReplica):
 
     def _append(self, batch: bytes) -> None:
         """Append a batch to the log, send it to the followers, and write it while they do."""
-        context, wal = self.context, self.wal
+        context = self.context
         context.dirty_groups.clear()
         payload = encode_proposal(
             context.wall_ms, [batch], context.format, context.request_limits.string_bytes
         )
         notice_ns = self.rounds.commit_deadline_ns - context.now_ns
         record, message = self.rules.append(context.now_ns, payload)
-        self.writes.last_proposal_index = index = self.log.last
+        self.writes.proposer.last_proposal_index = index = self.log.last
         envelope = (self.number, KIND_CORE, encode(message))
         if notice_ns in USEFUL_DELAYS_NS:
             is_buffered = self._send_to_majority_first(envelope, notice_ns)
         else:
             is_buffered = self.broadcast(self.followers, envelope)
-        frame = wal.write_one(self.number, index, record)
-        if is_buffered or (took_ns := self.write_now(wal.last_sequence, frame)) is None:
-            self.start_write(frame, [])
-            return
-        if took_ns < SLOW_WRITE_NS:
-            self.record_fsync((context.now_ns, took_ns))
-        else:
-            self.on_slow_write(took_ns)
-        self.rules.on_own_write()
-        if self.rules.is_only_voter:
-            self._commit()
+        if self.write(((self.number, index, record),), not is_buffered) and self.is_only_voter:
+            self.on_wal_written([])
 
     def _send_to_majority_first(self, envelope: Envelope, notice_ns: int) -> bool:
-        """Do what `broadcast` does, but let one follower that the majority does not need wait until its
-        commit notice is due. While small writes follow each other closely, it then stores several with one
-        wake-up and one fsync.
+        """Broadcast an Append, but let one follower that the majority does not need wait until its commit
+        notice is due. While small writes follow each other closely, it then stores several with one wake-up
+        and one fsync.
         """
         followers, progress = self.followers, self.rules.progress
         if (
@@ -141,16 +134,15 @@ class Leader(StableReplica):
         self.send_within(followers[-1], envelope, notice_ns)
         return is_buffered
 
-    def on_wal_written(self) -> None:
-        self.rules.on_own_write()
-        if self.rules.can_commit():
-            self._commit()
+    def on_wal_written(self, released: list[tuple[int, Envelope]]) -> None:
+        if index := self.core.as_leader.committable_index():
+            self._commit(index)
 
     def receive(self, peer: NodeId, message: Message) -> bool:
         if type(message) is AppendReply:
-            if commits := self.rules.on_append_reply(self.context.now_ns, peer, message):
-                self._commit()
-            return commits is not None
+            if index := self.rules.on_append_reply(self.context.now_ns, peer, message):
+                self._commit(index)
+            return index is not None
         core = self.core
         if type(message) is HeartbeatReply:
             if not self.rules.on_heartbeat_reply(self.context.now_ns, peer, message):
@@ -162,17 +154,16 @@ class Leader(StableReplica):
         self._continue_reads()
         return True
 
-    def _commit(self) -> None:
-        """Commit, announce and apply the last entry, and send the replies."""
+    def _commit(self, index: int) -> None:
+        """Commit, announce and apply the entry at `index`, and send the replies."""
         replica, rounds = self.replica, self.rounds
-        entry = self.log.commit_next()
+        may_apply = self.commit_to(index)
         if self.announces_at_once:
             rounds.announce_commit(self.context.now_ns, self.core.options.eager_commit)
             self.send(self.take_messages())
         elif rounds.commit_deadline_ns == NEVER:
             rounds.commit_deadline_ns = self.context.now_ns + rounds.commit_notice_delay_ns
-        if not (len(entry.payload) < self.ordinary_bytes and self.apply_ordinary((entry,))):
-            replica.commit((entry,))
+        if may_apply:
             self.apply_queued()
         if replica.reads.awaiting_round or replica.expiry_deadline_ns() < replica.scheduled_ns:
             self.scheduler.schedule(replica)
@@ -206,7 +197,7 @@ class Leader(StableReplica):
         core, replica = self.core, self.replica
         if core.followers.has_pending_sends:
             self.rules.send_read_round(self.context.now_ns)
-            if core.read_quorum.deadline_ns < replica.scheduled_ns:
+            if core.as_leader.read_quorum.deadline_ns < replica.scheduled_ns:
                 self.schedule()
         if core.effects.send:
             self.send(self.take_messages())

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 
+from comity.formats.wal import LogRecord
 from comity.node.assemble import Components
 from comity.node.fast_path.output import Frames, StepOutput
 from comity.node.groups.log.replica import LogReplica
@@ -13,7 +14,7 @@ from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
 from comity.protocols.raft.messages import CODEC, Append, Message
-from comity.replica import Committed, NodeId
+from comity.replica import NodeId
 from comity.replica.logged import COMMAND
 from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 
@@ -42,33 +43,21 @@ class StableReplica:
         self.disk = node.disk
         self.record_fsync = node.disk.fsyncs_ns.append
         self.clients = node.clients
-        self.jobs = node.jobs
         self.scheduler = node.scheduler
         self.coordinator = node.coordinator
         self.speculator = node.speculator
-        self.machine = replica.machine
         self.writes = replica.writes
         self.replica = replica
         self.number = replica.number
         self.core = replica.core
         self.log = replica.core.log
-        self.broadcast, self.send_within, self.send, self.reply, self.write_now, self._start_write = output
+        self.broadcast, self.send_within, self.send, self.reply, self.write_now, self.start_write = output
         self.update_deadline = update_deadline
         self.write_sequence = 0
-        """The sequence number of the last WAL write that this object has started with `start_write`."""
+        """The sequence number of the last WAL write that this object has started, and not waited for."""
+        self.apply_bytes = replica.bounds.apply_later_bytes
         self.wal_limit_bytes = node.jobs.uneventful_wal_bytes()
         """The value of `WriteAheadLog.bytes_written` from which writes take the general path."""
-        is_observed = (
-            node.context.backup_buffers.readers
-            or node.blocked_clients.waiters
-            or replica.machine.blocked_keys  # A command that is in flight may be about to block.
-            or replica.reads.awaiting_apply
-            or replica.eviction.budget
-        )
-        self.ordinary_bytes = 0 if is_observed else replica.bounds.apply_later_bytes
-        """The size below which entries go to `apply_ordinary`. It is 0 if applying them concerns more than
-        the clients that sent their commands.
-        """
 
     @abc.abstractmethod
     def is_stable(self) -> bool:
@@ -80,14 +69,14 @@ class StableReplica:
 
     @abc.abstractmethod
     def receive(self, peer: NodeId, message: Message) -> bool:
-        """Handle a Raft message. Return False if it has changed nothing, and must take the general path."""
+        """Handle a Raft message. Return False if it must take the general path."""
 
     @abc.abstractmethod
-    def on_wal_written(self) -> None:
-        """Handle the completion of the last WAL write."""
+    def on_wal_written(self, released: list[tuple[int, Envelope]]) -> None:
+        """Handle the completion of the last WAL write, for which the messages in `released` have waited."""
 
-    def receive_appends(self, peer: NodeId, messages: list[Append]) -> bool:
-        """Handle several Appends that have arrived in one frame. Return what `receive` does."""
+    def receive_appends(self, peer: NodeId, messages: Sequence[Append]) -> bool:
+        """Handle the Appends that have arrived in one frame. Return what `receive` does."""
         return False
 
     def on_forward(self, peer: NodeId, body: bytes | memoryview) -> bool:
@@ -97,21 +86,27 @@ class StableReplica:
     def on_timer(self) -> None:
         """Do the work of a due timer that needs no turn."""
 
-    def start_write(self, frame: bytes, released: list[tuple[int, Envelope]]) -> None:
-        """Start a write that the driver reports later. The general path would then send `released`."""
-        self.log.await_last()
-        write = self.wal.await_one(self.number, frame, released)
-        self.write_sequence = write.sequence
-        self.disk.writing_since_ns = self.context.now_ns
-        self._start_write(write)
-
-    def on_slow_write(self, took_ns: int) -> None:
-        """Account for a write of `SLOW_WRITE_NS` or longer that this step has waited for."""
-        self.disk.writing_since_ns = self.context.now_ns
-        self.context.now_ns += took_ns
-        self.disk.on_wal_written()
-        if took_ns >= STALLED_WRITE_NS:
-            self.leave()
+    def write(self, records: Sequence[LogRecord], may_wait: bool = True) -> bool:
+        """Write new entries to the WAL. Return True if they are durable now. Otherwise the driver reports the
+        write later.
+        """
+        wal, context = self.wal, self.context
+        frame = wal.write_alone(self.number, records)
+        if not may_wait or (took_ns := self.write_now(wal.last_sequence, frame)) is None:
+            self.log.await_last()
+            self.write_sequence, self.disk.writing_since_ns = wal.last_sequence, context.now_ns
+            self.start_write(wal.await_alone(self.number, frame))
+            return False
+        self.log.all_persisted()
+        if took_ns < SLOW_WRITE_NS:
+            self.record_fsync((context.now_ns, took_ns))
+        else:
+            self.disk.writing_since_ns = context.now_ns
+            context.now_ns += took_ns
+            self.disk.on_wal_written()
+            if took_ns >= STALLED_WRITE_NS:
+                self.leave()
+        return True
 
     def leave(self) -> None:
         """Leave the fast path, and have the next turn run this group."""
@@ -137,34 +132,34 @@ class StableReplica:
             or self.speculator.dirty_groups
         )
 
-    def apply_ordinary(self, entries: Iterable[Committed]) -> bool:
-        """Apply entries with `StateMachine.apply_ordinary`. Return False if it has applied none."""
-        size = self.machine.apply_ordinary(entries, self.writes.on_batch_applied)
-        if not size:
-            return False
-        jobs = self.jobs
-        jobs.on_applied(size)
-        if jobs.needs_tick or jobs.at_unflushed_limit or self.machine.command_exception_count:
-            self.replica.log_command_failure()
-            self.leave()
-        return True
+    def commit_to(self, index: int) -> bool:
+        """Commit the entries up to `index` and queue them. Leave them to a turn, and return False, if
+        applying them may take long or change what `FastPath` has checked.
+        """
+        replica, log, is_plain = self.replica, self.log, True
+        while log.commit < index:
+            entry = log.commit_next()
+            replica.committed_entries.append(entry)
+            replica.committed_bytes += len(entry.payload)
+            if entry.kind != COMMAND or INTERNAL_COMMAND_PREFIX in entry.payload:
+                is_plain = False
+        if is_plain and replica.committed_bytes < self.apply_bytes:
+            return True
+        self.leave()
+        return False
 
     def apply_queued(self) -> None:
-        """Apply the queued entries. Leave them to a turn if they are large, or if the newest may change what
-        `FastPath` has checked.
-        """
-        node, replica = self.node, self.replica
-        newest, limit = replica.committed_entries[-1], replica.bounds.apply_later_bytes
+        """Apply the queued entries."""
+        jobs, replica = self.node.jobs, self.replica
+        replica.apply_entries(self.apply_bytes)
+        if replica.eviction.budget:
+            self.context.admission_epoch += 1  # The keyspace may have reached `maxmemory`.
         if (
-            replica.committed_bytes >= limit
-            or newest.kind != COMMAND
-            or INTERNAL_COMMAND_PREFIX in newest.payload
+            replica.committed_entries
+            or jobs.needs_tick
+            or jobs.at_unflushed_limit
+            or self.node.blocked_clients.waiters
         ):
-            self.leave()
-            return
-        replica.apply_entries(limit)
-        self.context.admission_epoch += 1  # The keyspace may have reached `maxmemory`.
-        if replica.committed_entries or node.jobs.needs_tick or node.blocked_clients.waiters:
             self.leave()
 
     def take_messages(self) -> Frames:

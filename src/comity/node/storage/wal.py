@@ -119,7 +119,7 @@ class WriteAheadLog:
         self.queued_bytes = 0
         """The size of the records queued for the next write."""
         self.last_sole_group = HOST_GROUP
-        """The group that last called `await_one`."""
+        """The group that last called `await_alone`."""
         self._open_batch = Batch()
         self.inflight: Batch | None = None
         """The batch that is being written."""
@@ -295,74 +295,49 @@ class WriteAheadLog:
         self._open_batch = Batch()
         self.write_due = False
         self.queued_bytes = 0
-        sequence = self.last_sequence = self.last_sequence + 1
-        segment = self._current
-        if segment is not None and segment.size < segment_bytes:
-            creates = False
-            removes: tuple[str, ...] = ()
-        else:
-            creates = True
-            segment, removes = self._start_segment(batch, checkpoint, compacted)
-        highest = segment.highest_index_by_group
-        for group, index, _ in batch.records:
-            if index > highest.get(group, 0) and group not in self._forgotten:
-                highest[group] = index
-        data = wal.encode_frame(sequence, batch.records, None if self.cipher is None else self.cipher.encrypt)
-        segment.size += len(data)
-        self.bytes_written += len(data)
-        return WalWrite(sequence, segment.name, data, creates, removes)
+        creates = self._current is None or self._current.size >= segment_bytes
+        removes = self._start_segment(batch, checkpoint, compacted) if creates else ()
+        frame = self._append_frame(batch.records)
+        return WalWrite(self.last_sequence, self._segments[-1].name, frame, creates, removes)
 
-    def write_one(self, group: int, index: int, record: bytes) -> bytes:
-        """Do what `add`, `write` and `on_written` do for one record, and return the frame `last_sequence`.
-        Unless the caller makes that durable before it uses this object again, it must call `await_one`.
+    def write_alone(self, group: int, records: Sequence[wal.LogRecord]) -> bytes:
+        """Return the frame `last_sequence`, with records of one group that skip the queue. Unless the caller
+        makes it durable before it uses this object again, it must call `await_alone`.
 
         No write may be due or in flight, and the current segment must have room.
         """
+        self._record_count_by_group[group] += len(records)
+        return self._append_frame(records)
+
+    def await_alone(self, group: int, frame: bytes) -> WalWrite:
+        """Return the write of the frame from `write_alone`, which is now in flight."""
+        self.inflight = Batch([], {group: self._record_count_by_group[group]})
+        self.last_sole_group = group
+        return WalWrite(self.last_sequence, self._segments[-1].name, frame, False)
+
+    def _append_frame(self, records: Sequence[wal.LogRecord]) -> bytes:
+        """Encode the next frame, and account for it in the current segment."""
         segment = self._segments[-1]
-        self._record_count_by_group[group] += 1
+        highest = segment.highest_index_by_group
+        for group, index, _ in records:
+            if index > highest.get(group, 0) and group not in self._forgotten:
+                highest[group] = index
         self.last_sequence = sequence = self.last_sequence + 1
-        if index > segment.highest_index_by_group.get(group, 0):
-            segment.highest_index_by_group[group] = index
-        frame = wal.encode_frame(
-            sequence, ((group, index, record),), None if self.cipher is None else self.cipher.encrypt
-        )
+        frame = wal.encode_frame(sequence, records, None if self.cipher is None else self.cipher.encrypt)
         size = len(frame)
         segment.size += size
         self.bytes_written += size
         return frame
-
-    def write_consecutive(self, group: int, last: int, records: Sequence[bytes]) -> bytes:
-        """Do what `write_one` does for the records of consecutive entries, which end at the index `last`."""
-        segment = self._segments[-1]
-        self._record_count_by_group[group] += len(records)
-        self.last_sequence += 1
-        segment.highest_index_by_group[group] = max(last, segment.highest_index_by_group.get(group, 0))
-        indexed = [(group, index, record) for index, record in enumerate(records, last - len(records) + 1)]
-        encrypt = None if self.cipher is None else self.cipher.encrypt
-        frame = wal.encode_frame(self.last_sequence, indexed, encrypt)
-        segment.size += len(frame)
-        self.bytes_written += len(frame)
-        return frame
-
-    def await_one(self, group: int, frame: bytes, released: list[tuple[int, Envelope]]) -> WalWrite:
-        """Return the write of the frame from `write_one`, which is now in flight. `released` waits for it."""
-        self.inflight = Batch([], {group: self._record_count_by_group[group]}, released)
-        self.last_sole_group = group
-        return WalWrite(self.last_sequence, self._segments[-1].name, frame, False)
-
-    def on_one_written(self) -> None:
-        """Complete the write that `await_one` has marked, if this object has not been used since."""
-        self.inflight = None
 
     def _start_segment(
         self,
         batch: Batch,
         checkpoint: Callable[[], Sequence[tuple[int, Record]]],
         compacted: Callable[[int], int],
-    ) -> tuple[_Segment, tuple[str, ...]]:
+    ) -> tuple[str, ...]:
         """Start a segment with the write in flight, and put the checkpoint ahead of that write's records.
 
-        Return the segment, and the names of the segments that are no longer needed.
+        Return the names of the segments that are no longer needed.
         """
         self._new_segment_due = False
         head = [(HOST_GROUP, 0, boot) for boot in self._boot_records()]
@@ -374,10 +349,10 @@ class WriteAheadLog:
                     segment.highest_index_by_group.pop(group, None)
         # The new boot records supersede queued ones, which may name an earlier format.
         batch.records = head + [record for record in batch.records if record[0] != HOST_GROUP]
-        self._current = _Segment(wal.segment_name(self.last_sequence), unnumbered=self.unnumbered)
+        self._current = _Segment(wal.segment_name(self.last_sequence + 1), unnumbered=self.unnumbered)
         removes = () if self.pinned else self._drop_unneeded_segments(compacted)
         self._segments.append(self._current)
-        return self._current, removes
+        return removes
 
     def on_written(self, sequence: int) -> Batch | None:
         """Complete the write in flight and return its batch. Return None if there is none, or `sequence` is

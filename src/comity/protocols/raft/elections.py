@@ -133,6 +133,14 @@ class Elections:
     def soft_state(self) -> SoftState:
         return SoftState(self.role, self.leader, self.term)
 
+    def leads(self, term: int) -> bool:
+        """Return True if this replica is the leader of `term`. Only then does a response count (5.1)."""
+        return term == self.term and self.role is LEADER
+
+    def follows(self, sender: NodeId, term: int) -> bool:
+        """Return True if `term` is the current term, and this replica follows `sender` in it (5.1)."""
+        return term == self.term and sender == self.leader and self.role is FOLLOWER
+
     # -- timers
 
     def random_timeout(self) -> int:

@@ -1,23 +1,21 @@
-"""Raft's rules for the common case: a stable leader that replicates one entry at a time to all followers.
+"""Decides when a step of the fast path applies: a stable leader replicates one entry at a time.
 
-Each method does what the general methods of `RaftCore` would do in that case, and leaves the core in the
-same state, but returns its output instead of queueing `Effects`. The caller must know that `is_stable` holds.
-These methods keep it true; after any other call to the core it must be checked again.
+This module has no safety rule of its own. It asks the methods that the general path asks: `Elections.leads`
+and `follows` about terms, `DurableLog.ends_with` about log matching, and each role's `committable_index`
+about commitment. Its methods return their output instead of queueing `Effects`.
 
-A method that returns None has changed nothing, and its message must go to `RaftCore.receive`.
+The caller must know that `is_stable` holds. These methods keep it true; after any other call to the core it
+must be checked again. A method that returns None has changed nothing, and its message must go to
+`RaftCore.receive`.
 """
 
 from __future__ import annotations
-
-from operator import attrgetter
 
 from comity.protocols.raft.core import RaftCore
 from comity.protocols.raft.elections import FOLLOWER, LEADER
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, HeartbeatReply
 from comity.replica import NEVER, NodeId
 from comity.replica.logged import COMMAND, REPLICATE, Entry
-
-_match_of = attrgetter("match")
 
 
 def is_stable(core: RaftCore) -> bool:
@@ -39,12 +37,12 @@ def is_stable(core: RaftCore) -> bool:
         return elections.leader != 0 and log.matched == log.last and not core.incoming.installing
     if (
         elections.role is not LEADER
-        or not core.may_serve_reads()
+        or not core.as_leader.may_serve_reads()
         or log.last > log.commit + 1
-        or core.conf_change_pending
+        or core.as_leader.conf_change_pending
         or core.members.outgoing
         or core.node not in core.members.voters
-        or core.transfer.target
+        or core.as_leader.transfer.target
         or core.quiescence.proposal_round
     ):
         return False
@@ -55,29 +53,14 @@ def is_stable(core: RaftCore) -> bool:
 
 
 class StableLeader:
-    """The rules of a leader. An instance is valid for as long as `is_stable` holds without interruption."""
+    """The steps of a leader. An instance is valid for as long as `is_stable` holds without interruption."""
 
-    __slots__ = (
-        "_quorum_position",
-        "_voters",
-        "core",
-        "is_only_voter",
-        "log",
-        "own",
-        "peers",
-        "progress",
-        "rounds",
-        "term",
-    )
+    __slots__ = ("core", "elections", "log", "peers", "progress", "role", "rounds")
 
     def __init__(self, core: RaftCore) -> None:
-        self.core, self.log, self.term = core, core.log, core.elections.term
-        self.peers, self.progress = core.followers.peers, core.followers.progress
-        self.own, self.rounds = self.progress[core.node], core.rounds
-        self._voters = [self.progress[node] for node in core.members.voters]
-        self.is_only_voter = len(self._voters) == 1
-        self._quorum_position = (len(self._voters) - 1) // 2
-        """The position of the highest index that a majority has reached, among the sorted match indexes."""
+        self.core, self.role, self.elections, self.log = core, core.as_leader, core.elections, core.log
+        self.peers, self.rounds = core.followers.peers, core.rounds
+        self.progress = {peer.node: peer for peer in self.peers}
 
     def can_append(self) -> bool:
         """Return whether the whole log is committed, and flow control allows an Append to every follower."""
@@ -90,140 +73,84 @@ class StableLeader:
         """Append an entry, and return its WAL record and the message for all followers. Requires
         `can_append`.
         """
-        log, term = self.log, self.term
+        log, term = self.log, self.elections.term
         commit, entry = log.commit, Entry(term, COMMAND, payload)
         record = log.write_one(entry)
-        size_bytes, following = log.uncommitted_bytes, commit + 2
-        sent = (log.last, size_bytes)
         for peer in self.peers:
-            peer.sent_ns = now_ns
-            peer.next = following
-            peer.inflight.append(sent)
-            peer.inflight_bytes += size_bytes
+            peer.on_append_sent(log.last, log.uncommitted_bytes, now_ns)
             peer.commit_sent = commit
         self.rounds.commit_deadline_ns = NEVER
         return record, Append(term, commit, term, commit, [entry])
 
-    def on_own_write(self) -> None:
-        """Count the leader's copy of the last entry as durable."""
-        self.log.all_persisted()
-        self.own.match = self.log.last
-
-    def can_commit(self) -> bool:
-        """Return whether the last entry is uncommitted, and durable on a majority."""
-        return bool(sorted(map(_match_of, self._voters))[self._quorum_position] > self.log.commit)
-
-    def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> bool | None:
-        """Count a follower's acknowledgement of Appends in flight to it. Return whether the last
-        entry can be committed now. It is of this term, so counting replicas suffices (5.4.2).
-        """
-        try:
-            peer = self.progress[sender]
-            index, size_bytes = peer.inflight[0]
-        except LookupError:
-            return None
-        if message.rejected or message.term != self.term:
-            return None
-        if message.match == index:
-            peer.inflight.popleft()
-            peer.inflight_bytes -= size_bytes
-            peer.match = index
-        elif index < message.match <= self.log.last:
-            peer.on_ack(index := message.match)
-        else:
+    def on_append_reply(self, now_ns: int, sender: NodeId, message: AppendReply) -> int | None:
+        """Count a follower's acknowledgement of new entries. Return the index to commit, or 0."""
+        peer, match = self.progress.get(sender), message.match
+        if (
+            peer is None
+            or message.rejected
+            or not peer.match < match <= self.log.last
+            or not self.elections.leads(message.term)
+        ):
             return None
         peer.last_contact_ns = now_ns
-        return (
-            index > self.log.commit and sorted(map(_match_of, self._voters))[self._quorum_position] == index
-        )
+        peer.on_ack(match)
+        return self.role.committable_index() if match > self.log.commit else 0
 
     def on_heartbeat_reply(self, now_ns: int, sender: NodeId, message: HeartbeatReply) -> bool | None:
         """Count the acknowledgement of a heartbeat round. The outcomes of reads are queued as `Effects`."""
         peer = self.progress.get(sender)
         if (
             peer is None
-            or peer is self.own
-            or message.term != self.term
+            or message.term != self.elections.term
             or message.received < peer.match
             or message.quiet
         ):
             return None
-        self.core.on_heartbeat_reply(now_ns, sender, message)
+        self.role.on_heartbeat_reply(now_ns, sender, message)
         return True
 
     def send_read_round(self, now_ns: int) -> None:
-        """Do what `RaftCore.end_leader_turn` does if only reads wait. The output is queued as `Effects`."""
-        core, rounds = self.core, self.rounds
-        core.followers.has_pending_sends = False
-        if not rounds.read_round and (rounds.waiting_reads or rounds.waiting_peer_reads):
-            core.start_read_round(now_ns)
-        if rounds.commit_deadline_ns != NEVER:
-            rounds.announce_commit(now_ns, core.options.eager_commit)
+        """Send what is pending if no entry is. The output is queued as `Effects`."""
+        self.core.followers.has_pending_sends = False
+        self.role.start_read_round(now_ns)
+        if self.rounds.commit_deadline_ns != NEVER:
+            self.rounds.announce_commit(now_ns, self.core.options.eager_commit)
 
 
 class StableFollower:
-    """The rules of a follower. An instance is valid for as long as `is_stable` holds without interruption.
+    """The steps of a follower. An instance is valid for as long as `is_stable` holds without interruption.
 
-    After a message was accepted, the caller must commit the next entry if its commit index is higher.
+    After a message was accepted, the caller must follow its commit index.
     """
 
-    __slots__ = ("elections", "leader", "log", "term")
+    __slots__ = ("elections", "log")
 
     def __init__(self, core: RaftCore) -> None:
         self.elections, self.log = core.elections, core.log
-        self.leader, self.term = core.elections.leader, core.elections.term
 
-    def on_append(self, now_ns: int, sender: NodeId, message: Append) -> bytes | None:
-        """Append the one command with which the leader extends the log, and return its WAL record. The caller
-        must acknowledge the entry once that is durable.
+    def on_append(self, sender: NodeId, message: Append) -> bytes | None:
+        """Append the one new command with which the leader extends the log, and return its WAL record. The
+        caller must record the contact with the leader, and acknowledge the entry once it is durable.
         """
         try:
             (entry,) = message.entries
         except ValueError:
             return None
-        log, term = self.log, self.term
+        log = self.log
         if not (
-            message.term == term
-            and message.previous_term == term
-            and entry.term == term
-            and entry.kind == COMMAND
-            and sender == self.leader
-            and message.previous_index == log.last
-            and message.commit <= log.commit + 1
+            entry.kind == COMMAND
+            and entry.term == message.term
+            and message.commit <= log.last
+            and self.elections.follows(sender, message.term)
+            and log.ends_with(message.previous_index, message.previous_term)
         ):
             return None
-        self.elections.on_leader_contact(now_ns)
         log.matched += 1
         return log.write_one(entry)
 
-    def on_appends(self, now_ns: int, sender: NodeId, messages: list[Append]) -> list[bytes]:
-        """Do what `on_append` does for all of these consecutive messages, or for none. The caller must then
-        commit up to their highest commit index.
-        """
-        log, term = self.log, self.term
-        for previous, message in enumerate(messages, log.last):
-            if not (
-                len(message.entries) == 1
-                and message.term == message.previous_term == message.entries[0].term == term
-                and message.entries[0].kind == COMMAND
-                and sender == self.leader
-                and message.commit <= message.previous_index == previous
-            ):
-                return []
-        self.elections.on_leader_contact(now_ns)
-        log.matched += len(messages)
-        return [log.write_one(message.entries[0]) for message in messages]
-
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> HeartbeatReply | None:
         """Reset the election timer, and return the reply, which round 0 does not need."""
-        log = self.log
-        if (
-            sender != self.leader
-            or message.term != self.term
-            or message.quiet
-            or message.commit > log.commit + 1
-            or message.commit > log.last
-        ):
+        if message.quiet or not self.elections.follows(sender, message.term):
             return None
         self.elections.on_leader_contact(now_ns)
-        return HeartbeatReply(message.term, message.round, log.last)
+        return HeartbeatReply(message.term, message.round, self.log.matched)

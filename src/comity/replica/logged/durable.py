@@ -8,7 +8,7 @@ from comity.replica.effects import Committed, Record
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
 from comity.replica.logged.messages import Entry
-from comity.replica.logged.recovery import Appended, base_record, encode_record, entry_record
+from comity.replica.logged.recovery import Appended, base_record, encode_record
 
 
 class DurableLog(Log):
@@ -53,38 +53,36 @@ class DurableLog(Log):
 
     def write(self, entries: list[Entry]) -> None:
         """Append entries, of which there must be at least one, to the log and queue their WAL records."""
-        disk, index, size_bytes = self.disk, self.last, 0
         for entry in entries:
-            index += 1
-            disk.effects.write.append(entry_record(index, entry))
-            size_bytes += len(entry.payload) + ENTRY_OVERHEAD_BYTES
-        self.entries += entries
-        self.last, self.last_term = index, entry.term
-        self.size_bytes += size_bytes
-        self.uncommitted_bytes += size_bytes
-        disk.written = written = disk.written + len(entries)
-        self.unsynced.append((written, index))
+            record = self.write_one(entry)
+            self.disk.effects.write.append(Record(self.last, record))
+        self.await_last()
 
     def write_one(self, entry: Entry) -> bytes:
-        """Append an entry of the last entry's term. Return its WAL record, which the caller must write. It
-        must then call `all_persisted` or `await_last`.
+        """Append an entry, and return its WAL record, which the caller must write. It must then call
+        `all_persisted` or `await_last`.
         """
         size_bytes = len(entry.payload) + ENTRY_OVERHEAD_BYTES
         self.entries.append(entry)
         self.last += 1
+        self.last_term = entry.term
         self.size_bytes += size_bytes
         self.uncommitted_bytes += size_bytes
         self.disk.written += 1
         return encode_record(Appended(entry.term, entry.kind, entry.payload))
 
     def await_last(self) -> None:
-        """Record that the entry from `write_one` is not durable yet."""
+        """Record that the entries from `write_one` are not durable yet."""
         self.unsynced.append((self.disk.written, self.last))
+
+    def ends_with(self, index: int, term: int) -> bool:
+        """Return True if the last entry has `index` and `term`."""
+        return index == self.last and term == self.last_term
 
     def holds(self, index: int, term: int) -> bool:
         """Return True if the entry at `index` has `term`. Compacted entries are committed, so they match."""
-        if index == self.last:
-            return self.last_term == term
+        if index >= self.last:
+            return self.ends_with(index, term)
         return index < self.base or self.term(index) == term
 
     def take_over(self, previous: int, entries: list[Entry]) -> int:
@@ -152,12 +150,8 @@ class DurableLog(Log):
             raise self.disk.history.broken(
                 f"entries {commit + 1} to {index} are to be applied, but the log holds ({base}, {self.last}]"
             )
-        apply = self.disk.effects.apply
-        for entry in self.entries[commit - base : index - base]:
-            commit += 1
-            apply.append(Committed(commit, entry.term, entry.kind, entry.payload))
-            self.uncommitted_bytes -= len(entry.payload) + ENTRY_OVERHEAD_BYTES
-        self.commit = index
+        for _ in range(index - commit):
+            self.disk.effects.apply.append(self.commit_next())
 
     def commit_next(self) -> Committed:
         """Commit one more entry, and return it instead of emitting it."""
@@ -229,15 +223,14 @@ class DurableLog(Log):
         unsynced = self.unsynced
         while unsynced and unsynced[0][0] <= records:
             self.durable = max(self.durable, unsynced.popleft()[1])
+        if records == disk.written:
+            self.durable = self.last
         while self.unsynced_bases and self.unsynced_bases[0][0] <= records:
             self.compacted = max(self.compacted, self.unsynced_bases.popleft()[1])
 
     def all_persisted(self) -> None:
-        """Do what `persisted` does if the only unsynced records were entries."""
-        self.disk.synced = self.disk.written
-        if self.unsynced:
-            self.unsynced.clear()
-        self.durable = self.last
+        """Record that all WAL records written so far have been synced."""
+        self.persisted(self.disk.written)
 
     def flaw(self) -> str:
         """Describe a violated invariant that needs no scan of the entries, or return ""."""

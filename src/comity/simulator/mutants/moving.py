@@ -13,6 +13,7 @@ from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.migrations import FROZEN
 from comity.node.control.migration.log_source import LogSource
 from comity.node.control.migration.worker import MigrationWorker
+from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.writes import WritePipeline
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import random_fault
@@ -27,7 +28,7 @@ from comity.store.state.context import CommandContext
 
 _original_step, _original_freeze = MigrationWorker.step, LogSource.freeze
 _original_find = Receipts.find
-_apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(WritePipeline)["_propose_batches"]
+_apply_batch, _propose_batches = vars(StateMachine)["_apply_batch"], vars(Proposer)["_propose_batches"]
 """The original methods, which the mutants wrap."""
 
 
@@ -54,7 +55,7 @@ def freeze_in_memory(self: LogSource, since: int, absent: Sequence[int]) -> None
 
 
 def propose_marked(
-    self: WritePipeline, batches: list[bytes], own: list[Any], origins: list[int], now_ns: int
+    self: Proposer, batches: list[bytes], own: list[Any], origins: list[int], now_ns: int
 ) -> None:
     """Mark stale batches for rejection, but only if this leader remembers the freeze."""
     since = vars(self.replica).get("refuses_before", 0)
@@ -160,7 +161,7 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="the freeze is a log entry and survives a change of leader",
         replacements=(
             (LogSource, "freeze", freeze_in_memory),
-            (WritePipeline, "_propose_batches", propose_marked),
+            (Proposer, "_propose_batches", propose_marked),
             (StateMachine, "_apply_batch", apply_unless_marked),
         ),
         plan=world(Settings(jitter_us=1000), *MOVES, often("crash crash-leader", 500, 100)),

@@ -10,7 +10,8 @@ from comity.formats.snapshots import decode_chunk, encode_chunk
 from comity.node import Host, WriteAheadLog
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
-from comity.node.groups.log.writes import InflightBatch, WritePipeline
+from comity.node.groups.log.batching import InflightBatch
+from comity.node.groups.log.writes import WritePipeline
 from comity.node.runtime import messages
 from comity.simulator.mutants import plans
 from comity.simulator.mutants.mutation import Mutant, always

@@ -9,6 +9,7 @@ from functools import partial
 
 from comity.protocols.raft import RaftCore
 from comity.protocols.raft.elections import LEADER
+from comity.protocols.raft.leader import RaftLeader
 from comity.protocols.raft.quiescence import Quiescence
 from comity.replica import SeededRng
 from comity.replica.logged import LONG_AGO_NS
@@ -19,7 +20,7 @@ from comity.simulator.settings import Fault, Settings
 mutant = partial(Mutant, unaudited=RaftCore, nodes=3, duration_ms=8_000, per_second=12, trial="raft-quiet")
 """Builds a `Mutant` with this module's defaults."""
 
-_original_end, _original_can_read = Quiescence.end, RaftCore.can_read_under_lease
+_original_end, _original_can_read = Quiescence.end, RaftLeader.can_read_under_lease
 
 
 def wake_only_leader(self: Quiescence, now_ns: int, leader_alive: bool = True) -> None:
@@ -79,9 +80,9 @@ MUTANTS: tuple[Mutant, ...] = (
         rule="quiescence is not a lease (Raft thesis 6.4)",
         replacements=(
             (
-                RaftCore,
+                RaftLeader,
                 "can_read_under_lease",
-                lambda core, now_ns: core.quiescence.quiesced or _original_can_read(core, now_ns),
+                lambda role, now_ns: role.quiescence.quiesced or _original_can_read(role, now_ns),
             ),
         ),
         plan=paused_and_isolated,

@@ -9,6 +9,8 @@ from comity.protocols.raft import RaftCore
 from comity.protocols.raft.conf_change import ConfChanges
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.elections import Elections
+from comity.protocols.raft.follower import RaftFollower
+from comity.protocols.raft.leader import RaftLeader
 from comity.protocols.raft.messages import AppendReply
 from comity.protocols.raft.records import hard_state_record
 from comity.replica import Members, NodeId, Send
@@ -39,12 +41,12 @@ def write_no_vote(self: Elections) -> None:
     self.disk.effects.write[-1] = hard_state_record(self.term, 0)
 
 
-def acknowledge_at_once(self: RaftCore, leader: NodeId, reply: AppendReply) -> None:
+def acknowledge_at_once(self: RaftFollower, leader: NodeId, reply: AppendReply) -> None:
     """Acknowledge entries without waiting for fsync."""
-    self.effects.send.append(Send(leader, reply))
+    self.disk.effects.send.append(Send(leader, reply))
 
 
-def has_whole_lease(self: RaftCore, now_ns: int) -> bool:
+def has_whole_lease(self: RaftLeader, now_ns: int) -> bool:
     """Use the full election timeout as the lease, with no margin for clock drift."""
     lasts = now_ns < self.rounds.confirmed_ns + self.options.election_ns
     return self.options.lease_reads and self.transfer.timeout_now_term != self.elections.term and lasts
@@ -54,14 +56,8 @@ def start_with_all_committed(self: RaftCore, now_ns: int) -> None:
     """Start with the entire log marked as committed."""
     _start(self, now_ns)
     if self.log.commit < self.log.last:
-        self.commit_to(self.log.last)
-
-
-def commit_without_match(self: RaftCore, index: int) -> None:
-    """Commit up to the leader's commit index without checking that the local log matches."""
-    index = min(index, self.log.last)
-    if index > self.log.commit and not self.incoming.installing:
-        self.commit_to(index)
+        self.log.commit_to(self.log.last)
+        self.configurations.commit_to(self.log.last)
 
 
 def all_other_members(self: Elections) -> list[NodeId]:
@@ -144,7 +140,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="ack-before-fsync",
         wrong="a follower acknowledges entries that are not durable",
         rule="entries are durable before they are acknowledged (Raft paper, figure 2)",
-        replacements=((RaftCore, "acknowledge", acknowledge_at_once),),
+        replacements=((RaftFollower, "acknowledge", acknowledge_at_once),),
         plan=plans.storm,
         nodes=3,
     ),
@@ -152,7 +148,7 @@ MUTANTS: tuple[Mutant, ...] = (
         name="own-ack-before-fsync",
         wrong="a leader counts its own copy before it is durable",
         rule="a leader counts its own copy only after fsync (Raft thesis 10.2.1)",
-        replacements=((RaftCore, "own_match", lambda core: core.log.last),),
+        replacements=((RaftLeader, "own_match", lambda role: role.log.last),),
         plan=plans.storm,
         nodes=3,
     ),
@@ -160,28 +156,28 @@ MUTANTS: tuple[Mutant, ...] = (
         name="commits-old-terms",
         wrong="an entry of an earlier term is committed by counting replicas",
         rule="only entries of the current term are committed by counting (Raft paper 5.4.2, figure 8)",
-        replacements=((RaftCore, "may_commit", always(True)),),
+        replacements=((RaftLeader, "may_commit", always(True)),),
         plan=figure_eight,
     ),
     Mutant(
         name="read-before-own-term",
         wrong="a new leader serves reads before its no-op entry is committed",
         rule="a leader knows the commit index only after it commits in its term (Raft thesis 6.4)",
-        replacements=((RaftCore, "may_serve_reads", always(True)),),
+        replacements=((RaftLeader, "may_serve_reads", always(True)),),
         plan=plans.storm,
     ),
     Mutant(
         name="deposed-leader-reads",
         wrong="a leader serves reads without confirming its leadership",
         rule="a read needs a heartbeat round or a lease (Raft thesis 6.4)",
-        replacements=((RaftCore, "can_read_under_lease", lambda core, now_ns: core.may_serve_reads()),),
+        replacements=((RaftLeader, "can_read_under_lease", lambda role, now_ns: role.may_serve_reads()),),
         plan=world(Settings(options={"check_quorum": False}), LEADERS_CUT_OFF),
     ),
     Mutant(
         name="lease-ignores-drift",
         wrong="the lease does not allow for clock drift",
         rule="a lease expires before any other node can start an election (Raft thesis 6.4.1)",
-        replacements=((RaftCore, "has_lease", has_whole_lease),),
+        replacements=((RaftLeader, "has_lease", has_whole_lease),),
         plan=bad_clocks,
         nodes=3,
         per_second=250,
@@ -229,14 +225,14 @@ MUTANTS: tuple[Mutant, ...] = (
         name="commits-alone",
         wrong="a leader commits entries that only it holds",
         rule="a majority holds every committed entry (Raft paper 5.3)",
-        replacements=((RaftCore, "quorum_match", lambda core: core.log.durable),),
+        replacements=((RaftLeader, "quorum_match", lambda role: role.log.durable),),
         plan=split_leaders,
     ),
     Mutant(
         name="commit-beyond-match",
         wrong="a follower commits entries without checking that its log matches",
         rule="commitIndex = min(leaderCommit, index of last new entry) (Raft paper, figure 2)",
-        replacements=((RaftCore, "follow_commit", commit_without_match),),
+        replacements=((RaftFollower, "committable_index", lambda role, index: min(index, role.log.last)),),
         plan=split_leaders,
     ),
 )

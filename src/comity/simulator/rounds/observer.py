@@ -66,7 +66,7 @@ class Observer:
             if len(replicas) < len(found) or len({each.machine.applied for each in replicas}) > 1:
                 return f"a replica of group {number} is missing, frozen or behind"
             if any(
-                each.has_locks or each.writes.inflight_batches or each.writes.waiting_commands
+                each.has_locks or each.writes.inflight_batches or each.writes.queue.waiting_commands
                 for each in replicas
             ):
                 return f"group {number} has locks or unfinished writes"

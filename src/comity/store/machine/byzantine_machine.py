@@ -19,8 +19,9 @@ from comity.store.engines import Engine
 from comity.store.execution import POSTPONED, execute_nested
 from comity.store.limits import StoreLimits
 from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN, OriginRow
-from comity.store.machine.state_machine import UNBOUNDED, StateMachine
-from comity.store.payloads.batches import Answer, Batch, OrdinaryBatch
+from comity.store.machine.state_machine import StateMachine
+from comity.store.machine.storage import UNBOUNDED
+from comity.store.payloads.batches import Answer, Batch
 from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.snapshots import CheckpointSender, SnapshotChunkData
 from comity.store.state.change_feed import ChangeFeed
@@ -52,15 +53,13 @@ def _execute_within(context: CommandContext, args: list[bytes]) -> bytes:
 class ByzantineStateMachine(StateMachine):
     """The state machine of one Byzantine keyspace."""
 
-    _sender: CheckpointSender
-
     def __init__(
         self, group: int, engine: Engine, limits: StoreLimits, own: tuple[int, int], changes: ChangeFeed
     ) -> None:
         origins = SESSIONS_PER_ORIGIN * limits.replicated.origins
         replicated = msgspec.structs.replace(limits.replicated, origins=origins)
         super().__init__(group, engine, msgspec.structs.replace(limits, replicated=replicated), own, changes)
-        self._sender = CheckpointSender(engine, group, UNBOUNDED)
+        self._storage.sender = self._sender = CheckpointSender(engine, group, UNBOUNDED)
         self._own_origin = own
 
     def _load(self) -> None:
@@ -108,7 +107,7 @@ class ByzantineStateMachine(StateMachine):
         )
         return answer
 
-    def _carry_over(self, row: OriginRow, batch: Batch | OrdinaryBatch, replies: list[bytes]) -> None:
+    def _carry_over(self, row: OriginRow, batch: Batch, replies: list[bytes]) -> None:
         """Only the client can sign a new batch, so the rest of a signed one gets an error that it retries."""
         if batch.origin < FIRST_SESSION_ORIGIN:
             super()._carry_over(row, batch, replies)

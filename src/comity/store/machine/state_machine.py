@@ -13,15 +13,7 @@ from operator import itemgetter
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import (
-    FIRST,
-    SUPPORTED,
-    WITH_ENGINES,
-    WITH_RUN_FORMATS,
-    WITH_SHARDS,
-    WITH_TRANSACTIONS,
-)
-from comity.replica import Committed
+from comity.formats.versions import FIRST, SUPPORTED, WITH_RUN_FORMATS
 from comity.store.command_table import names_with_flag
 from comity.store.commands.two_phase import PREPARE
 from comity.store.engines import Engine, layout
@@ -38,47 +30,23 @@ from comity.store.execution import (
 )
 from comity.store.limits import KEY_OVERHEAD_BYTES, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker
-from comity.store.machine.batch_dedup import BatchDedupTable, OriginRow
+from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.migration_cursor import MigrationCursor
 from comity.store.machine.rewind import rewind
-from comity.store.payloads.batches import (
-    FROZEN,
-    INTERNAL_COMMAND_PREFIX,
-    LOCKED,
-    Answer,
-    Batch,
-    OrdinaryBatch,
-    decode_batch,
-    decode_ordinary_batch,
-    decode_ordinary_proposal,
-    decode_proposal,
-)
+from comity.store.machine.storage import StateStorage
+from comity.store.payloads.batches import FROZEN, LOCKED, Answer, Batch, decode_batch, decode_proposal
 from comity.store.persistence.flush import FlushJob
-from comity.store.persistence.meta import (
-    EMPTY,
-    Meta,
-    decode_buckets,
-    decode_meta,
-    encode_buckets,
-    encode_meta,
-)
-from comity.store.persistence.snapshots import SnapshotChunkData, SnapshotReceiver, SnapshotSender
+from comity.store.persistence.meta import EMPTY
+from comity.store.persistence.snapshots import SnapshotChunkData
 from comity.store.scripts.overlay import speculate
-from comity.store.sessions.client_sessions import SessionTable
-from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
-from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.probe_keys import count_probe_keys
-from comity.store.state.txn_table import TxnTable
 
 PREFETCH_THRESHOLD_MISSES = 8
 """After a batch with more cache misses than this, the next batch prefetches its keys."""
-
-UNBOUNDED = 1 << 62
-"""A number that stands for no limit."""
 
 VALUE_COUNTER_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
@@ -122,9 +90,7 @@ class StateMachine:
         self.limits = limits or StoreLimits()
         self._replicated_limits = self.limits.replicated
         self._answer_bytes = self._replicated_limits.answer_bytes
-        self._sender = SnapshotSender(engine, group, self.limits.snapshot_views)
-        self._receiver = SnapshotReceiver(engine, group)
-        self._flush_job: FlushJob | None = None
+        self._storage = StateStorage(group, engine, self.limits)
         self.last_entry_command_count = 0
         """The number of commands that the last COMMAND entry executed."""
         self._read_counter = 0
@@ -137,44 +103,11 @@ class StateMachine:
         self.format_1_until = 0
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
         self._load()
-        leftovers = self._unused_generation_ranges()
-        if leftovers:
-            engine.write((), leftovers)
+        self._storage.delete_unused_generations()
 
     def _load(self) -> None:
         """Load the state from the engine, discarding all unflushed changes."""
-        data = self.engine.get(layout.meta_key(self.group))
-        meta = EMPTY if data is None else decode_meta(data, self.group)
-        prefix = layout.generation_prefix(self.group, meta.generation)
-        forgotten = ExpiredSessions(self.engine, prefix, self._replicated_limits, meta.forgotten)
-        clients = SessionTable(self._replicated_limits, forgotten)
-        clients.load(self._scan_family(prefix, layout.FAMILY_CLIENTS), meta.uses)
-        origins = BatchDedupTable(self._replicated_limits)
-        origins.load(
-            (int.from_bytes(node, "big"), row)
-            for node, row in self._scan_family(prefix, layout.FAMILY_ORIGINS)
-        )
-        context = CommandContext(self.engine, prefix, self.limits.cache_bytes, clients)
-        if data is None:
-            context.assume_empty_engine()
-        context.keys = meta.keys
-        context.expiry.count = meta.expires
-        if context.field_expiry.first() is not None:
-            context.field_expiry.count = (
-                UNBOUNDED  # The exact count is not stored; it only has to stay nonzero.
-            )
-        if self.ordered:
-            order = layout.family_prefix(prefix, layout.FAMILY_ORDER)
-            context.ordered_index = OrderedIndex(context.rows, self.engine.get(order))
-        context.now_ms = meta.stamp_ms
-        context.index = meta.applied
-        context.format = max(meta.version, WITH_ENGINES)
-        if meta.buckets:
-            context.last_deletion_by_bucket = decode_buckets(meta.buckets)
-        context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
-        context.weight = meta.weight if meta.weight >= 0 else context.estimate_total_weight(meta.keys)
-        context.frozen_version = meta.sealed
-        context.txns = TxnTable(meta.ledger)
+        meta, context, origins = self._storage.load(self.ordered)
         context.speculate = speculate
         context.execute, context.keys_in = execute_nested, keys_in
         context.unpredictable_commands = names_with_flag("unpredictable")
@@ -183,13 +116,6 @@ class StateMachine:
         context.blocked_keys = self.blocked_keys
         context.changes = self.changes
         context.ready_keys = dict.fromkeys(self.blocked_keys)
-        self._generation = meta.generation
-        self._version = meta.version
-        self._has_stored_state = data is not None
-        # Whether the next flush must delete the stored keys, and whether all keys were deleted after the last
-        # flush began.
-        self._must_clear_stored_keys = self._emptied_since_flush_began = False
-        self._ranges_to_clear: list[tuple[bytes, bytes]] = []
         self._last_batch_cache_misses = 0
         self.applied = self.flushed = self.durable = meta.applied
         self.applied_term = meta.term
@@ -198,18 +124,6 @@ class StateMachine:
         self.malformed = meta.malformed
         self._origins = origins
         self._context = context
-
-    def _scan_family(self, prefix: bytes, family: int) -> Iterator[tuple[bytes, bytes]]:
-        start = layout.family_prefix(prefix, family)
-        for key, value in self.engine.scan(start, layout.prefix_end(start)):
-            yield key[len(start) :], value
-
-    def _unused_generation_ranges(self) -> list[tuple[bytes, bytes]]:
-        """Return the engine key ranges with leftover copies (generations) of this group's data, such as a
-        snapshot that was never installed.
-        """
-        spans = layout.other_generations(self.group, self._generation)
-        return [span for span in spans if next(iter(self.engine.scan(*span)), None) is not None]
 
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""
@@ -240,74 +154,6 @@ class StateMachine:
         if index <= self.format_1_until:
             return self._apply_format_1(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
         return self._apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
-
-    def apply_ordinary(
-        self, entries: Iterable[Committed], on_answer: Callable[[int, list[bytes]], None]
-    ) -> int:
-        """Do what `apply` does for the next entries, as long as they are ordinary: each has one batch, which
-        is the next of its origin and has no internal command. Nothing is applied while keys are locked or
-        watched.
-
-        `on_answer` gets the sequence number and the replies of each batch of this node. Return the bytes that
-        were applied and generated.
-        """
-        context, rows, size = self._context, self._origins.rows, 0
-        if (
-            context.txns.votes
-            or context.changes.enabled
-            or context.limits is not self._replicated_limits
-            or self.applied < self.format_1_until
-            or self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
-        ):
-            return 0
-        misses = context.misses
-        for entry in entries:
-            try:
-                proposal = decode_ordinary_proposal(payload := entry.payload)
-                batch = decode_ordinary_batch(proposal.batches[0])
-                row = rows[origin := batch.origin]
-            except (msgspec.MsgspecError, KeyError):
-                break
-            if (
-                entry.kind
-                or (index := entry.index) != self.applied + 1
-                or INTERNAL_COMMAND_PREFIX in payload
-                or batch.incarnation != row.incarnation
-                or batch.after > row.last_sequence
-                or batch.sequence <= row.last_sequence
-                or batch.version < context.frozen_version
-                or (row.rejected_batches and batch.refusals < row.rejected_batches)
-            ):
-                break
-            self.applied = context.index = row.last_used_index = index
-            misses = context.misses
-            self.applied_term = entry.term
-            row.last_sequence = batch.sequence
-            self._origins.changed_origins[origin] = None
-            context.format = proposal.format
-            context.reset_work_counters()
-            context.rows.last_collection_id = index << VALUE_COUNTER_BITS
-            if (stamp_ms := proposal.stamp_ms) > context.now_ms:
-                self.stamp_ms = context.now_ms = stamp_ms
-            if context.expiry.count:
-                context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
-            if context.field_expiry.count:
-                context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
-            if batch.protocol != context.protocol:
-                context.set_protocol(batch.protocol)
-            wanted = self.answers_for == (origin, batch.incarnation)
-            context.reply_budget = self._answer_bytes if wanted else 0
-            replies: list[bytes] = []
-            execute_batch(context, batch.commands, replies, self._on_command_failure)
-            size += len(payload) + context.generated_bytes
-            if context.is_budget_spent and len(replies) < len(batch.commands):
-                self._carry_over(row, batch, replies)
-            if wanted:
-                on_answer(batch.sequence, replies)
-        self._last_batch_cache_misses = context.misses - misses
-        if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
-            context.rotate()
-        return size
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context
@@ -406,7 +252,7 @@ class StateMachine:
         self._origins.record_applied(row, batch, index)
         return Answer(batch.origin, batch.incarnation, batch.sequence, replies) if wanted else None
 
-    def _carry_over(self, row: OriginRow, batch: Batch | OrdinaryBatch, replies: list[bytes]) -> None:
+    def _carry_over(self, row: OriginRow, batch: Batch, replies: list[bytes]) -> None:
         """Leave the commands of a batch that have no reply yet to a later log entry, because this one has
         spent its budget. Their origin sends them again, so its batches in flight must not overtake them.
         """
@@ -451,8 +297,7 @@ class StateMachine:
     def _flush_all(self) -> None:
         """Delete all keys. Reads bypass the engine until the next flush has deleted the stored keys."""
         self.invalidate_migrations()
-        self._must_clear_stored_keys = self._has_stored_state
-        self._emptied_since_flush_began = True
+        self._storage.on_emptied()
         self.changes.all_keys_changed = self.changes.enabled
         self.changes.flushes += 1
         self._context.restart(MemoryEngine())
@@ -596,91 +441,25 @@ class StateMachine:
 
         Return None if there is nothing to write or the previous flush has not ended.
         """
-        if self._flush_job is not None or self.applied == self.flushed:
+        if self._storage.flush_job is not None or self.applied == self.flushed:
             return None
-        context = self._context
         for cursor in self.migration_cursors:
             cursor.on_flush()
-        self._version = max(self._version, version, context.rows.format, self._needed_format())
-        added, removed = context.expiry.begin_flush()
-        traces, over = context.clients.expired.begin_flush()
-        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over], []
-        prefix = layout.generation_prefix(self.group, self._generation)
-        rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
-        if self._must_clear_stored_keys:
-            clears += [
-                layout.keys_range(prefix),
-                (rows, layout.prefix_end(layout.family_prefix(prefix, layout.FAMILY_ORDER))),
-            ]
-        self._must_clear_stored_keys = self._emptied_since_flush_began = False
-        cells = context.begin_flush()
-        forgotten = context.rows.flushing_deleted_collections
-        clears += [layout.collection_rows_range(rows, value) for value in forgotten]
-        self._flush_job = FlushJob(
-            self.engine,
-            index=self.applied,
-            prefix=prefix,
-            cells=cells,
-            rows=(context.rows.flushing, forgotten),
-            fields=context.field_expiry.begin_flush(),
-            order=None if context.ordered_index is None else context.ordered_index.record(),
-            version=self._version,
-            added=added,
-            removed=removed,
-            clients=context.clients.begin_flush(),
-            origins=self._origins.begin_flush(self._version == FIRST and self.format_1_until > 0),
-            traces=traces,
-            meta_key=layout.meta_key(self.group),
-            meta=encode_meta(self._meta()),
-            clears=clears,
-            sender=self._sender,
-            stamp_ms=self.stamp_ms,
-        )
-        self._has_stored_state = True
-        return self._flush_job
-
-    def _needed_format(self) -> int:
-        """Return the oldest format that can represent the current state.
-
-        A node may apply entries that use a new format before it learns that the format is active.
-        """
-        if self._context.format > WITH_ENGINES:
-            return self._context.format
-        if self._context.txns.encode():
-            return WITH_TRANSACTIONS
-        return WITH_SHARDS if self._context.frozen_version else FIRST
-
-    def _meta(self) -> Meta:
-        context = self._context
-        return Meta(
-            version=self._version,
+        position = msgspec.structs.replace(
+            EMPTY,
+            version=version,
             applied=self.applied,
             term=self.applied_term,
             members=self.members,
             stamp_ms=self.stamp_ms,
-            generation=self._generation,
-            keys=context.keys,
-            expires=context.expiry.count,
-            uses=context.clients.lru_clock,
             malformed=self.malformed,
-            buckets=encode_buckets(context.last_deletion_by_bucket),
-            catalogue=context.catalogue,
-            catalogue_version=context.catalogue_version,
-            forgotten=context.clients.expired.periods(),
-            weight=context.weight,
-            sealed=context.frozen_version,
-            ledger=context.txns.encode(),
         )
+        return self._storage.begin_flush(position, self.format_1_until > 0)
 
     def end_flush(self, job: FlushJob) -> None:
         """Finish a flush whose job has run."""
-        if job is not self._flush_job or not job.written:
-            raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
-        self._flush_job = None
+        self._storage.end_flush(job)
         self.flushed = job.index
-        self._context.clients.expired.end_flush()
-        if not self._emptied_since_flush_began:
-            self._context.complete_flush(self.engine)
 
     def synced(self) -> None:
         """Mark the last completed flush as durable. Call after the engine was synced."""
@@ -695,15 +474,17 @@ class StateMachine:
         `snapshot` is the index of the snapshot being read. May run on any thread, but not concurrently with
         another job of this state machine.
         """
-        if self._flush_job is not None and not self._flush_job.written and not cursor:
+        if self._storage.flush_job is not None and not self._storage.flush_job.written and not cursor:
             return None
-        return self._sender.chunk(cursor, snapshot, max_bytes, self.stamp_ms)
+        return self._storage.sender.chunk(cursor, snapshot, max_bytes, self.stamp_ms)
 
     def stage_chunk(
         self, index: int, term: int, members: bytes, cursor: bytes, next_cursor: bytes, data: bytes
     ) -> None:
         """Stage a received snapshot chunk. May run on any thread, but not concurrently with another job."""
-        self._receiver.stage(index, term, members, cursor, next_cursor, data, self._generation)
+        self._storage.receiver.stage(
+            index, term, members, cursor, next_cursor, data, self._storage.generation
+        )
 
     def invalidate_migrations(self) -> None:
         """Notify outgoing migrations that any key may have changed."""
@@ -717,23 +498,7 @@ class StateMachine:
         old state until the switch. A snapshot that is not ahead of the state is discarded, unless `replaces`
         is set because the state belongs to a divergent history.
         """
-        if self._flush_job is not None:
-            raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
-        meta = self._receiver.completed_meta()
-        if meta.applied <= self.applied and not replaces:
-            self._receiver.end()
-            return
-        # The next flush deletes the old generation, because reads use it until the switch.
-        clears = [
-            *self._ranges_to_clear,
-            layout.generation_range(self.group, self._generation, self._generation),
-        ]
-        self.engine.write([(layout.meta_key(self.group), encode_meta(meta))])
-        self.engine.sync()
-        self._sender.close()
-        self._load()
-        self._ranges_to_clear = clears
-        self._receiver.end()
+        self._storage.install_staged(-1 if replaces else self.applied, self._load)
 
     # -- inspection
 
@@ -766,13 +531,13 @@ class StateMachine:
             "applied": self.applied,
             "flushed": self.flushed,
             "durable": self.durable,
-            "generation": self._generation,
-            "snapshot_views": len(self._sender),
+            "generation": self._storage.generation,
+            "snapshot_views": len(self._storage.sender),
         }
 
     def erase(self) -> None:
         """Delete all of this group's data from the engine, after its keyspace was dropped."""
-        self._sender.close()
+        self._storage.sender.close()
         everything = layout.generation_range(self.group, layout.GENERATION_META, layout.GENERATION_LAST)
         self.engine.write((), [everything])
 
@@ -782,4 +547,4 @@ class StateMachine:
 
     def close(self) -> None:
         """Release this group's resources. The shared engine stays open."""
-        self._sender.close()
+        self._storage.sender.close()

@@ -68,29 +68,6 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """The leader's `proto-max-bulk-len`, or 0 if that is not set. Since cluster format 9."""
 
 
-class OrdinaryProposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A `Proposal` that has one batch, names its format, and omits the later fields."""
-
-    stamp_ms: Natural
-    batches: tuple[memoryview]
-    format: Annotated[int, msgspec.Meta(ge=WITH_ENGINES, le=SUPPORTED.newest)]
-
-
-class OrdinaryBatch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
-    """A `Batch` that does not use the compact encoding of SETs."""
-
-    origin: Natural
-    incarnation: Natural
-    sequence: Natural
-    after: Natural
-    version: Natural
-    protocol: Annotated[int, msgspec.Meta(ge=2, le=3)]
-    commands: Annotated[list[list[bytes]], msgspec.Meta(min_length=1)]
-    keys: tuple[()] = ()
-    values: tuple[()] = ()
-    refusals: Natural = 0
-
-
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of a batch: one reply per command.
 
@@ -125,9 +102,6 @@ _decode_batch = msgspec.msgpack.Decoder(Batch).decode
 
 decode_proposal = msgspec.msgpack.Decoder(Proposal).decode
 """Decodes a `Proposal`. Raises `msgspec.MsgspecError` for malformed input."""
-
-decode_ordinary_proposal = msgspec.msgpack.Decoder(OrdinaryProposal).decode
-decode_ordinary_batch = msgspec.msgpack.Decoder(OrdinaryBatch).decode
 
 
 def decode_batch(data: bytes | memoryview) -> Batch:

@@ -80,7 +80,7 @@ def test_completed_commands_do_not_count_as_waiting_bytes() -> None:
         cluster.send(1, connection, ("ECHO", b"x" * 10_000))
     host = cluster.hosts[1]
     host.client_input.on_data(connection, encode(("ECHO", b"y")) + encode(("SET", "key", "value")))
-    assert host.default.writes.waiting_bytes < 1000
+    assert host.default.writes.queue.waiting_bytes < 1000
 
 
 def test_watched_keys_are_limited_in_bytes() -> None:

@@ -1,4 +1,4 @@
-"""Raft's rules on the fast path either change nothing, or do exactly what the core does.
+"""Raft's steps on the fast path either change nothing, or do exactly what the core does.
 
 Each rule gets every message whose fields are near those of a valid one, in many states of a group.
 """
@@ -22,8 +22,8 @@ SHAPES = [(1, 1), (2, 0), (2, 2), (3, 0), (3, 1), (4, 0), (4, 1), (5, 0), (6, 0)
 """The numbers of voters and learners."""
 NEAR = (-1, 0, 1)
 SENDERS = (0, LEADER, DEPOSED)
-IGNORED = {"context", "history", "_call", "max_leader_gap_ns"}
-"""Attributes that are not compared. The last is an estimate, which joined Appends update only once."""
+IGNORED = {"context", "history", "_call"}
+"""Attributes that are not compared."""
 
 
 def add_learner(cluster):
@@ -127,51 +127,31 @@ def appends_near(core, previous):
     ]
 
 
-def stored(core, records, committed):
-    core.log.await_last()
-    reply = Send(core.leader, AppendReply(core.term, core.log.last))
-    return {"records": records, "sent_when_durable": [reply], "committed": committed}
-
-
-def commit_one(core, message):
-    return [core.log.commit_next()] if message.commit > core.log.commit else []
+def follow_commit(core, leader_commit):
+    return [
+        core.log.commit_next()
+        for _ in range(core.log.commit, core.as_follower.committable_index(leader_commit))
+    ]
 
 
 @pytest.mark.parametrize("uncommitted", [0, 1, 3])
 def test_follower_stores_an_append_as_the_core_does(uncommitted):
     def step(core, now_ns, sender, message):
-        record = StableFollower(core).on_append(now_ns, sender, message)
-        return record and stored(core, [record], commit_one(core, message))
+        if (record := StableFollower(core).on_append(sender, message)) is None:
+            return None
+        core.elections.on_leader_contact(now_ns)
+        core.log.await_last()
+        reply = Send(core.leader, AppendReply(core.term, core.log.matched))
+        return {
+            "records": [record],
+            "sent_when_durable": [reply],
+            "committed": follow_commit(core, message.commit),
+        }
 
     def frames(core):
         return product(SENDERS, zip(appends_near(core, core.log.last)))
 
-    assert count_accepted(partial(follower_behind_by, uncommitted), FOLLOWER, step, frames) == 2
-
-
-@pytest.mark.parametrize("uncommitted", [0, 2])
-def test_follower_stores_joined_appends_as_the_core_does(uncommitted):
-    def step(core, now_ns, sender, *messages):
-        if not (records := StableFollower(core).on_appends(now_ns, sender, list(messages))):
-            return None
-        count = max(message.commit for message in messages) - core.log.commit
-        output = stored(core, records, [core.log.commit_next() for _ in range(count)])
-        # The core lists each Append as unsynced, although one WAL write holds them both.
-        core.log.unsynced.appendleft((core.disk.written - 1, core.log.last - 1))
-        return output
-
-    def frames(core):
-        term, log = core.term, core.log
-        first, second = (
-            Append(term, log.last + offset, term, log.commit, [Entry(term, COMMAND, b"y")])
-            for offset in (0, 1)
-        )
-        pairs = [(each, second) for each in appends_near(core, log.last)]
-        pairs += [(first, each) for each in appends_near(core, log.last + 1)]
-        return product(SENDERS, pairs)
-
-    accepted = count_accepted(partial(follower_behind_by, uncommitted), FOLLOWER, step, frames)
-    assert accepted == 2 * uncommitted + 3
+    assert count_accepted(partial(follower_behind_by, uncommitted), FOLLOWER, step, frames) == uncommitted + 1
 
 
 @pytest.mark.parametrize("uncommitted", [0, 1, 3])
@@ -179,7 +159,7 @@ def test_follower_answers_a_heartbeat_as_the_core_does(uncommitted):
     def step(core, now_ns, sender, message):
         reply = StableFollower(core).on_heartbeat(now_ns, sender, message)
         sent = [Send(sender, reply)] if message.round else []
-        return reply and {"sent": sent, "committed": commit_one(core, message)}
+        return reply and {"sent": sent, "committed": follow_commit(core, message.commit)}
 
     def frames(core):
         for sender, newer, ahead, number, quiet in product(
@@ -188,7 +168,7 @@ def test_follower_answers_a_heartbeat_as_the_core_does(uncommitted):
             yield sender, [Heartbeat(core.term + newer, core.log.commit + ahead, number, quiet)]
 
     accepted = count_accepted(partial(follower_behind_by, uncommitted), FOLLOWER, step, frames)
-    assert accepted == (6 if uncommitted else 4)
+    assert accepted == 10
 
 
 # -- leaders
@@ -211,17 +191,16 @@ def test_leader_commits_with_the_last_copy_that_a_majority_of_voters_needs(voter
     for order in (everyone, everyone[::-1]):
         core, durable = group(voters, learners)[LEADER], set()
         rules = StableLeader(core)
-        assert rules.is_only_voter == (voters == 1)
         rules.append(0, b"x")
         for node in order:
             assert not rules.can_append()
             if node == LEADER:
-                rules.on_own_write()
-                commits = rules.can_commit()
+                core.log.all_persisted()
+                commits = core.as_leader.committable_index()
             else:
                 commits = rules.on_append_reply(0, node, AppendReply(core.term, core.log.last))
             durable.add(node)
-            assert commits == (2 * len(durable & set(core.members.voters)) > voters), durable
+            assert bool(commits) == (2 * len(durable & set(core.members.voters)) > voters), durable
             if commits:
                 break
 
@@ -254,8 +233,8 @@ def test_reply_that_is_not_needed_any_more_commits_nothing():
     cluster.propose(LEADER)
     cluster.settle()
     core = cluster[LEADER]
-    assert StableLeader(core).on_append_reply(0, FOLLOWER, AppendReply(core.term, core.log.last)) is False
-    assert not StableLeader(core).can_commit()
+    assert StableLeader(core).on_append_reply(0, FOLLOWER, AppendReply(core.term, core.log.last)) == 0
+    assert not core.as_leader.committable_index()
 
 
 def test_leader_counts_a_heartbeat_reply_as_the_core_does():
@@ -311,7 +290,7 @@ def test_leader_starts_one_read_round_at_a_time_as_the_core_does(readers):
             else:
                 core.receive(now_ns, reader, ReadIndex(core.term, request))
         StableLeader(fast).send_read_round(now_ns)
-        general.end_leader_turn(now_ns)
+        general.as_leader.end_turn(now_ns)
         assert outcome(fast, fast.effects) == outcome(general, general.effects)
 
 

@@ -119,8 +119,8 @@ NODE_CONDITIONS = [
         ("follower", "default.is_standby", True),
         ("leader", "default.committed_entries", True),
         ("leader", "default.traced_entries", True),
-        ("leader", "default.writes.forwarded", True),
-        ("leader", "default.writes.large_entry_pending", True),
+        ("leader", "default.writes.proposer.forwarded", True),
+        ("leader", "default.writes.proposer.large_entry_pending", True),
     ],
 )
 def test_node_with_other_work_does_not_enter_the_fast_path(unchanged, monkeypatch, role, path, value):
@@ -142,13 +142,26 @@ FRAMES = {
     "only an unreadable message": lambda a, b: [(0, KIND_CORE, b"?")],
     "only another kind": lambda a, b: [(0, KIND_REPORT, a[2])],
     "a gap": lambda a, b: [b, a],
-    "a repetition": lambda a, b: [a, a],
 }
 
 
 @pytest.mark.parametrize("name", FRAMES)
 def test_follower_declines_a_frame_with(unchanged, name):
     assert not unchanged.accepts(unchanged.follower, FRAMES[name](*unchanged.appends(2)))
+
+
+@pytest.mark.parametrize("second", [0, 2], ids=["a repetition", "a gap"])
+def test_turn_stores_the_appends_before_one_that_does_not_extend_the_log(cluster, second):
+    host, appends = cluster.follower, cluster.appends(3)
+    log, last = host.default.core.log, host.default.core.log.last + 1
+    assert not cluster.accepts(host, [appends[0], appends[second]])
+    acknowledgement = core(AppendReply(cluster.term, last))
+    turn = host.turn()
+    assert (log.last, log.durable) == (last, last - 1)
+    assert not any(acknowledgement in envelopes for _, envelopes in turn.frames)
+    assert log.entry(last).payload in turn.wal_write.data
+    host.on_wal_written(turn.wal_write.sequence)
+    assert (host.turn().frames, log.durable) == ([(cluster.leader.config.node, [acknowledgement])], last)
 
 
 @pytest.mark.parametrize("count", [1, 2])
@@ -269,39 +282,29 @@ def test_leader_takes_no_other_message_for_a_read_index(unchanged):
 
 @pytest.mark.parametrize(
     ("kind", "payload"),
-    [(NOOP, b""), (COMMAND, INTERNAL_COMMAND_PREFIX), (COMMAND, bytes(1 << 22))],
+    [(NOOP, b""), (COMMAND, INTERNAL_COMMAND_PREFIX), (COMMAND, bytes(1 << 18))],
     ids=["no-op", "internal", "large"],
 )
-def test_step_applies_no_special_or_large_entry(unchanged, monkeypatch, kind, payload):
+def test_step_applies_no_special_or_large_entry(cluster, monkeypatch, kind, payload):
+    host, term, cluster.writes_at_once = cluster.follower, cluster.term, True
+    log = host.default.core.log
+    frame = [core(Append(term, log.last, term, log.commit, [Entry(term, kind, payload)]))]
+    receive = partial(host.peer_input.on_frame, cluster.leader.config.node, frame)
+    host.context.on_fast_path = False
+    cluster.handle(host.config.node, receive, receive)
+    assert cluster.accepts(host, [core(Heartbeat(term, 0, 0))])
+    monkeypatch.setattr(type(host.default), "apply_entries", lambda *_: pytest.fail("it needs a turn"))
+    assert not cluster.accepts(host, [core(Heartbeat(term, log.last, 0))])
+    assert log.commit == log.last
+
+
+def test_step_that_applies_an_entry_has_the_memory_limit_checked_again(unchanged, monkeypatch):
     host = unchanged.follower
     assert unchanged.accepts(host, [core(Heartbeat(unchanged.term, 0, 0))])
-    monkeypatch.setattr(host.context, "dirty_groups", {})
-    monkeypatch.setattr(host.default, "committed_entries", [Committed(99, unchanged.term, kind, payload)])
-    monkeypatch.setattr(host.default, "committed_bytes", len(payload))
-    monkeypatch.setattr(type(host.default), "apply_entries", lambda *_: pytest.fail("it needs a turn"))
+    epoch = host.context.admission_epoch
+    replace(monkeypatch, host, "default.eviction.budget", True)
     host.fast_path.replicas[0].apply_queued()
-    assert not host.context.on_fast_path
-
-
-@pytest.mark.parametrize(
-    "path",
-    [
-        "context.backup_buffers.readers",
-        "blocked_clients.waiters",
-        "default.machine.blocked_keys",
-        "default.reads.awaiting_apply",
-        "default.eviction.budget",
-    ],
-)
-@pytest.mark.parametrize("role", ["leader", "follower"])
-def test_entries_that_something_observes_are_not_applied_as_ordinary(unchanged, monkeypatch, role, path):
-    host = getattr(unchanged, role)
-    message = ReadIndex(unchanged.term, 1) if role == "leader" else Heartbeat(unchanged.term, 0, 0)
-    replace(monkeypatch, host, path, True)
-    host.context.on_fast_path = False
-    assert unchanged.accepts(host, [core(message)])
-    assert not host.fast_path.replicas[0].ordinary_bytes
-    host.context.on_fast_path = False
+    assert host.context.admission_epoch > epoch
 
 
 @pytest.mark.parametrize(

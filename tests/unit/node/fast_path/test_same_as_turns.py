@@ -10,7 +10,6 @@ from tests.support.memory_cluster import MILLISECOND_NS, encode
 from comity.node.fast_path import CollectedOutput
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
-from comity.store.machine.state_machine import StateMachine
 
 COMMANDS = (
     *["SET {} value", "GET {}"] * 5,
@@ -81,7 +80,7 @@ def test_random_workload_looks_the_same_on_both_paths(
         original = getattr(owner, name)
         monkeypatch.setattr(owner, name, lambda *args: (calls.update([name]), original(*args))[1])
 
-    for owner, name in ((Leader, "_append"), (Leader, "complete_reads"), (StateMachine, "apply_ordinary")):
+    for owner, name in ((Leader, "_append"), (Leader, "complete_reads"), (Leader, "apply_queued")):
         count_calls(owner, name)
     if writes_at_once:
         count_calls(Interleaved, "write_now")

@@ -7,7 +7,6 @@ from tests.support.interleaved_cluster import Interleaved
 from tests.support.memory_cluster import encode
 
 from comity.node.fast_path.leader import Leader
-from comity.store.machine.state_machine import StateMachine
 
 
 class SteppedCluster(Interleaved):
@@ -60,7 +59,7 @@ def test_only_a_rejected_member_keeps_a_group_off_the_fast_path():
     assert progress.match == match
 
 
-def test_writes_are_ordinary_again_after_a_conflict_with_a_transaction():
+def test_writes_are_applied_in_steps_again_after_a_conflict_with_a_transaction():
     cluster = SteppedCluster()
     other_client, host = cluster.connect(cluster.follower), cluster.hosts[cluster.leader]
     for events in range(40):  # One of these writes arrives while the transaction has locked its key.
@@ -69,7 +68,7 @@ def test_writes_are_ordinary_again_after_a_conflict_with_a_transaction():
             cluster.deliver_one(cluster.rng)
         assert cluster.ask("SET k 3", 50) == b"+OK\r\n"
     assert host.default.writes.lock_rejections
-    assert sum(map(bool, calls_during_ten_writes(cluster, StateMachine, "apply_ordinary"))) >= 8
+    assert len(calls_during_ten_writes(cluster, Leader, "apply_queued")) >= 8
 
 
 def test_commit_notice_is_sent_on_time_and_without_a_turn():

@@ -105,7 +105,7 @@ def test_queued_command_is_sent_soon_after_the_batch_in_flight_completes() -> No
         cluster.send(node, first, ("SET", "key", 1))
         cluster.send(node, second, ("SET", "key", 2))
         writes = cluster.hosts[node].default.writes
-        assert (len(writes.inflight_batches), writes.waiting_commands) == (1, 1)
+        assert (len(writes.inflight_batches), writes.queue.waiting_commands) == (1, 1)
         cluster.cut.clear()
         for _ in range(1000):
             cluster.run(1)

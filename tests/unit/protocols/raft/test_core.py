@@ -715,11 +715,11 @@ def test_transfer_is_aborted_at_once_when_target_is_lost() -> None:
     cluster.network.clear()
     assert cluster[1].deadline_ns > cluster.now_ns
     cluster[1].peer_lost(cluster.now_ns, 3)
-    assert cluster[1].transfer.target == 2, "losing another peer has no effect"
+    assert cluster[1].as_leader.transfer.target == 2, "losing another peer has no effect"
     cluster[1].peer_lost(cluster.now_ns, 2)
     assert cluster[1].deadline_ns == cluster.now_ns
     cluster[1].wake(cluster.now_ns)
-    assert (cluster[1].elections.role, cluster[1].transfer.target) == (LEADER, 0)
+    assert (cluster[1].elections.role, cluster[1].as_leader.transfer.target) == (LEADER, 0)
     cluster.check()
 
 
@@ -783,13 +783,13 @@ def _configurations(*held: tuple[int, Members]) -> Callable[[RaftCore], None]:
         (2, _set("elections.deadline_ns", NEVER)),
         (2, _set("elections.changed", True)),
         (2, _set("rounds.deadline_ns", 5)),
-        (2, _set("transfer.target", 5)),
+        (2, _set("as_leader.transfer.target", 5)),
         (2, _set("elections.role", PRE_CANDIDATE)),
         (1, _set("elections.leader", 2)),
         (1, _set("elections.vote", 2)),
         (1, _set("elections.role", FOLLOWER)),
         (1, _set("disk.hard_state_written", 99)),
-        (1, _set("first_index", 99)),
+        (1, _set("as_leader.first_index", 99)),
         (1, _set("log.uncommitted_bytes", 7)),
         (1, _set("rounds.confirmed_round", 99)),
         (1, _set("rounds.read_round", 99)),

@@ -126,9 +126,10 @@ class LogReplica(LogReplicaBase):
         if request.info.name == "dump" and not self.installing_snapshot:
             # The checksum of the largest values takes about as long as an election timeout.
             self.context.timeout_extension.expect_request(0, self.key_size(request.commands[0][1]))
-        pipeline = self.reads if request.mode == READ else self.writes
-        pipeline.submit(request)
-        if not pipeline.held:  # Otherwise the event that they wait for schedules a turn.
+        is_read = request.mode == READ
+        (self.reads if is_read else self.writes.queue).submit(request)
+        # The event that held commands wait for schedules a turn.
+        if not (self.reads if is_read else self.writes).held:
             self.context.dirty_groups[self.key] = None
 
     @property
@@ -138,15 +139,16 @@ class LogReplica(LogReplicaBase):
     def has_room_for(self, count: int) -> bool:
         bounds, writes = self.bounds, self.writes
         return (
-            max(writes.waiting_commands, len(self.reads.awaiting_round)) + count <= bounds.commands_waiting
-            and writes.waiting_bytes + count * SINGLE_BYTES <= bounds.waiting_bytes
+            max(writes.queue.waiting_commands, len(self.reads.awaiting_round)) + count
+            <= bounds.commands_waiting
+            and writes.queue.waiting_bytes + count * SINGLE_BYTES <= bounds.waiting_bytes
         )
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         self.submitted_commands += len(requests)
-        pipeline = self.reads if requests[0].mode == READ else self.writes
-        pipeline.submit_all(requests)
-        if not pipeline.held:
+        is_read = requests[0].mode == READ
+        (self.reads if is_read else self.writes.queue).submit_all(requests)
+        if not (self.reads if is_read else self.writes).held:
             self.context.dirty_groups[self.key] = None
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
@@ -167,8 +169,8 @@ class LogReplica(LogReplicaBase):
             return NOT_A_MEMBER
         bounds = self.bounds
         if (
-            self.writes.waiting_commands >= bounds.commands_waiting
-            or self.writes.waiting_bytes >= bounds.waiting_bytes
+            self.writes.queue.waiting_commands >= bounds.commands_waiting
+            or self.writes.queue.waiting_bytes >= bounds.waiting_bytes
             or len(self.reads.awaiting_round) >= bounds.commands_waiting
         ):
             return OVERLOADED
@@ -289,7 +291,7 @@ class LogReplica(LogReplicaBase):
         writes, reads, machine = self.writes, self.reads, self.machine
         return self._may_apply_lazily and not (
             writes.inflight_batches
-            or writes.waiting_commands
+            or writes.queue.waiting_commands
             or reads.round
             or reads.awaiting_round
             or reads.awaiting_apply
@@ -333,8 +335,8 @@ class LogReplica(LogReplicaBase):
             size += length
             if size >= limit:
                 break
-        if self.writes.large_entry_pending and machine.applied > applied:
-            self.writes.on_entries_applied()
+        if self.writes.proposer.large_entry_pending and machine.applied > applied:
+            self.writes.proposer.on_entries_applied()
         if self.traced_entries:
             self.entry_tracer.on_applied(machine.applied)
         if machine.command_exception_count:
@@ -411,7 +413,7 @@ class LogReplica(LogReplicaBase):
         )
         if self._throttled:
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
-        if writes.inflight_batches or writes.waiting_commands:
+        if writes.inflight_batches or writes.queue.waiting_commands:
             timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
             deadline = min(deadline, writes.oldest_ns() + timeout_ns, writes.deadline_ns())
         if reads.round or reads.awaiting_round or reads.awaiting_apply:
@@ -426,7 +428,7 @@ class LogReplica(LogReplicaBase):
     def expiry_deadline_ns(self) -> int:
         """Return the time at which a leader must propose an entry that makes the next key expire."""
         due = self.machine.next_expiry_ms()
-        if due is None or self.writes.last_proposal_index > self.machine.applied:
+        if due is None or self.writes.proposer.last_proposal_index > self.machine.applied:
             return NEVER
         if due > self.context.wall_ms:
             return self.context.now_ns + (due - self.context.wall_ms) * MILLISECOND_NS
@@ -440,7 +442,7 @@ class LogReplica(LogReplicaBase):
 
     def on_timer(self, now_ns: int) -> None:
         """Run the core's timer, look for undecided transactions, retry reads and time out requests."""
-        if self.writes.expiry_due():
+        if self.writes.proposer.expiry_due():
             self._expiry_timer_ns = now_ns
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
@@ -467,7 +469,7 @@ class LogReplica(LogReplicaBase):
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle forwarded batches, a declined forward, or the trace context of an entry."""
         if kind == messages.KIND_FORWARD:
-            self.writes.on_forward(peer, body)
+            self.writes.proposer.on_forward(peer, body)
         elif kind == messages.KIND_NOT_LEADER:
             self.writes.on_decline(peer, body)
         elif kind == messages.KIND_TRACED:
@@ -573,7 +575,7 @@ class LogReplica(LogReplicaBase):
             "applied": machine.applied,
             "durable": machine.durable,
             "pending_batches": len(self.writes.inflight_batches),
-            "waiting_commands": self.writes.waiting_commands,
+            "waiting_commands": self.writes.queue.waiting_commands,
             "waiting_reads": len(self.reads.awaiting_round),
             "installing": self.installing_snapshot,
         }

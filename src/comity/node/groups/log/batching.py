@@ -1,0 +1,184 @@
+"""Collects the write commands of this node's clients into batches."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from itertools import chain
+from operator import attrgetter
+
+import msgspec
+
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import ClientRequest
+from comity.node.groups.base import STALE_EPOCH
+from comity.node.groups.local import LogReplicaBase
+from comity.node.runtime.spans import ActiveSpan
+
+COUNTED_BATCH_BYTES = 128 << 10
+"""A smaller batch cannot have enough arguments to need a `TimeoutExtension`, so its arguments are not
+counted.
+"""
+
+_size = attrgetter("size")
+_commands = attrgetter("commands")
+
+
+class BatchBuilder(msgspec.Struct, eq=False):
+    """The commands collected for one batch, and the client requests that wait for their replies."""
+
+    protocol: int
+    """The RESP version of the replies."""
+    catalogue_version: int = 0
+    """The catalogue version under which the commands were routed. It is set when the batch gets its sequence
+    number.
+    """
+    refusals: int = 0
+    """The `Batch.refusals`, which is set with the sequence number too."""
+    commands: list[list[bytes]] = []
+    requests: list[ClientRequest] = []
+    size: int = 0
+
+    def remove(self, is_removed: Callable[[ClientRequest], bool]) -> list[ClientRequest]:
+        """Remove and return the client requests for which `is_removed` is true."""
+        removed: list[ClientRequest] = []
+        runs: list[ClientRequest] = []
+        commands: list[list[bytes]] = []
+        position = 0
+        for run in self.requests:
+            if is_removed(run):
+                removed.append(run)
+            else:
+                runs.append(run)
+                commands.extend(self.commands[position : position + run.count])
+            position += run.count
+        if removed:
+            self.size = self.size * len(commands) // len(self.commands)
+            self.requests, self.commands = runs, commands
+        return removed
+
+
+class InflightBatch(msgspec.Struct, eq=False):
+    """A batch that has a sequence number and has not been applied yet."""
+
+    sequence: int
+    builder: BatchBuilder
+    payload: bytes
+    sent: bool = False
+    """Whether the batch has been proposed or forwarded to the current leader."""
+    maybe_logged: bool = False
+    """Whether the batch may be in some replica's log, so that a timeout leaves its outcome unknown."""
+    refused: bool = False
+    """Whether the local core rejected the last proposal that contained the batch."""
+    awaited: bool = True
+    """Whether a client waits for the batch. It is false if the batch holds only commit or abort decisions of
+    two-phase commit.
+    """
+    closed_ns: int = 0
+    """The time at which the batch got its sequence number."""
+    trace: ActiveSpan | None = None
+
+
+class BatchQueue:
+    """The batches for one log that have no sequence number yet."""
+
+    def __init__(self, log: LogReplicaBase) -> None:
+        self.replica = log
+        self.bounds = log.context.bounds
+        self.builders = {2: BatchBuilder(2), 3: BatchBuilder(3)}
+        """The open batch for each RESP version. All replies to one batch use the same version."""
+        self.closed_batches: deque[BatchBuilder] = deque()
+        """The closed batches that have no sequence number yet, oldest first."""
+        self.waiting_commands = 0
+        """The number of commands in the open and the closed batches."""
+
+    def submit(self, request: ClientRequest) -> None:
+        """Add a client request's commands to the open batch."""
+        connection = request.connection
+        connection.add_outstanding(LOG, self.replica.number, request.count)
+        self.waiting_commands += request.count
+        bounds = self.bounds
+        builder = self.builders[connection.protocol]
+        if builder.size + request.size > bounds.batch_bytes:
+            builder = self._split(request, builder)
+        else:
+            builder.commands += request.commands
+            builder.requests.append(request)
+            builder.size += request.size
+        if len(builder.commands) >= bounds.batch_commands or builder.size >= bounds.batch_bytes:
+            self.close_batch(builder)
+        if self.waiting_commands >= bounds.commands_waiting:
+            self.replica.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
+
+    def submit_all(self, requests: list[ClientRequest]) -> None:
+        """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
+        builder = self.builders[requests[0].connection.protocol]
+        bounds, group_id = self.bounds, self.replica.number
+        size, waiting = builder.size + sum(map(_size, requests)), self.waiting_commands + len(requests)
+        if size >= bounds.batch_bytes or waiting >= bounds.batch_commands:
+            for request in requests:
+                self.submit(request)
+            return
+        for request in requests:
+            connection = request.connection
+            connection.mode = LOG
+            connection.group_id = group_id
+            connection.outstanding = 1
+        builder.commands += chain.from_iterable(map(_commands, requests))
+        builder.requests += requests
+        builder.size = size
+        self.waiting_commands = waiting
+        if waiting >= bounds.commands_waiting:
+            self.replica.admission_epoch = STALE_EPOCH
+
+    def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
+        """Split a large client request over as many batches as it needs, and return the last, open one."""
+        connection = request.connection
+        part: ClientRequest | None = None
+        for command in request.commands:
+            size = sum(map(len, command))
+            if builder.commands and builder.size + size > self.bounds.batch_bytes:
+                self.close_batch(builder)
+                builder, part = self.builders[connection.protocol], None
+            if part is None:
+                part = msgspec.structs.replace(request, commands=[], count=0)
+                builder.requests.append(part)
+            part.count += 1
+            part.commands.append(command)
+            builder.commands.append(command)
+            builder.size += size
+        return builder
+
+    def close_batch(self, builder: BatchBuilder) -> None:
+        """Close a batch that has commands, and open a new one for its RESP version."""
+        if builder.commands:
+            self.closed_batches.append(builder)
+            self.builders[builder.protocol] = BatchBuilder(builder.protocol)
+            self.replica.admission_epoch = STALE_EPOCH
+
+    @property
+    def waiting_bytes(self) -> int:
+        """The size of the commands whose batches have no sequence number yet."""
+        gathered = self.builders[2].size + self.builders[3].size
+        return (
+            gathered + sum([builder.size for builder in self.closed_batches])
+            if self.closed_batches
+            else gathered
+        )
+
+    def remove(self, is_removed: Callable[[ClientRequest], bool]) -> list[ClientRequest]:
+        """Remove and return the requests for which `is_removed` is true."""
+        builders = (*self.closed_batches, *self.builders.values())
+        removed = [run for builder in builders for run in builder.remove(is_removed)]
+        self.waiting_commands -= sum([run.count for run in removed])
+        self.closed_batches = deque([builder for builder in self.closed_batches if builder.commands])
+        return removed
+
+    def drain(self) -> list[ClientRequest]:
+        """Remove and return all requests."""
+        builders = (*self.closed_batches, *self.builders.values())
+        runs = [run for builder in builders for run in builder.requests]
+        self.closed_batches.clear()
+        self.builders = {protocol: BatchBuilder(protocol) for protocol in self.builders}
+        self.waiting_commands = 0
+        return runs
