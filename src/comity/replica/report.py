@@ -41,7 +41,7 @@ class DebugTrail:
 class Report(DebugTrail):
     """A replica's event counters, dropped-message counters and recent events."""
 
-    def __init__(self, protocol: str, context: CoreContext, dropped_event: str = "") -> None:
+    def __init__(self, protocol: str, context: CoreContext, event_prefix: str = "") -> None:
         super().__init__(f"{protocol} replica {context.node} of {context.group}")
         self.protocol = protocol
         self.context = context
@@ -49,7 +49,7 @@ class Report(DebugTrail):
         """Event counts, by name."""
         self.dropped: dict[str, int] = {}
         """Messages dropped, by reason."""
-        self.dropped_event = dropped_event or f"{protocol}.dropped"
+        self.event_prefix = event_prefix or protocol
 
     def count(self, what: str, by: int = 1) -> None:
         """Increment the counter named `what`."""
@@ -59,4 +59,4 @@ class Report(DebugTrail):
         """Count and log an invalid message from a peer."""
         self.dropped[reason] = self.dropped.get(reason, 0) + 1
         kind = type(message).__name__
-        self.context.note(self.dropped_event, sender=sender, message_type=kind, reason=reason)
+        self.context.note(f"{self.event_prefix}.dropped", sender=sender, message_type=kind, reason=reason)

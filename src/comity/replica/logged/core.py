@@ -45,7 +45,7 @@ class LoggedCore(Core):
         """Whether this replica started with an empty disk, and so has never voted or acknowledged a leader's
         lease.
         """
-        self.history = Report(self.protocol, context, f"{self.protocol.replace('-', '_')}.dropped")
+        self.history = Report(self.protocol, context, self.protocol.replace("-", "_"))
         self.drop, self.dropped = self.history.drop, self.history.dropped
         self.disk = DurabilityTracker(self.effects, self.history)
         self.reply = self.disk.reply
