@@ -311,9 +311,9 @@ class PeerLink:
         return True
 
     def write_at_once(self, frame: bytes) -> bool:
-        """Do what `write` does, but bypass the transport's buffer if that is empty and the frame need not be
-        encrypted. uvloop would buffer it until the current callback ends. Return whether any of it is
-        buffered.
+        """Write a frame straight to the socket, because uvloop would buffer it until the current callback
+        ends. `write` gets what the socket does not take, and frames that must be encrypted or wait for
+        earlier ones. Return whether any of the frame is buffered.
         """
         transport = self._plaintext_transport
         if transport is None or transport.is_closing() or transport.get_write_buffer_size():

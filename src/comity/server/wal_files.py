@@ -91,20 +91,16 @@ class WalFiles:
         try:
             if write.segment != self._segment or self._data_bytes + size > self._file_bytes:
                 self._write_and_grow(write)
-            elif (written := os.pwrite(self._fd, write.data, self._data_bytes)) < size:
-                self._write_rest(write.data, written)
+            else:
+                self._write_at_end(write.data)
         except OSError as error:
             self._on_write_error(write, "write", error, _DISK_FULL_ERRORS | _RESOURCE_ERRORS)
             return
         try:
-            file_calls.fdatasync(self._fd)
-            if write.creates:
-                file_calls.fsync(self._directory_fd)
+            self._sync(write.sequence, size, write.creates)
         except OSError as error:
             self._on_write_error(write, "fdatasync", error, _DISK_FULL_ERRORS)
             return
-        self._advance_mark(write.sequence)
-        self._data_bytes += size
         self._frame_bytes = size
         self.sync_ns = time.perf_counter_ns() - began_ns
 
@@ -113,34 +109,38 @@ class WalFiles:
         self._in_place_end = min(self._data_bytes + size_bytes, self._file_bytes)
 
     def append_in_place(self, sequence: int, frame: bytes) -> int | None:
-        """Do what `append` does for a frame of the open segment, and return the nanoseconds that it took.
+        """Append a frame to the open segment and make it durable. Return the nanoseconds that it took.
 
         Return None if the frame is beyond what `allow_in_place` has allowed, or the disk is full. It must
         then be passed to `append`. Raises `DiskFailedError`.
         """
-        offset = self._data_bytes
-        if (end := offset + len(frame)) > self._in_place_end:
+        if self._data_bytes + (size := len(frame)) > self._in_place_end:
             return None
         began_ns = time.perf_counter_ns()
         try:
-            if (written := os.pwrite(self._fd, frame, offset)) < end - offset:
-                self._write_rest(frame, written)
-            file_calls.fdatasync(self._fd)
+            self._write_at_end(frame)
+            self._sync(sequence, size, False)
         except OSError as error:
             if error.errno not in _DISK_FULL_ERRORS:
                 raise DiskFailedError(self._describe("write", self._segment, error)) from error
             self._roll_back(self._segment)
             return None
-        self._advance_mark(sequence)
-        self._data_bytes = end
         return time.perf_counter_ns() - began_ns
+
+    def _sync(self, sequence: int, size: int, is_new_file: bool) -> None:
+        """Make the frame that was just written durable, and only then count it as part of the segment."""
+        file_calls.fdatasync(self._fd)
+        if is_new_file:
+            file_calls.fsync(self._directory_fd)
+        self._advance_mark(sequence)
+        self._data_bytes += size
 
     def _write_and_grow(self, write: WalWrite) -> None:
         """Write data that starts a new segment, or that may end beyond the preallocated space."""
         with self._resize_lock:
             if write.segment != self._segment:
                 self._open(write.segment)
-            self._write_rest(write.data, os.pwrite(self._fd, write.data, self._data_bytes))
+            self._write_at_end(write.data)
             self._file_bytes = max(self._file_bytes, self._data_bytes + len(write.data))
 
     def _on_write_error(
@@ -269,8 +269,9 @@ class WalFiles:
             file_calls.fsync(self._fd)
             self._file_bytes = self._data_bytes
 
-    def _write_rest(self, data: bytes, written: int) -> None:
-        """Finish a short write at the segment's end, of which the first `written` bytes are in the file."""
+    def _write_at_end(self, data: bytes) -> None:
+        """Write all of `data` after the segment's last frame."""
+        written = os.pwrite(self._fd, data, self._data_bytes)
         while written < len(data):
             more = os.pwrite(self._fd, memoryview(data)[written:], self._data_bytes + written)
             if more == 0:

@@ -7,8 +7,8 @@ the turn's output. Statistics are counted once for commands that have the same n
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import chain, compress, groupby
-from operator import attrgetter, not_
+from itertools import chain, compress, groupby, repeat
+from operator import attrgetter
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
 from comity.node.clients.connection import IDLE, ClientRequest
@@ -18,34 +18,37 @@ _name_and_arrival = attrgetter("info", "arrived_ns")
 _commands = attrgetter("commands")
 
 
-def deliver_one(
-    request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]], context: NodeContext, slow_ns: int
-) -> bool:
-    """Do what `deliver_plain` does for a single request unless it has failed or needs `count_lookups`."""
-    connection, info, metrics = request.connection, request.info, context.metrics
-    took_ns = context.now_ns - request.arrived_ns
-    if (
-        not connection.is_plain
-        or request.done
-        or connection.flush_scheduled
-        or took_ns >= slow_ns
-        or reply[:1] == b"-"
-    ):
+def _answer(request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
+    """Answer a request unless its connection is not plain or has other output pending."""
+    connection = request.connection
+    if not connection.is_plain or request.done or connection.flush_scheduled:
         return False
-    if info.looks_up_keys:
-        if info.name != "get":
-            return False
-        if reply in NULL_REPLIES:
-            metrics.keyspace_misses += 1
-        else:
-            metrics.keyspace_hits += 1
     request.done = True
     connection.outstanding = 0
     connection.mode = IDLE
     connection.answered_commands += 1
     connection.sent_bytes += len(reply)
     output.append((connection.number, reply))
-    metrics.observe_one(info.name, connection.group_id, took_ns)
+    return True
+
+
+def deliver_one(
+    request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]], context: NodeContext, slow_ns: int
+) -> bool:
+    """Answer and count a lone request, and return True, unless it is slow, has failed or needs
+    `count_lookups`.
+    """
+    info, metrics, took_ns = request.info, context.metrics, context.now_ns - request.arrived_ns
+    if took_ns >= slow_ns or reply[:1] == b"-" or (info.looks_up_keys and info.name != "get"):
+        return False
+    if not _answer(request, reply, output):
+        return False
+    if info.looks_up_keys:
+        if reply in NULL_REPLIES:
+            metrics.keyspace_misses += 1
+        else:
+            metrics.keyspace_hits += 1
+    metrics.observe_one(info.name, request.connection.group_id, took_ns)
     return True
 
 
@@ -71,23 +74,11 @@ def deliver_plain(
         if now_ns - arrived_ns >= slow_ns:
             complete = False
             continue
-        skipped = set()
-        for request, reply in zip(alike, sent, strict=True):
-            connection = request.connection
-            if connection.is_plain and not (request.done or connection.flush_scheduled):
-                request.done = True
-                connection.outstanding = 0
-                connection.mode = IDLE
-                connection.answered_commands += 1
-                connection.sent_bytes += len(reply)
-                output.append((connection.number, reply))
-            else:
-                skipped.add(request)
-        if skipped:
+        answered = list(map(_answer, alike, sent, repeat(output)))
+        if not all(answered):
             complete = False
-            if len(skipped) == len(alike):
+            if not any(answered):
                 continue
-            answered = list(map(not_, map(skipped.__contains__, alike)))
             alike, sent = list(compress(alike, answered)), list(compress(sent, answered))
         metrics.histogram(info.name).observe(now_ns - arrived_ns, len(sent))
         if info.name == "get":

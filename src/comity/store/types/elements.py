@@ -135,18 +135,8 @@ def charge_returned_elements(ctx: CommandContext, found: Sequence[bytes]) -> Non
 
 
 def charge_returned_element(ctx: CommandContext, element: bytes) -> None:
-    """Do what `charge_returned_elements` does for a single element, faster while no limit is near."""
-    size, limits = len(element) + MAX_OVERHEAD_BYTES, ctx.limits
-    total = ctx.generated_bytes + size
-    if (
-        size <= limits.answer_bytes
-        and total <= limits.made_per_entry
-        and ctx.scanned_count < limits.visited_per_entry
-    ):
-        ctx.generated_bytes = total
-        ctx.scanned_count += 1
-    else:
-        charge_returned_elements(ctx, (element,))
+    """Call `charge_returned_elements` with a single element."""
+    charge_returned_elements(ctx, (element,))
 
 
 def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
@@ -251,7 +241,7 @@ def parse_double(text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
 
 
 def parse_score(ctx: CommandContext, text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
-    """Do what `parse_double` does, but also reject a number that is too large or too small for a double.
+    """Call `parse_double`, and also reject a number that is too large or too small for a double.
 
     Before format 10 it became an infinity or 0, and a script that ran then may commit now.
     """

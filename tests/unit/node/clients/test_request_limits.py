@@ -10,7 +10,7 @@ from comity.formats.requests import RequestParser
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS, Formats
 from comity.node import NodeLimits
-from comity.node.groups.log import writes
+from comity.node.groups.log import proposer
 from comity.node.runtime import messages
 from comity.node.runtime.errors import OVERLOADED
 
@@ -223,7 +223,7 @@ def test_extension_lasts_until_the_large_write_times_out(cluster):
 
 
 def test_batches_wait_at_the_leader_behind_a_large_entry(cluster, monkeypatch):
-    monkeypatch.setattr(writes, "LARGE_ENTRY_BYTES", 1000)
+    monkeypatch.setattr(proposer, "LARGE_ENTRY_BYTES", 1000)
     leader, follower = cluster.hosts[1].default.core.leader, follower_of(cluster)
     core = cluster.hosts[leader].default.core
     last, large, small = core.log.last, cluster.connect(leader), cluster.connect(follower)
