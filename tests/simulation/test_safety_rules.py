@@ -26,9 +26,9 @@ RULES = {
     "WAL framing": ("frames-lose-indexes", 0, 0),
     "deduplication": ("retry-applied-twice", 1, 4),
     "fencing": ("move-takes-by-old-map", 1, 2),
-    "acknowledgement after fsync": ("gate-open", 6, 1),
+    "acknowledgement after fsync": ("gate-open", 1, 5),
     "own copy after fsync": ("own-ack-before-fsync", 0, 0),
-    "confirmed reads": ("deposed-leader-reads", 5, 5),
+    "confirmed reads": ("deposed-leader-reads", 5, 11),
 }
 """For each rule: its mutant, and a seed that catches it without the fast path and one that does with it."""
 SEARCHED_SEEDS = 60

@@ -158,7 +158,8 @@ MUTANTS: tuple[Mutant, ...] = (
         wrong="messages that must wait for fsync are sent immediately",
         rule="votes and acknowledgements are sent only after fsync",
         replacements=((WriteAheadLog, "hold_until_durable", always(False)),),
-        plan=plans.storm,
+        plan=world(Settings(fsync_us=(500, 60_000)), often("crash-all crash-all crash", 400, 5, 20)),
+        per_second=25,
         nodes=3,
     ),
     Mutant(
