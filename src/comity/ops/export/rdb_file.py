@@ -12,14 +12,11 @@ from pathlib import Path
 from comity.keyspaces import databases
 from comity.ops.export.snapshot import Snapshot
 from comity.server.replacement import sync_directory
-from comity.store.engines.layout import Cell
 from comity.store.rdb.crc64 import crc64
+from comity.store.rdb.files import AUX, DATABASE, END, FUNCTIONS
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.skipping import MODULE
 from comity.store.rdb.writing import length, string
-from comity.store.scripts.libraries import FUNCTION_OPCODE
-from comity.store.state.context import CommandContext
-from comity.store.types.registry import type_of
+from comity.store.types.registry import key_pieces, type_of
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.system.calls import file_calls
 from comity.version import __version__
@@ -30,8 +27,6 @@ COMMON_HEADER = b"REDIS0011"
 """The newest RDB version that both Redis and Valkey load. It cannot express hash field TTLs."""
 FIELD_TTL_HEADERS = {Flavor.REDIS: b"REDIS0012", Flavor.VALKEY: b"VALKEY080"}
 """The header of a file with hash field TTLs, by flavor."""
-AUX, EXPIRY_MS, SELECT_DATABASE, END = b"\xfa", b"\xfc", b"\xfe", b"\xff"
-"""The RDB opcodes for a metadata field, a key's expiry time, a change of database and the end of the file."""
 PART_BYTES = 1 << 20
 
 
@@ -89,10 +84,10 @@ class RdbFile:
         image, counts = self._image, self.keys_by_database
         counts.clear()
         yield FIELD_TTL_HEADERS[self._flavor] if self.has_field_ttls else COMMON_HEADER
-        yield AUX + string(b"comity-ver") + string(__version__.encode())
-        yield AUX + string(b"ctime") + string(b"%d" % (self._at_ms // 1000))
+        yield bytes((AUX,)) + string(b"comity-ver") + string(__version__.encode())
+        yield bytes((AUX,)) + string(b"ctime") + string(b"%d" % (self._at_ms // 1000))
         for code in image.catalogue.libraries.values():
-            yield bytes((FUNCTION_OPCODE,)) + string(code)
+            yield bytes((FUNCTIONS,)) + string(code)
         for database, keyspace in sorted(
             (databases.database_of(image.catalogue, name), name) for name in self._keyspaces
         ):
@@ -102,22 +97,9 @@ class RdbFile:
                 if has_field_ttls and 0 < last_expiry_ms(value) <= context.now_ms:
                     continue
                 if database not in counts:
-                    yield SELECT_DATABASE + length(database)
+                    yield bytes((DATABASE,)) + length(database)
                 counts[database] += 1
-                yield from self._key_pieces(context, key, cell)
-        yield END
-
-    def _key_pieces(self, context: CommandContext, key: bytes, cell: Cell) -> Iterator[bytes]:
-        """Yield the expiry time, type, name and value of one key."""
-        value, _, expires_ms = cell
-        if expires_ms:
-            yield EXPIRY_MS + expires_ms.to_bytes(8, "little")
-        data_type = type_of(value)
-        pieces = data_type.to_rdb(value, context.now_ms, self._flavor)
-        if (rdb_type := next(pieces))[0] == MODULE:
-            self.module_types.add(data_type.plural)
-        yield rdb_type + string(key)
-        for piece in pieces:
-            yield piece
-            if context.rows.hot_bytes > context.cache_bytes:
-                context.rotate()  # A single collection may be larger than the cache.
+                if any(rdb_type.module for rdb_type in type_of(value).rdb_codecs):
+                    self.module_types.add(type_of(value).plural)
+                yield from key_pieces(context, key, cell, self._flavor)
+        yield bytes((END,))

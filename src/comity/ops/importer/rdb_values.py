@@ -6,19 +6,18 @@ Small values are passed as DUMP payloads. Large ones, and hashes with field TTLs
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from itertools import chain
 from typing import Protocol
 
 from comity.formats.errors import FormatError
+from comity.ops.importer.connection import Command
 from comity.ops.importer.payloads import spool
 from comity.store.rdb.files import Entry, RdbFile
 from comity.store.rdb.payloads import FOOTER_BYTES
 from comity.store.rdb.reading import Reader
 from comity.store.types.data_type import RdbValue, UnsupportedValueError
 from comity.store.types.registry import find_codec
-
-Command = Sequence[bytes]
 
 
 class Sink(Protocol):

@@ -189,8 +189,3 @@ class RdbFile:
             self._report_loss(None, b"slot migration", PARTIAL_SLOTS)
         else:
             raise FormatError(f"unknown RDB opcode {opcode}")
-
-
-def entries(data: bytes) -> Iterator[Entry]:
-    """Yield the entries of an RDB file in memory, with a payload for values of any size."""
-    return RdbFile(FileReader([data])).entries(float("inf"))

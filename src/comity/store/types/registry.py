@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any
 
 from comity.formats.errors import FormatError
+from comity.store.engines.layout import Cell
+from comity.store.rdb.files import MILLISECONDS
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import MODULE, module_name
+from comity.store.rdb.writing import string
+from comity.store.state.context import CommandContext
 from comity.store.types import hashes, lists, sets, sorted_sets, streams, strings
 from comity.store.types.data_type import DataType, RdbCodec, RdbType
 
@@ -40,3 +45,15 @@ def open_payload(payload: bytes) -> tuple[DataType, RdbCodec, Reader]:
     if (found := find_codec(payload[0], flavor_of_payload(payload), module)) is None:
         raise FormatError(f"unsupported RDB value type {payload[0]}")
     return *found, Reader(value)
+
+
+def key_pieces(ctx: CommandContext, key: bytes, cell: Cell, flavor: Flavor) -> Iterator[bytes]:
+    """Encode the expiry time, type, name and value of a key, as in an RDB file."""
+    value, _, expires_ms = cell
+    pieces = type_of(value).to_rdb(value, ctx.now_ms, flavor)
+    expiry = b"%c%b" % (MILLISECONDS, expires_ms.to_bytes(8, "little")) if expires_ms else b""
+    yield expiry + next(pieces) + string(key)
+    for piece in pieces:
+        yield piece
+        if ctx.rows.hot_bytes > ctx.cache_bytes:
+            ctx.rotate()  # A single collection may be larger than the cache.

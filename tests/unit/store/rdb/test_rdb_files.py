@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from collections.abc import Iterator
 from contextlib import suppress
 
 import pytest
@@ -11,7 +12,7 @@ from comity.formats.errors import FormatError
 from comity.ops.importer.payloads import payload_commands
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.file_reader import FileReader
-from comity.store.rdb.files import LOST_METADATA, NO_CHECKSUM, PARTIAL_SLOTS, VERSION, RdbFile, entries
+from comity.store.rdb.files import LOST_METADATA, NO_CHECKSUM, PARTIAL_SLOTS, VERSION, Entry, RdbFile
 from comity.store.rdb.writing import length, string
 
 VALUES = {
@@ -27,6 +28,10 @@ VALUES = {
     ),
 }
 METADATA = b"\xfa" + string(b"redis-ver") + string(b"7.2.0") + b"\xfe\x00\xfb\x06\x01"
+
+
+def entries(data: bytes) -> Iterator[Entry]:
+    return RdbFile(FileReader([data])).entries(float("inf"))
 
 
 def file_of(values: list[bytes]) -> bytes:

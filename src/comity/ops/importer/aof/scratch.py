@@ -6,7 +6,8 @@ import os
 from collections.abc import Iterable, Iterator
 from itertools import chain, count
 
-from comity.ops.importer.rdb_values import Command, Sink, write_entries
+from comity.ops.importer.connection import Command
+from comity.ops.importer.rdb_values import Sink, write_entries
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import CommandError
@@ -15,11 +16,11 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_proposal
 from comity.store.rdb.file_reader import FileReader
-from comity.store.rdb.files import DATABASE, END, MILLISECONDS, NO_CHECKSUM, RdbFile
+from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, RdbFile
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.writing import length, string
+from comity.store.rdb.writing import length
 from comity.store.scripts.libraries import LibraryError, name_of
-from comity.store.types.registry import type_of
+from comity.store.types.registry import key_pieces
 
 REPLAY_CLOCK_MS = 1
 """The time in the store, except while a stream command runs.
@@ -79,15 +80,7 @@ class ScratchDatabase:
 
     def rdb_pieces(self, key: bytes, cell: Cell) -> Iterator[bytes]:
         """Encode a key as in an RDB file of Valkey. A `CommandError` comes before the first piece."""
-        value, _, expires_ms = cell
-        pieces = type_of(value).to_rdb(value, REPLAY_CLOCK_MS, Flavor.VALKEY)
-        expiry = b"%c%b" % (MILLISECONDS, expires_ms.to_bytes(8, "little")) if expires_ms else b""
-        yield expiry + next(pieces) + string(key)
-        context = self.machine.context
-        for piece in pieces:
-            yield piece
-            if context.rows.hot_bytes > CACHE_BYTES:
-                context.rotate()
+        return key_pieces(self.machine.context, key, cell, Flavor.VALKEY)
 
 
 class ScratchStore:

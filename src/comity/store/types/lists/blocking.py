@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from comity.formats.resp import array
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import command, move_events, mpop_events
@@ -13,21 +15,12 @@ from comity.store.types.lists.commands import lmove_events
 
 
 def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
+    """BLPOP and BRPOP: pop from the first list that exists."""
     parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
         if lists.list_tree(ctx, key) is not None:
             return array([bulk(key), bulk(lists.pop(ctx, key, 1, left)[0])])
     return ctx.null_array
-
-
-def blpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BLPOP: blocking variant of LPOP."""
-    return _pop(ctx, args, left=True)
-
-
-def brpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BRPOP: blocking variant of RPOP."""
-    return _pop(ctx, args, left=False)
 
 
 def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -51,18 +44,12 @@ def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 # fmt: off
 _POP_ACCESS = ("RW access delete",)
 _MOVE_ACCESS = ("RW access delete", "RW insert")
-_KEYS_BEFORE_TIMEOUT = (1, -2, 1)
 COMMANDS = (
-    command(
-        "BLPOP key... timeout", -3, "write blocking removes", blpop, "list", "2.0.0",
-        "Blocking variant of LPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
-        complexity="O(N) in the number of keys", timeout_at=-1, min_format=WITH_COLLECTIONS, event="lpop",
-    ),
-    command(
-        "BRPOP key... timeout", -3, "write blocking removes", brpop, "list", "2.0.0",
-        "Blocking variant of RPOP", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
-        complexity="O(N) in the number of keys", timeout_at=-1, min_format=WITH_COLLECTIONS, event="rpop",
-    ),
+    *(command(
+        f"B{name} key... timeout", -3, "write blocking removes", partial(_pop, left=name == "LPOP"), "list",
+        "2.0.0", f"Blocking variant of {name}", key=(1, -2, 1), access=_POP_ACCESS, timeout_at=-1,
+        complexity="O(N) in the number of keys", min_format=WITH_COLLECTIONS, event=name.lower(),
+    ) for name in ("LPOP", "RPOP")),
     command(
         "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking", blmove,
         "list", "6.2.0", "Blocking variant of LMOVE", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,

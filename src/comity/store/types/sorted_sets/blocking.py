@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from comity.formats.resp import array
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import command, mpop_events
@@ -12,23 +14,14 @@ from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
 
 
-def _pop_scored(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
+def _pop(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
+    """BZPOPMIN and BZPOPMAX: pop from the first sorted set that exists."""
     parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
         if sorted_set(ctx, key) is not None:
             ((member, score),) = changes.pop(ctx, key, 1, lowest)
             return array([bulk(key), bulk(member), score_reply(ctx, score)])
     return ctx.null_array
-
-
-def bzpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BZPOPMIN: blocking variant of ZPOPMIN."""
-    return _pop_scored(ctx, args, lowest=True)
-
-
-def bzpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BZPOPMAX: blocking variant of ZPOPMAX."""
-    return _pop_scored(ctx, args, lowest=False)
 
 
 def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -39,20 +32,13 @@ def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 # fmt: off
 _POP_ACCESS = ("RW access delete",)
-_KEYS_BEFORE_TIMEOUT = (1, -2, 1)
 COMMANDS = (
-    command(
-        "BZPOPMIN key... timeout", -3, "write fast blocking removes", bzpopmin, "sorted-set", "5.0.0",
-        "Blocking variant of ZPOPMIN", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
+    *(command(
+        f"B{name} key... timeout", -3, "write fast blocking removes", partial(_pop, lowest=name == "ZPOPMIN"),
+        "sorted-set", "5.0.0", f"Blocking variant of {name}", key=(1, -2, 1), access=_POP_ACCESS,
         complexity="O(log N) in the size of the set", timeout_at=-1, min_format=WITH_COLLECTIONS,
-        event="zpopmin",
-    ),
-    command(
-        "BZPOPMAX key... timeout", -3, "write fast blocking removes", bzpopmax, "sorted-set", "5.0.0",
-        "Blocking variant of ZPOPMAX", key=_KEYS_BEFORE_TIMEOUT, access=_POP_ACCESS,
-        complexity="O(log N) in the size of the set", timeout_at=-1, min_format=WITH_COLLECTIONS,
-        event="zpopmax",
-    ),
+        event=name.lower(),
+    ) for name in ("ZPOPMIN", "ZPOPMAX")),
     command(
         "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys removes",
         bzmpop, "sorted-set", "7.0.0", "Blocking variant of ZMPOP", numkeys_at=2, access=_POP_ACCESS,

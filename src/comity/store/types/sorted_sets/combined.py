@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import reduce
+from functools import partial, reduce
 from itertools import zip_longest
 
 from comity.formats.resp import integer as number
@@ -163,34 +163,14 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
     return sorted(found.items(), key=lambda pair: sortable_score(pair[1]) + pair[0]), with_scores
 
 
-def zunion(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZUNION: return the union of sorted sets."""
-    return members_reply(ctx, *_combined(ctx, args, 1, _union))
+def _reply(combine: Combine, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZUNION, ZINTER and ZDIFF: return a combination of sorted sets."""
+    return members_reply(ctx, *_combined(ctx, args, 1, combine))
 
 
-def zinter(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZINTER: return the intersection of sorted sets."""
-    return members_reply(ctx, *_combined(ctx, args, 1, _intersection))
-
-
-def zdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZDIFF: return the difference of sorted sets."""
-    return members_reply(ctx, *_combined(ctx, args, 1, _difference))
-
-
-def zunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZUNIONSTORE: store the union of sorted sets."""
-    return store(ctx, args[1], _combined(ctx, args, 2, _union)[0])
-
-
-def zinterstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZINTERSTORE: store the intersection of sorted sets."""
-    return store(ctx, args[1], _combined(ctx, args, 2, _intersection)[0])
-
-
-def zdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZDIFFSTORE: store the difference of sorted sets."""
-    return store(ctx, args[1], _combined(ctx, args, 2, _difference)[0])
+def _store(combine: Combine, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE: store a combination of sorted sets."""
+    return store(ctx, args[1], _combined(ctx, args, 2, combine)[0])
 
 
 def zintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -207,41 +187,24 @@ _SLOW_ON_LARGE_SETS = "the sorted sets are large"
 _UNION_COMPLEXITY = "O(N log N) in the members of all inputs"
 _INTERSECTION_COMPLEXITY = "O(N*M + R log R), N members of the smallest of M sets, R of the result"
 _DIFFERENCE_COMPLEXITY = "O(N*M + R log R), N members of the first of M sets, R of the result"
-_STORE_ACCESS = ("OW update", "RO access")
-_OPTIONS_SYNTAX = "[WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX|COUNT]"
+_WEIGHTED_KEYS = "numkeys key... [WEIGHTS weight...] [AGGREGATE SUM|MIN|MAX|COUNT]"
+_COMBINATIONS = (
+    ("ZUNION", _WEIGHTED_KEYS, _union, "union", _UNION_COMPLEXITY, "2.0.0"),
+    ("ZINTER", _WEIGHTED_KEYS, _intersection, "intersection", _INTERSECTION_COMPLEXITY, "2.0.0"),
+    ("ZDIFF", "numkeys key...", _difference, "difference", _DIFFERENCE_COMPLEXITY, "6.2.0"),
+)
 COMMANDS = (
-    command(
-        f"ZUNION numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zunion,
-        "sorted-set", "6.2.0", "Return the union of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        f"ZINTER numkeys key... {_OPTIONS_SYNTAX} [WITHSCORES]", -3, "readonly movablekeys", zinter,
-        "sorted-set", "6.2.0", "Return the intersection of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZDIFF numkeys key... [WITHSCORES]", -3, "readonly movablekeys", zdiff, "sorted-set", "6.2.0",
-        "Return the difference of sorted sets", numkeys_at=1, access=READ_ACCESS,
-        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        f"ZUNIONSTORE destination numkeys key... {_OPTIONS_SYNTAX}", -4, "write denyoom movablekeys",
-        zunionstore, "sorted-set", "2.0.0", "Store the union of sorted sets", key=(1, -1, 1), numkeys_at=2,
-        access=_STORE_ACCESS, complexity=_UNION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
+    *(command(
+        f"{name} {inputs} [WITHSCORES]", -3, "readonly movablekeys", partial(_reply, combine), "sorted-set",
+        "6.2.0", f"Return the {noun} of sorted sets", numkeys_at=1, access=READ_ACCESS, complexity=complexity,
+        slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
+    ) for name, inputs, combine, noun, complexity, _ in _COMBINATIONS),
+    *(command(
+        f"{name}STORE destination {inputs}", -4, "write denyoom movablekeys", partial(_store, combine),
+        "sorted-set", since, f"Store the {noun} of sorted sets", key=(1, -1, 1), numkeys_at=2,
+        access=("OW update", "RO access"), complexity=complexity, slow_on=_SLOW_ON_LARGE_SETS,
         min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        f"ZINTERSTORE destination numkeys key... {_OPTIONS_SYNTAX}", -4, "write denyoom movablekeys",
-        zinterstore, "sorted-set", "2.0.0", "Store the intersection of sorted sets", key=(1, -1, 1),
-        numkeys_at=2, access=_STORE_ACCESS, complexity=_INTERSECTION_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS,
-        min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZDIFFSTORE destination numkeys key...", -4, "write denyoom movablekeys", zdiffstore, "sorted-set",
-        "6.2.0", "Store the difference of sorted sets", key=(1, -1, 1), numkeys_at=2, access=_STORE_ACCESS,
-        complexity=_DIFFERENCE_COMPLEXITY, slow_on=_SLOW_ON_LARGE_SETS, min_format=WITH_COLLECTIONS,
-    ),
+    ) for name, inputs, combine, noun, complexity, since in _COMBINATIONS),
     command(
         "ZINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", zintercard, "sorted-set",
         "7.0.0", "Count the members of the intersection of sorted sets", numkeys_at=1, access=READ_ACCESS,

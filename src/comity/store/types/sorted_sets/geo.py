@@ -437,7 +437,9 @@ def geosearchstore(ctx: CommandContext, args: list[bytes]) -> bytes:
     return _store_results(ctx, _search_options(ctx, args, 2), args[1])
 
 
-def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes:
+def georadius(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """GEORADIUS, GEORADIUSBYMEMBER and their read-only variants: deprecated forms of GEOSEARCH."""
+    by_member = b"BYMEMBER" in args[0].upper()
     trees = sorted_set(ctx, args[1])
     members, order = trees or (None, None)
     options = _Options(order, members, allows_polygon=False)
@@ -461,16 +463,6 @@ def _georadius(ctx: CommandContext, args: list[bytes], by_member: bool) -> bytes
         if options.target
         else _reply(ctx, options, options.search(ctx))
     )
-
-
-def georadius(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """GEORADIUS and GEORADIUS_RO: deprecated form of GEOSEARCH."""
-    return _georadius(ctx, args, by_member=False)
-
-
-def georadiusbymember(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """GEORADIUSBYMEMBER and GEORADIUSBYMEMBER_RO: deprecated form of GEOSEARCH with FROMMEMBER."""
-    return _georadius(ctx, args, by_member=True)
 
 
 # fmt: off
@@ -517,7 +509,7 @@ COMMANDS = (
     ),
     command(
         f"GEORADIUSBYMEMBER key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5,
-        "write denyoom movablekeys stores", georadiusbymember, "geo", "3.2.0",
+        "write denyoom movablekeys stores", georadius, "geo", "3.2.0",
         "Deprecated form of GEOSEARCH with FROMMEMBER", key=ONE_KEY, access=READ_ACCESS,
         complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS, event="georadiusstore",
     ),
@@ -528,7 +520,7 @@ COMMANDS = (
     ),
     command(
         f"GEORADIUSBYMEMBER_RO key member radius unit {_REPLY_OPTIONS_SYNTAX}", -5, "readonly",
-        georadiusbymember, "geo", "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY,
+        georadius, "geo", "3.2.10", "Read-only variant of GEORADIUSBYMEMBER", key=ONE_KEY,
         access=READ_ACCESS, complexity=_SEARCH_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
 )

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from comity.formats.resp import OK, array, simple
+from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
-from comity.store.compat.arguments import arity_error, integer, syntax_error
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
 from comity.store.state.change_feed import KeyChange
@@ -31,6 +31,7 @@ from comity.store.types.streams.state import (
     metadata_of,
     next_id,
     parse_id,
+    run_subcommand,
     stream,
 )
 from comity.store.values.value import STREAM, Value
@@ -162,30 +163,17 @@ def _delete_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 _SUBCOMMANDS = {
-    b"CREATE": (_create, 5, 8),
+    b"CREATE": (_create, 5, 9),
     b"SETID": (_set_id, 5, 7),
     b"DESTROY": (_destroy, 4, 4),
     b"CREATECONSUMER": (_create_consumer, 5, 5),
     b"DELCONSUMER": (_delete_consumer, 5, 5),
 }
-"""(handler, minimum argument count, maximum argument count) by subcommand. CREATE accepts one more
-argument.
-"""
 
 
 def xgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XGROUP: create, change or delete consumer groups and consumers."""
-    sub = args[1].upper()
-    if sub == b"HELP":
-        if len(args) > 2:
-            raise arity_error(b"xgroup|help")
-        return array([simple(f"XGROUP {name.decode()} key group ...") for name in _SUBCOMMANDS])
-    if sub not in _SUBCOMMANDS:
-        raise CommandError(b"ERR unknown subcommand '%b'. Try XGROUP HELP." % args[1][:128])
-    apply, min_args, max_args = _SUBCOMMANDS[sub]
-    if not min_args <= len(args) <= max_args + (sub == b"CREATE"):
-        raise arity_error(b"xgroup|" + sub)
-    return apply(ctx, args)
+    return run_subcommand(ctx, args, _SUBCOMMANDS, "key group ...")
 
 
 def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -11,7 +11,9 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.formats.resp import array
+from comity.formats.resp import array, simple
+from comity.store.command import Apply
+from comity.store.compat.arguments import arity_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
@@ -92,6 +94,20 @@ def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, StreamMetadata] | Non
     """Return the (entry tree, metadata) of a stream for reading, or None if the key does not exist."""
     value = ctx.value(key, STREAM)
     return None if value is None else (value.trees[0], metadata_of(value))
+
+
+def run_subcommand(
+    ctx: CommandContext, args: list[bytes], table: dict[bytes, tuple[Apply, int, int]], syntax: str
+) -> bytes:
+    """Run XGROUP or XINFO. `table` has each subcommand's handler, and its least and most arguments."""
+    name, sub = args[0].upper(), args[1].upper()
+    if sub == b"HELP" and len(args) == 2:
+        return array([simple(f"{name.decode()} {each.decode()} {syntax}") for each in table])
+    if sub != b"HELP" and sub not in table:
+        raise CommandError(b"ERR unknown subcommand '%b'. Try %b HELP." % (args[1][:128], name))
+    if sub == b"HELP" or not table[sub][1] <= len(args) <= table[sub][2]:
+        raise arity_error(b"%b|%b" % (name, sub))
+    return table[sub][0](ctx, args)
 
 
 # -- ids

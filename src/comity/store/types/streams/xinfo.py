@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from comity.formats.resp import array, mapping, simple
+from comity.formats.resp import array, mapping
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import READ_ACCESS, command
-from comity.store.compat.arguments import NO_SUCH_KEY, arity_error, integer, syntax_error
+from comity.store.compat.arguments import NO_SUCH_KEY, integer, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
@@ -24,6 +24,7 @@ from comity.store.types.streams.state import (
     format_id,
     has_deletions_from,
     metadata_of,
+    run_subcommand,
 )
 from comity.store.values.tree import Tree
 from comity.store.values.value import STREAM, Value
@@ -53,7 +54,14 @@ def _entries_read_reply(group: Group, ctx: CommandContext) -> bytes:
     return ctx.null if group.read == UNKNOWN_READ_COUNT else number(group.read)
 
 
-def _stream_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+def _existing(ctx: CommandContext, key: bytes) -> Value:
+    if (value := ctx.value(key, STREAM)) is None:
+        raise CommandError(NO_SUCH_KEY)
+    return value
+
+
+def _stream_reply(ctx: CommandContext, args: list[bytes]) -> bytes:
+    value = _existing(ctx, args[2])
     tree, metadata = value.trees[0], metadata_of(value)
     common = {
         "length": number(len(tree)),
@@ -123,7 +131,8 @@ def _full_group_reply(ctx: CommandContext, value: Value, name: bytes, group: Gro
     return _map_reply(fields, ctx)
 
 
-def _groups_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+def _groups_reply(ctx: CommandContext, args: list[bytes]) -> bytes:
+    value = _existing(ctx, args[2])
     metadata = metadata_of(value)
     found = []
     for name, group in sorted(metadata.groups.items()):
@@ -139,7 +148,8 @@ def _groups_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes
     return array(found)
 
 
-def _consumers_reply(ctx: CommandContext, args: list[bytes], value: Value) -> bytes:
+def _consumers_reply(ctx: CommandContext, args: list[bytes]) -> bytes:
+    value = _existing(ctx, args[2])
     group = metadata_of(value).groups.get(args[3])
     if group is None:
         raise no_group(args[2], args[3])
@@ -162,39 +172,19 @@ _SUBCOMMANDS = {
     b"GROUPS": (_groups_reply, 3, 3),
     b"CONSUMERS": (_consumers_reply, 4, 4),
 }
-"""Each subcommand's handler, and its minimum and maximum number of words, including XINFO itself."""
 
 
 def xinfo(ctx: CommandContext, args: list[bytes]) -> bytes:
     """XINFO: describe a stream, its groups or their consumers."""
-    sub = args[1].upper()
-    if sub == b"HELP":
-        if len(args) > 2:
-            raise arity_error(b"xinfo|help")
-        return array([simple(f"XINFO {name.decode()} key ...") for name in _SUBCOMMANDS])
-    if sub not in _SUBCOMMANDS:
-        raise CommandError(b"ERR unknown subcommand '%b'. Try XINFO HELP." % args[1][:128])
-    apply, min_args, max_args = _SUBCOMMANDS[sub]
-    if not min_args <= len(args) <= max_args:
-        raise arity_error(b"xinfo|" + sub)
-    value = ctx.value(args[2], STREAM)
-    if value is None:
-        raise CommandError(NO_SUCH_KEY)
-    return apply(ctx, args, value)
+    return run_subcommand(ctx, args, _SUBCOMMANDS, "key ...")
 
 
+# fmt: off
 COMMANDS = (
     command(
-        "XINFO subcommand key...",
-        -2,
-        "readonly timed",
-        xinfo,
-        "stream",
-        "5.0.0",
-        "Describe a stream, its groups or their consumers",
-        key=(2, 2, 1),
-        access=READ_ACCESS,
-        tips="nondeterministic_output",
-        min_format=WITH_COLLECTIONS,
+        "XINFO subcommand key...", -2, "readonly timed", xinfo, "stream", "5.0.0",
+        "Describe a stream, its groups or their consumers", key=(2, 2, 1), access=READ_ACCESS,
+        tips="nondeterministic_output", min_format=WITH_COLLECTIONS,
     ),
 )
+# fmt: on
