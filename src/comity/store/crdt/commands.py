@@ -70,6 +70,7 @@ _USE_STRONG_KEYSPACE = "use a raft or paxos keyspace"
 _FLOAT_SUM_REASON = "floating-point sums depend on the order of the additions"
 _POP_REASON = "two replicas could pop the same element"
 _MULTI_KEY_READ_REASON = "it needs a consistent snapshot of several keys"
+_FLUSH_REASON = "it could remove only the keys that one replica has seen"
 _FIELD_EXPIRY_REASON = "only whole keys can expire"
 
 _REMOVES = frozenset({*REMOVE_HANDLERS, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
@@ -117,13 +118,8 @@ _UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
         b"RENAME": (_TWO_KEYS_REASON, f"use GET, SET and DEL, or {_USE_STRONG_KEYSPACE}"),
         b"RENAMENX": (_TWO_KEYS_REASON, _USE_STRONG_KEYSPACE),
         b"COPY": (_TWO_KEYS_REASON, f"use GET and SET, or {_USE_STRONG_KEYSPACE}"),
-        b"FLUSHALL": (
-            "it could remove only the keys that one replica has seen",
-            "use KEYSPACE DROP, or delete the keys with DEL",
-        ),
-        b"FLUSHDB": (
-            "it could remove only the keys that one replica has seen",
-            "use KEYSPACE DROP, or delete the keys with DEL",
+        **dict.fromkeys(
+            (b"FLUSHALL", b"FLUSHDB"), (_FLUSH_REASON, "use KEYSPACE DROP, or delete the keys with DEL")
         ),
         b"WATCH": (_CONDITIONAL_REASON, _USE_STRONG_KEYSPACE),
         b"COMITY.RANGE": ("the keys are not stored in order", "use a raft or chain keyspace"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from math import isinf
 from operator import add
@@ -137,11 +137,6 @@ def charge_returned_elements(ctx: CommandContext, found: Sequence[bytes]) -> Non
 def charge_returned_element(ctx: CommandContext, element: bytes) -> None:
     """Call `charge_returned_elements` with a single element."""
     charge_returned_elements(ctx, (element,))
-
-
-def as_single_chunk(found: Sequence[bytes]) -> Iterator[Sequence[bytes]]:
-    """Yield `found` as a single chunk for `strings_reply`."""
-    yield found
 
 
 def scan_elements(

@@ -143,8 +143,7 @@ def hlen(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hexists(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HEXISTS: check whether a hash field exists."""
-    tree = unexpired_field_tree(ctx, args[1])
-    return ZERO if tree is None or tree.get(member_key(args[2])) is None else ONE
+    return ZERO if _field_value(ctx, args) is None else ONE
 
 
 def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -157,7 +156,7 @@ def _fields(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
         yield list(map(_field_of, keys))
 
 
-def _interleaved(keys: list[bytes], values: list[bytes]) -> list[bytes]:
+def interleaved(keys: list[bytes], values: list[bytes]) -> list[bytes]:
     """Return the fields of a leaf, each followed by its value."""
     pairs = values * 2
     pairs[::2] = map(_field_of, keys)
@@ -185,7 +184,7 @@ def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     head, per_field = (b"%", 1) if ctx.protocol == 3 else (b"*", 2)
     if tree is None:
         return head + b"0\r\n"
-    return strings_reply(ctx, per_field * len(tree), starmap(_interleaved, tree.spans()), head)
+    return strings_reply(ctx, per_field * len(tree), starmap(interleaved, tree.spans()), head)
 
 
 def number_in_field(ctx: CommandContext, data: bytes | None) -> bytes:

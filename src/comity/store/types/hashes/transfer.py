@@ -24,6 +24,7 @@ from comity.store.types.element_transfer import (
     scanned_pages,
 )
 from comity.store.types.elements import HASH_BYTES, member_key, member_keys, members_of
+from comity.store.types.hashes.commands import interleaved
 from comity.store.types.previews import pairs, scan_page, shown
 from comity.store.values.field_ttl import (
     deadline_of,
@@ -142,10 +143,6 @@ def field_of(data: Any, field: bytes, now_ms: int) -> bytes | None:
     return unexpired_fields(data, now_ms).get(member_key(field)) if is_hash else None
 
 
-def _of_entries(places: list[bytes], values: list[bytes]) -> list[bytes]:
-    return list(chain.from_iterable(zip(members_of(places), values, strict=True)))
-
-
 def _build(ctx: CommandContext, found: list[bytes]) -> Value:
     fields = sorted(zip(member_keys(distinct(found[::2])), found[1::2], strict=True))
     return new_value(HASH, ctx.rows).fill(([place for place, _ in fields], [held for _, held in fields]))
@@ -178,7 +175,7 @@ async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     return [{"field": shown(name), "value": shown(held)} for name, held in sorted(pairs(found))], following
 
 
-ELEMENTS = Elements(2, _of_entries, lambda key, found: [b"HSET", key, *found], _build, _comparable)
+ELEMENTS = Elements(2, interleaved, lambda key, found: [b"HSET", key, *found], _build, _comparable)
 RDB_CODECS = {
     **ELEMENTS.codecs({4: counted(lambda reader: [reader.string(), reader.string()])}),
     **ELEMENTS.codecs({13: packed(ziplist), 16: packed(listpack)}),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import compress, islice, repeat
 from operator import eq
 
@@ -38,7 +39,6 @@ from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     MAX_ELEMENTS,
-    as_single_chunk,
     charge_returned_element,
     charge_returned_elements,
     check_count,
@@ -75,40 +75,20 @@ def _push(ctx: CommandContext, key: bytes, element: bytes, left: bool) -> int:
     return length
 
 
-def _push_several(ctx: CommandContext, key: bytes, elements: list[bytes], left: bool) -> int:
-    """Add elements one after another at the head (`left`) or the tail of a list, and return the new
-    length.
-    """
-    value = ctx.for_update(key, LIST)
-    tree = value.trees[0]
-    tree.extend(elements, left=left)
-    ctx.save(key, value)
-    ctx.signal_ready(key)
-    return len(tree)
-
-
-def lpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """LPUSH: prepend elements to a list."""
+def _push_command(left: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """LPUSH and RPUSH: add elements one after another at the head (`left`) or the tail of a list."""
     if len(args) == 3:
-        return b":%d\r\n" % _push(ctx, args[1], args[2], left=True)
-    return number(_push_several(ctx, args[1], args[2:], left=True))
+        return b":%d\r\n" % _push(ctx, args[1], args[2], left)
+    value = ctx.for_update(args[1], LIST)
+    value.trees[0].extend(args[2:], left=left)
+    ctx.save(args[1], value)
+    ctx.signal_ready(args[1])
+    return number(len(value.trees[0]))
 
 
-def rpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """RPUSH: append elements to a list."""
-    if len(args) == 3:
-        return b":%d\r\n" % _push(ctx, args[1], args[2], left=False)
-    return number(_push_several(ctx, args[1], args[2:], left=False))
-
-
-def lpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """LPUSHX: prepend elements to a list if it exists."""
-    return ZERO if list_tree(ctx, args[1]) is None else lpush(ctx, args)
-
-
-def rpushx(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """RPUSHX: append elements to a list if it exists."""
-    return ZERO if list_tree(ctx, args[1]) is None else rpush(ctx, args)
+def _push_if_exists(left: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """LPUSHX and RPUSHX: add elements to a list if it exists."""
+    return ZERO if list_tree(ctx, args[1]) is None else _push_command(left, ctx, args)
 
 
 def _pop_one(ctx: CommandContext, key: bytes, value: Value, left: bool) -> bytes:
@@ -138,30 +118,18 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     return found if left else found[::-1]
 
 
-def _pop_with_count(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
+def _pop_command(left: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """LPOP and RPOP: remove and return the first or last elements of a list."""
+    if len(args) == 2:
+        value = ctx.value(args[1], LIST)
+        return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left))
     if len(args) > 3:
         raise CommandError(b"ERR wrong number of arguments for '%b' command" % args[0].lower())
     count = integer_at_least(args[2], NOT_POSITIVE)
     if list_tree(ctx, args[1]) is None:
         return ctx.null_array
     found = pop(ctx, args[1], count, left) if count else []
-    return strings_reply(ctx, len(found), as_single_chunk(found))
-
-
-def lpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """LPOP: remove and return the first elements of a list."""
-    if len(args) > 2:
-        return _pop_with_count(ctx, args, left=True)
-    value = ctx.value(args[1], LIST)
-    return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left=True))
-
-
-def rpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """RPOP: remove and return the last elements of a list."""
-    if len(args) > 2:
-        return _pop_with_count(ctx, args, left=False)
-    value = ctx.value(args[1], LIST)
-    return ctx.null if value is None else bulk(_pop_one(ctx, args[1], value, left=False))
+    return strings_reply(ctx, len(found), [found])
 
 
 def llen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -407,7 +375,7 @@ def lmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     for key in keys:
         if list_tree(ctx, key) is not None:
             found = pop(ctx, key, count, left)
-            return array([bulk(key), strings_reply(ctx, len(found), as_single_chunk(found))])
+            return array([bulk(key), strings_reply(ctx, len(found), [found])])
     return ctx.null_array
 
 
@@ -419,36 +387,21 @@ def lmove_events(change: KeyChange) -> list[str]:
 
 # fmt: off
 COMMANDS = (
-    command(
-        "LPUSH key element...", -3, "write denyoom fast", lpush, "list", "1.0.0",
-        "Prepend elements to a list", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, script=drafts.LPUSH,
-    ),
-    command(
-        "RPUSH key element...", -3, "write denyoom fast", rpush, "list", "1.0.0", "Append elements to a list",
-        key=ONE_KEY, access=INSERT_ACCESS, complexity="O(N) in the number of elements given",
-        min_format=WITH_COLLECTIONS, script=drafts.RPUSH,
-    ),
-    command(
-        "LPUSHX key element...", -3, "write denyoom fast", lpushx, "list", "2.2.0",
-        "Prepend elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, event="lpush",
-    ),
-    command(
-        "RPUSHX key element...", -3, "write denyoom fast", rpushx, "list", "2.2.0",
-        "Append elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
-        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, event="rpush",
-    ),
-    command(
-        "LPOP key [count]", -2, "write fast removes", lpop, "list", "1.0.0",
-        "Remove and return the first elements of a list", key=ONE_KEY, access=("RW access delete",),
-        complexity="O(N) in the count", min_format=WITH_COLLECTIONS, script=drafts.LPOP,
-    ),
-    command(
-        "RPOP key [count]", -2, "write fast removes", rpop, "list", "1.0.0",
-        "Remove and return the last elements of a list", key=ONE_KEY, access=("RW access delete",),
-        complexity="O(N) in the count", min_format=WITH_COLLECTIONS, script=drafts.RPOP,
-    ),
+    *(command(
+        f"{side}PUSH key element...", -3, "write denyoom fast", partial(_push_command, side == "L"), "list",
+        "1.0.0", f"{verb} elements to a list", key=ONE_KEY, access=INSERT_ACCESS, script=script,
+        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS,
+    ) for side, verb, script in (("L", "Prepend", drafts.LPUSH), ("R", "Append", drafts.RPUSH))),
+    *(command(
+        f"{name}X key element...", -3, "write denyoom fast", partial(_push_if_exists, name == "LPUSH"),
+        "list", "2.2.0", f"{verb} elements to a list if it exists", key=ONE_KEY, access=INSERT_ACCESS,
+        complexity="O(N) in the number of elements given", min_format=WITH_COLLECTIONS, event=name.lower(),
+    ) for name, verb in (("LPUSH", "Prepend"), ("RPUSH", "Append"))),
+    *(command(
+        f"{side}POP key [count]", -2, "write fast removes", partial(_pop_command, side == "L"), "list",
+        "1.0.0", f"Remove and return the {end} elements of a list", key=ONE_KEY, access=("RW access delete",),
+        complexity="O(N) in the count", min_format=WITH_COLLECTIONS, script=script,
+    ) for side, end, script in (("L", "first", drafts.LPOP), ("R", "last", drafts.RPOP))),
     command(
         "LLEN key", 2, "readonly fast", llen, "list", "1.0.0", "Count the elements of a list", key=ONE_KEY,
         access=METADATA_ACCESS, min_format=WITH_COLLECTIONS, script=drafts.LLEN,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -22,11 +23,11 @@ from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,
-    as_single_chunk,
     charge_returned_elements,
     check_count,
     member_key,
     member_keys,
+    members_of,
     random_positions,
     scan_elements,
     split_numkeys,
@@ -45,8 +46,7 @@ REBUILD_THRESHOLD_MEMBERS = 1000
 
 def _members(tree: Tree) -> Iterator[list[bytes]]:
     """Yield the members of a set, one leaf at a time."""
-    for keys, _ in tree.spans():
-        yield [key[HASH_BYTES:] for key in keys]
+    return (members_of(places) for places, _ in tree.spans())
 
 
 def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
@@ -160,9 +160,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         value.trees[0].cut(place, place + 1)
     ctx.save(args[1], value)
     return (
-        bulk(found[0])
-        if len(args) == 2
-        else strings_reply(ctx, len(found), as_single_chunk(found), _set_reply_marker(ctx))
+        bulk(found[0]) if len(args) == 2 else strings_reply(ctx, len(found), [found], _set_reply_marker(ctx))
     )
 
 
@@ -178,7 +176,7 @@ def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequ
         ctx.put(key, new_value(SET, ctx.rows).fill((kept, [])), cell[2])
     else:
         ctx.delete(key)
-    return strings_reply(ctx, len(found), as_single_chunk(found), _set_reply_marker(ctx))
+    return strings_reply(ctx, len(found), [found], _set_reply_marker(ctx))
 
 
 def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -210,48 +208,20 @@ def _trees(ctx: CommandContext, keys: list[bytes]) -> Inputs:
     return [_tree(ctx, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
 
 
-def _combine(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
+def _combine(operation: Operation, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SUNION, SINTER and SDIFF: return a combination of sets."""
     found = operation(ctx, _trees(ctx, args[1:]))
     return strings_reply(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _set_reply_marker(ctx))
 
 
-def _store(ctx: CommandContext, args: list[bytes], operation: Operation) -> bytes:
+def _store(operation: Operation, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SUNIONSTORE, SINTERSTORE and SDIFFSTORE: store a combination of sets."""
     found = operation(ctx, _trees(ctx, args[2:]))
     ctx.charge_bytes(sum(map(len, found)) + ENTRY_BYTES * len(found))
     ctx.delete(args[1])
     if found:
         ctx.put(args[1], new_value(SET, ctx.rows).fill((found, [])))
     return number(len(found))
-
-
-def sunion(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SUNION: return the union of sets."""
-    return _combine(ctx, args, union)
-
-
-def sinter(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SINTER: return the intersection of sets."""
-    return _combine(ctx, args, intersection)
-
-
-def sdiff(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SDIFF: return the difference of sets."""
-    return _combine(ctx, args, difference)
-
-
-def sunionstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SUNIONSTORE: store the union of sets."""
-    return _store(ctx, args, union)
-
-
-def sinterstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SINTERSTORE: store the intersection of sets."""
-    return _store(ctx, args, intersection)
-
-
-def sdiffstore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SDIFFSTORE: store the difference of sets."""
-    return _store(ctx, args, difference)
 
 
 def sintercard(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -278,6 +248,11 @@ def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 
 # fmt: off
+_COMBINATIONS = (
+    ("SUNION", union, "O(N) in the members of all inputs"),
+    ("SINTER", intersection, "O(N*M), N members of the smallest of M sets"),
+    ("SDIFF", difference, "O(N*M), N members of the first of M sets"),
+)
 COMMANDS = (
     command(
         "SADD key member...", -3, "write denyoom fast", sadd, "set", "1.0.0", "Add members to a set",
@@ -324,39 +299,16 @@ COMMANDS = (
         "Move a member from one set to another", key=TWO_KEYS, access=("RW access delete", "RW insert"),
         min_format=WITH_COLLECTIONS, event=move_events("srem", "sadd"),
     ),
-    command(
-        "SUNION key...", -2, "readonly", sunion, "set", "1.0.0", "Return the union of sets", key=ALL_KEYS,
-        access=READ_ACCESS, complexity="O(N) in the members of all inputs", slow_on=SLOW_ON_LARGE_SET,
-        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "SINTER key...", -2, "readonly", sinter, "set", "1.0.0", "Return the intersection of sets",
-        key=ALL_KEYS, access=READ_ACCESS, complexity="O(N*M), N members of the smallest of M sets",
+    *(command(
+        f"{name} key...", -2, "readonly", partial(_combine, operation), "set", "1.0.0",
+        f"Return the {operation.__name__} of sets", key=ALL_KEYS, access=READ_ACCESS, complexity=complexity,
         slow_on=SLOW_ON_LARGE_SET, tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "SDIFF key...", -2, "readonly", sdiff, "set", "1.0.0", "Return the difference of sets", key=ALL_KEYS,
-        access=READ_ACCESS, complexity="O(N*M), N members of the first of M sets", slow_on=SLOW_ON_LARGE_SET,
-        tips="nondeterministic_output_order", min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "SUNIONSTORE destination key...", -3, "write denyoom", sunionstore, "set", "1.0.0",
-        "Store the union of sets", key=ALL_KEYS, access=("OW update", "RO access"),
-        complexity="O(N) in the members of all inputs", slow_on=SLOW_ON_LARGE_SET,
-        min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "SINTERSTORE destination key...", -3, "write denyoom", sinterstore, "set", "1.0.0",
-        "Store the intersection of sets", key=ALL_KEYS, access=("OW update", "RO access"),
-        complexity="O(N*M), N members of the smallest of M sets", slow_on=SLOW_ON_LARGE_SET,
-        min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "SDIFFSTORE destination key...", -3, "write denyoom", sdiffstore, "set", "1.0.0",
-        "Store the difference of sets", key=ALL_KEYS, access=("OW update", "RO access"),
-        complexity="O(N*M), N members of the first of M sets", slow_on=SLOW_ON_LARGE_SET,
-        min_format=WITH_COLLECTIONS,
-    ),
+    ) for name, operation, complexity in _COMBINATIONS),
+    *(command(
+        f"{name}STORE destination key...", -3, "write denyoom", partial(_store, operation), "set", "1.0.0",
+        f"Store the {operation.__name__} of sets", key=ALL_KEYS, access=("OW update", "RO access"),
+        complexity=complexity, slow_on=SLOW_ON_LARGE_SET, min_format=WITH_COLLECTIONS,
+    ) for name, operation, complexity in _COMBINATIONS),
     command(
         "SINTERCARD numkeys key... [LIMIT limit]", -3, "readonly movablekeys", sintercard, "set", "7.0.0",
         "Count the members of the intersection of sets", numkeys_at=1, access=READ_ACCESS,

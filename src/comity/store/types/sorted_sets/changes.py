@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command, mpop_events
-from comity.store.compat.arguments import arity_error, integer, integer_at_least, syntax_error
+from comity.store.compat.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.errors import CommandError
-from comity.store.script_forms import REMOVAL
+from comity.store.script_forms import NO_FORM, REMOVAL
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
@@ -19,21 +21,22 @@ from comity.store.types.elements import (
     parse_score,
     split_numkeys,
 )
-from comity.store.types.lists.commands import NOT_POSITIVE, clamp_index_range, parse_pop_count
+from comity.store.types.lists.commands import NOT_POSITIVE, parse_pop_count
 from comity.store.types.sorted_sets import drafts
 from comity.store.types.sorted_sets.order import (
+    BY_LEX,
+    BY_RANK,
+    BY_SCORE,
+    RANGE_TEXTS,
     Scored,
-    check_lex_bounds,
     decode_scored_members,
-    lex_range_to_ranks,
+    find_ranks,
     members_reply,
-    parse_score_bounds,
     pop_one,
     put,
     remove,
     remove_between,
     restore_zero,
-    score_range_to_ranks,
     score_reply,
     scored_members_in_rank_range,
     sorted_set,
@@ -139,38 +142,13 @@ def zrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     return b":%d\r\n" % removed
 
 
-def _remove_range(ctx: CommandContext, key: bytes, start: int, stop: int) -> bytes:
+def _remove_range(by: bytes, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX: remove the members in a range."""
+    _, start, stop = find_ranks(ctx, by, *args[1:])
     if start >= stop:
         return ZERO
     ctx.charge_visits(check_count(stop - start))
-    return number(len(remove_between(ctx, key, ctx.for_update(key, SORTED_SET), start, stop)))
-
-
-def zremrangebyrank(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREMRANGEBYRANK: remove the members between two ranks."""
-    start, end = integer(args[2]), integer(args[3])
-    found = sorted_set(ctx, args[1])
-    return (
-        ZERO if found is None else _remove_range(ctx, args[1], *clamp_index_range(len(found[1]), start, end))
-    )
-
-
-def zremrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREMRANGEBYSCORE: remove the members between two scores."""
-    bounds = parse_score_bounds(ctx, args[2], args[3])
-    found = sorted_set(ctx, args[1])
-    return ZERO if found is None else _remove_range(ctx, args[1], *score_range_to_ranks(found[1], bounds))
-
-
-def zremrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREMRANGEBYLEX: remove the members in a lexicographical range."""
-    check_lex_bounds(args[2], args[3])
-    found = sorted_set(ctx, args[1])
-    return (
-        ZERO
-        if found is None
-        else _remove_range(ctx, args[1], *lex_range_to_ranks(found[1], args[2], args[3]))
-    )
+    return number(len(remove_between(ctx, args[1], ctx.for_update(args[1], SORTED_SET), start, stop)))
 
 
 def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Scored]:
@@ -188,7 +166,8 @@ def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Score
     return found if lowest else found[::-1]
 
 
-def _pop_command(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
+def _pop_command(lowest: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZPOPMIN and ZPOPMAX: remove and return the members at one end."""
     if len(args) == 2:  # Without a count, the reply is a flat pair.
         value = ctx.value(args[1], SORTED_SET)
         if value is None:
@@ -202,16 +181,6 @@ def _pop_command(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
         return b"*0\r\n"
     found = pop(ctx, args[1], count, lowest)
     return members_reply(ctx, found, with_scores=True)
-
-
-def zpopmin(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZPOPMIN: remove and return the members with the lowest scores."""
-    return _pop_command(ctx, args, lowest=True)
-
-
-def zpopmax(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZPOPMAX: remove and return the members with the highest scores."""
-    return _pop_command(ctx, args, lowest=False)
 
 
 def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -251,31 +220,20 @@ COMMANDS = (
         "Remove members from a sorted set", key=ONE_KEY, access=("RW delete",),
         complexity=_PER_MEMBER_COMPLEXITY, min_format=WITH_COLLECTIONS, script=REMOVAL,
     ),
-    command(
-        "ZREMRANGEBYRANK key start end", 4, "write removes", zremrangebyrank, "sorted-set", "2.0.0",
-        "Remove the members between two ranks", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=REMOVAL,
-    ),
-    command(
-        "ZREMRANGEBYSCORE key min max", 4, "write removes", zremrangebyscore, "sorted-set", "1.2.0",
-        "Remove the members between two scores", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=REMOVAL,
-    ),
-    command(
-        "ZREMRANGEBYLEX key min max", 4, "write removes", zremrangebylex, "sorted-set", "2.8.9",
-        "Remove the members in a lexicographical range", key=ONE_KEY, access=("RW delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZPOPMIN key [count]", -2, "write fast removes", zpopmin, "sorted-set", "5.0.0",
-        "Remove and return the members with the lowest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=drafts.ZPOP,
-    ),
-    command(
-        "ZPOPMAX key [count]", -2, "write fast removes", zpopmax, "sorted-set", "5.0.0",
-        "Remove and return the members with the highest scores", key=ONE_KEY, access=("RW access delete",),
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=drafts.ZPOP,
-    ),
+    *(command(
+        usage, 4, "write removes", partial(_remove_range, by), "sorted-set", since,
+        f"Remove the members {RANGE_TEXTS[by]}", key=ONE_KEY, access=("RW delete",),
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=script,
+    ) for usage, by, since, script in (
+        ("ZREMRANGEBYRANK key start end", BY_RANK, "2.0.0", REMOVAL),
+        ("ZREMRANGEBYSCORE key min max", BY_SCORE, "1.2.0", REMOVAL),
+        ("ZREMRANGEBYLEX key min max", BY_LEX, "2.8.9", NO_FORM),
+    )),
+    *(command(
+        f"{name} key [count]", -2, "write fast removes", partial(_pop_command, end == "lowest"), "sorted-set",
+        "5.0.0", f"Remove and return the members with the {end} scores", key=ONE_KEY, script=drafts.ZPOP,
+        access=("RW access delete",), complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
+    ) for name, end in (("ZPOPMIN", "lowest"), ("ZPOPMAX", "highest"))),
     command(
         "ZMPOP numkeys key... {MIN|MAX} [COUNT count]", -4, "write movablekeys removes", zmpop, "sorted-set",
         "7.0.0", "Pop members from the first non-empty sorted set", numkeys_at=1,

@@ -8,6 +8,7 @@ from struct import Struct
 
 from comity.formats.resp import array
 from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.store.compat.arguments import recurring_integer
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
@@ -23,6 +24,7 @@ from comity.store.types.elements import (
     parse_double,
     strings_reply,
 )
+from comity.store.types.lists.commands import clamp_index_range
 from comity.store.values.tree import Tree
 from comity.store.values.value import SORTED_SET, Value
 
@@ -38,6 +40,15 @@ _double = Struct(">d")
 _word = Struct(">Q")
 _SIGN = 1 << 63
 _ALL_BITS = (1 << 64) - 1
+
+BY_RANK, BY_SCORE, BY_LEX = b"", b"BYSCORE", b"BYLEX"
+"""What the bounds of a range are."""
+RANGE_TEXTS = {
+    BY_RANK: "between two ranks",
+    BY_SCORE: "between two scores",
+    BY_LEX: "in a lexicographical range",
+}
+Ranks = tuple[Tree | None, int, int]
 
 NOT_A_RANGE = b"ERR min or max is not a float"
 NOT_A_STRING_RANGE = b"ERR min or max not valid string range item"
@@ -172,25 +183,32 @@ def parse_score_bounds(ctx: CommandContext, low: bytes, high: bytes) -> tuple[by
     return sortable_score(low_score, low[:1] == b"("), sortable_score(high_score, high[:1] != b"(")
 
 
-def score_range_to_ranks(order: Tree, bounds: tuple[bytes, bytes]) -> tuple[int, int]:
-    """Return the ranks [start, stop) of the result of `parse_score_bounds`."""
-    start, stop = bounds
-    return (order.rank(start), order.rank(stop)) if start < stop else (0, 0)
+def find_ranks(ctx: CommandContext, by: bytes, key: bytes, low: bytes, high: bytes) -> Ranks:
+    """Return a key's score-ordered tree and the ranks [start, stop) of a range. Invalid bounds are an error
+    even if the key is missing.
+    """
+    if by == BY_RANK:
+        indexes = recurring_integer(low), recurring_integer(high)
+    elif by == BY_SCORE:
+        low, high = parse_score_bounds(ctx, low, high)
+    elif any(text not in (b"-", b"+") and text[:1] not in (b"[", b"(") for text in (low, high)):
+        raise CommandError(NOT_A_STRING_RANGE)
+    value = ctx.value(key, SORTED_SET)
+    if value is None:
+        return None, 0, 0
+    order = value.trees[1]
+    if by == BY_SCORE:
+        return (order, order.rank(low), order.rank(high)) if low < high else (order, 0, 0)
+    return order, *(
+        clamp_index_range(len(order), *indexes) if by == BY_RANK else _lex_ranks(order, low, high)
+    )
 
 
-def check_lex_bounds(low: bytes, high: bytes) -> None:
-    """Raise `CommandError` unless both arguments are valid lexicographical bounds."""
-    for text in (low, high):
-        if text not in (b"-", b"+") and text[:1] not in (b"[", b"("):
-            raise CommandError(NOT_A_STRING_RANGE)
-
-
-def lex_range_to_ranks(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
+def _lex_ranks(order: Tree, low: bytes, high: bytes) -> tuple[int, int]:
     """Return the ranks [start, stop) of a lexicographical range such as `[a` to `+`.
 
     As in Redis, the result is meaningful only if all scores are equal.
     """
-    check_lex_bounds(low, high)
     score = order.at(0)[0][:SCORE_BYTES]
     mixed = order.at(len(order) - 1)[0][:SCORE_BYTES] != score
     ends = []

@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS
-from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, command
-from comity.store.compat.arguments import integer, recurring_integer, syntax_error
+from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, Command, command
+from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
+from comity.store.script_forms import NO_FORM, ScriptForm
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import format_double, member_key, random_positions, scan_elements
-from comity.store.types.lists.commands import clamp_index_range
 from comity.store.types.sorted_sets import drafts
 from comity.store.types.sorted_sets.order import (
+    BY_LEX,
+    BY_RANK,
+    BY_SCORE,
+    RANGE_TEXTS,
     Scored,
-    check_lex_bounds,
     decode_scored_members,
-    lex_range_to_ranks,
+    find_ranks,
     members_reply,
-    parse_score_bounds,
     places_in_rank_range,
     places_reply,
-    score_range_to_ranks,
     score_reply,
     sortable_score,
     sorted_set,
@@ -55,7 +56,8 @@ def zmscore(ctx: CommandContext, args: list[bytes]) -> bytes:
     return array([ctx.null if score is None else score_reply(ctx, score) for score in scores])
 
 
-def _rank(ctx: CommandContext, args: list[bytes], reverse: bool) -> bytes:
+def _rank(reverse: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZRANK and ZREVRANK: return the rank of a member."""
     with_score = len(args) == 4 and args[3].upper() == b"WITHSCORE"
     if len(args) > 4 or (len(args) == 4 and not with_score):
         raise syntax_error()
@@ -68,36 +70,13 @@ def _rank(ctx: CommandContext, args: list[bytes], reverse: bool) -> bytes:
     return array([reply, score_reply(ctx, score)]) if with_score else reply
 
 
-def zrank(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZRANK: return the rank of a member, by ascending score."""
-    return _rank(ctx, args, reverse=False)
-
-
-def zrevrank(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREVRANK: return the rank of a member, by descending score."""
-    return _rank(ctx, args, reverse=True)
-
-
-def zcount(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZCOUNT: count the members between two scores."""
-    bounds = parse_score_bounds(ctx, args[2], args[3])
-    found = sorted_set(ctx, args[1])
-    start, stop = (0, 0) if found is None else score_range_to_ranks(found[1], bounds)
-    return number(stop - start)
-
-
-def zlexcount(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZLEXCOUNT: count the members in a lexicographical range."""
-    check_lex_bounds(args[2], args[3])
-    found = sorted_set(ctx, args[1])
-    start, stop = (0, 0) if found is None else lex_range_to_ranks(found[1], args[2], args[3])
+def _count(by: bytes, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZCOUNT and ZLEXCOUNT: count the members in a range."""
+    _, start, stop = find_ranks(ctx, by, *args[1:])
     return number(stop - start)
 
 
 # -- ranges, all of which are converted to a pair of ranks
-
-_BY_RANK, _BY_SCORE, _BY_LEX = b"", b"BYSCORE", b"BYLEX"
-"""What the bounds of a range are."""
 
 _MAX_CACHED_OPTION_WORDS = 8
 
@@ -105,7 +84,7 @@ _MAX_CACHED_OPTION_WORDS = 8
 class _RangeOptions(NamedTuple):
     """The options of a range query."""
 
-    by: bytes = _BY_RANK
+    by: bytes = BY_RANK
     reverse: bool = False
     with_scores: bool = False
     limit: tuple[int, int] | None = None
@@ -130,14 +109,14 @@ def _parse_range_options(defaults: _RangeOptions, allowed: frozenset[bytes], *wo
         elif name == b"WITHSCORES":
             with_scores = True
         else:
-            by = name if name == _BY_SCORE else _BY_LEX
-    if limit and by == _BY_RANK:
+            by = name if name == BY_SCORE else BY_LEX
+    if limit and by == BY_RANK:
         if limit[1] != -1:
             raise CommandError(
                 b"ERR syntax error, LIMIT is only supported in combination with either BYSCORE or BYLEX"
             )
         limit = None
-    if with_scores and by == _BY_LEX:
+    if with_scores and by == BY_LEX:
         raise CommandError(b"ERR syntax error, WITHSCORES not supported in combination with BYLEX")
     return _RangeOptions(by, reverse, with_scores, limit)
 
@@ -152,28 +131,13 @@ def query_range(
     key, first, last, *words = args[at:]
     parse = _recurring_range_options if len(words) <= _MAX_CACHED_OPTION_WORDS else _parse_range_options
     by, reverse, with_scores, limit = parse(defaults, allowed, *words)
-    if by == _BY_RANK:
-        indexes = recurring_integer(first), recurring_integer(last)
-    else:
-        if reverse:
-            first, last = last, first
-        if by == _BY_SCORE:
-            bounds = parse_score_bounds(ctx, first, last)
-        else:
-            check_lex_bounds(first, last)
-    value = ctx.value(key, SORTED_SET)
-    if value is None:
+    if reverse and by != BY_RANK:
+        first, last = last, first
+    order, start, stop = find_ranks(ctx, by, key, first, last)
+    if order is None:
         return [], with_scores
-    order = value.trees[1]
-    if by == _BY_RANK:
-        size = len(order)
-        start, stop = clamp_index_range(size, *indexes)
-        if reverse:
-            start, stop = size - stop, size - start
-    elif by == _BY_SCORE:
-        start, stop = score_range_to_ranks(order, bounds)
-    else:
-        start, stop = lex_range_to_ranks(order, first, last)
+    if reverse and by == BY_RANK:
+        start, stop = len(order) - stop, len(order) - start
     if limit:
         offset, count = limit
         if offset < 0:
@@ -188,53 +152,17 @@ def query_range(
     return places[::-1] if reverse else places, with_scores
 
 
-_RANK_RANGE_OPTIONS = frozenset({b"WITHSCORES"})
-_SCORE_RANGE_OPTIONS = frozenset({b"WITHSCORES", b"LIMIT"})
-_LEX_RANGE_OPTIONS = frozenset({b"LIMIT"})
 _ZRANGESTORE_OPTIONS = frozenset({b"BYSCORE", b"BYLEX", b"REV", b"LIMIT"})
-_ZRANGE_OPTIONS = _ZRANGESTORE_OPTIONS | _RANK_RANGE_OPTIONS
-_REVERSED = frozenset({b"REVERSED"})
-"""A word that ZREVRANGE and similar commands have always accepted. It acts as BYLEX."""
-
-_RANKS, _SCORES, _MEMBERS = map(_RangeOptions, (_BY_RANK, _BY_SCORE, _BY_LEX))
-_RANKS_REVERSED, _SCORES_REVERSED, _MEMBERS_REVERSED = (
-    each._replace(reverse=True) for each in (_RANKS, _SCORES, _MEMBERS)
-)
 
 
-def zrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZRANGE: return a range of members by rank, score or lexicographical order."""
-    return places_reply(ctx, *query_range(ctx, args, 1, _RANKS, _ZRANGE_OPTIONS))
-
-
-def zrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREVRANGE: deprecated form of ZRANGE with REV."""
-    return places_reply(ctx, *query_range(ctx, args, 1, _RANKS_REVERSED, _RANK_RANGE_OPTIONS | _REVERSED))
-
-
-def zrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE."""
-    return places_reply(ctx, *query_range(ctx, args, 1, _SCORES, _SCORE_RANGE_OPTIONS))
-
-
-def zrevrangebyscore(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREVRANGEBYSCORE: deprecated form of ZRANGE with BYSCORE and REV."""
-    return places_reply(ctx, *query_range(ctx, args, 1, _SCORES_REVERSED, _SCORE_RANGE_OPTIONS | _REVERSED))
-
-
-def zrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZRANGEBYLEX: deprecated form of ZRANGE with BYLEX."""
-    return places_reply(ctx, *query_range(ctx, args, 1, _MEMBERS, _LEX_RANGE_OPTIONS))
-
-
-def zrevrangebylex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """ZREVRANGEBYLEX: deprecated form of ZRANGE with BYLEX and REV."""
-    return places_reply(ctx, *query_range(ctx, args, 1, _MEMBERS_REVERSED, _LEX_RANGE_OPTIONS | _REVERSED))
+def _range(base: _RangeOptions, allowed: frozenset[bytes], ctx: CommandContext, args: list[bytes]) -> bytes:
+    """ZRANGE and its deprecated forms: return a range of members."""
+    return places_reply(ctx, *query_range(ctx, args, 1, base, allowed))
 
 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
-    places, _ = query_range(ctx, args, 2, _RANKS, _ZRANGESTORE_OPTIONS)
+    places, _ = query_range(ctx, args, 2, _RangeOptions(), _ZRANGESTORE_OPTIONS)
     found = decode_scored_members(places)
     return store(ctx, args[1], found)
 
@@ -277,6 +205,23 @@ def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
 _LOOKUP_COMPLEXITY = "O(log N) in the size of the set"
 _RANGE_COMPLEXITY = "O(log N + M), M the members listed"
 _STORE_ACCESS = ("OW update", "RO access")
+_SCORE_OPTIONS = "[WITHSCORES] [LIMIT offset count]"
+
+
+def _deprecated_range(usage: str, since: str, script: ScriptForm = NO_FORM) -> Command:
+    """Return the entry of a form of ZRANGE whose name implies options. It accepts those in its syntax."""
+    implied = [word for word in ("BYSCORE", "BYLEX", "REV") if word in usage]
+    defaults = _RangeOptions(implied[0].encode() if "BY" in usage else BY_RANK, "REV" in implied)
+    allowed = {word.encode() for word in ("WITHSCORES", "LIMIT") if word in usage}
+    if defaults.reverse:
+        allowed.add(b"REVERSED")  # This word has always been accepted. It acts as BYLEX.
+    return command(
+        usage, -4, "readonly", partial(_range, defaults, frozenset(allowed)), "sorted-set", since,
+        f"Deprecated form of ZRANGE with {' and '.join(implied)}", key=ONE_KEY, access=READ_ACCESS,
+        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=script,
+    )
+
+
 COMMANDS = (
     command(
         "ZCARD key", 2, "readonly fast", zcard, "sorted-set", "1.2.0", "Count the members of a sorted set",
@@ -292,56 +237,27 @@ COMMANDS = (
         "Return the scores of several members", key=ONE_KEY, access=READ_ACCESS,
         complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
-    command(
-        "ZRANK key member [WITHSCORE]", -3, "readonly fast", zrank, "sorted-set", "2.0.0",
-        "Return the rank of a member, by ascending score", key=ONE_KEY, access=READ_ACCESS,
+    *(command(
+        f"{name} key member [WITHSCORE]", -3, "readonly fast", partial(_rank, name == "ZREVRANK"),
+        "sorted-set", "2.0.0", f"Return the rank of a member, by {order} score", key=ONE_KEY,
+        access=READ_ACCESS, complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
+    ) for name, order in (("ZRANK", "ascending"), ("ZREVRANK", "descending"))),
+    *(command(
+        f"{name} key min max", 4, "readonly fast", partial(_count, by), "sorted-set", since,
+        f"Count the members {RANGE_TEXTS[by]}", key=ONE_KEY, access=READ_ACCESS,
         complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZREVRANK key member [WITHSCORE]", -3, "readonly fast", zrevrank, "sorted-set", "2.0.0",
-        "Return the rank of a member, by descending score", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZCOUNT key min max", 4, "readonly fast", zcount, "sorted-set", "2.0.0",
-        "Count the members between two scores", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZLEXCOUNT key min max", 4, "readonly fast", zlexcount, "sorted-set", "2.8.9",
-        "Count the members in a lexicographical range", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_LOOKUP_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
+    ) for name, by, since in (("ZCOUNT", BY_SCORE, "2.0.0"), ("ZLEXCOUNT", BY_LEX, "2.8.9"))),
     command(
         "ZRANGE key start stop [BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]", -4, "readonly",
-        zrange, "sorted-set", "1.2.0", "Return a range of members by rank, score or lexicographical order",
-        key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZREVRANGE key start stop [WITHSCORES]", -4, "readonly", zrevrange, "sorted-set", "1.2.0",
-        "Deprecated form of ZRANGE with REV", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
-        min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZRANGEBYSCORE key min max [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrangebyscore,
-        "sorted-set", "1.0.5", "Deprecated form of ZRANGE with BYSCORE", key=ONE_KEY, access=READ_ACCESS,
-        complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS, script=drafts.ZRANGEBYSCORE,
-    ),
-    command(
-        "ZREVRANGEBYSCORE key max min [WITHSCORES] [LIMIT offset count]", -4, "readonly", zrevrangebyscore,
-        "sorted-set", "2.2.0", "Deprecated form of ZRANGE with BYSCORE and REV", key=ONE_KEY,
-        access=READ_ACCESS, complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZRANGEBYLEX key min max [LIMIT offset count]", -4, "readonly", zrangebylex, "sorted-set", "2.8.9",
-        "Deprecated form of ZRANGE with BYLEX", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
-        min_format=WITH_COLLECTIONS,
-    ),
-    command(
-        "ZREVRANGEBYLEX key max min [LIMIT offset count]", -4, "readonly", zrevrangebylex, "sorted-set",
-        "2.8.9", "Deprecated form of ZRANGE with BYLEX and REV", key=ONE_KEY, access=READ_ACCESS,
+        partial(_range, _RangeOptions(), _ZRANGESTORE_OPTIONS | {b"WITHSCORES"}), "sorted-set", "1.2.0",
+        "Return a range of members by rank, score or lexicographical order", key=ONE_KEY, access=READ_ACCESS,
         complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
+    _deprecated_range("ZREVRANGE key start stop [WITHSCORES]", "1.2.0"),
+    _deprecated_range(f"ZRANGEBYSCORE key min max {_SCORE_OPTIONS}", "1.0.5", drafts.ZRANGEBYSCORE),
+    _deprecated_range(f"ZREVRANGEBYSCORE key max min {_SCORE_OPTIONS}", "2.2.0"),
+    _deprecated_range("ZRANGEBYLEX key min max [LIMIT offset count]", "2.8.9"),
+    _deprecated_range("ZREVRANGEBYLEX key max min [LIMIT offset count]", "2.8.9"),
     command(
         "ZRANGESTORE destination source min max [BYSCORE|BYLEX] [REV] [LIMIT offset count]", -5,
         "write denyoom", zrangestore, "sorted-set", "6.2.0", "Store a range of members", key=TWO_KEYS,

@@ -312,8 +312,9 @@ def xlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ZERO if found is None else count_of(len(found[0]))
 
 
-def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, reverse: bool) -> bytes:
-    first, last = parse_id_range(start, end)
+def _range(ctx: CommandContext, args: list[bytes], reverse: bool = False) -> bytes:
+    """XRANGE and XREVRANGE: return the entries between two IDs."""
+    first, last = parse_id_range(args[3], args[2]) if reverse else parse_id_range(args[2], args[3])
     count = -1
     for at in range(4, len(args), 2):
         if args[at].upper() != b"COUNT" or at + 1 == len(args):
@@ -327,16 +328,6 @@ def _range(ctx: CommandContext, args: list[bytes], start: bytes, end: bytes, rev
         if count
         else ctx.null_array
     )
-
-
-def xrange_(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """XRANGE: return the entries between two IDs."""
-    return _range(ctx, args, args[2], args[3], reverse=False)
-
-
-def xrevrange(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """XREVRANGE: return the entries between two IDs, in reverse order."""
-    return _range(ctx, args, args[3], args[2], reverse=True)
 
 
 class ReadArguments(NamedTuple):
@@ -466,13 +457,13 @@ COMMANDS = (
         access=METADATA_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
-        "XRANGE key start end [COUNT count]", -4, "readonly", xrange_, "stream", "5.0.0",
+        "XRANGE key start end [COUNT count]", -4, "readonly", _range, "stream", "5.0.0",
         "Return the entries between two IDs", key=ONE_KEY, access=READ_ACCESS, complexity=_RANGE_COMPLEXITY,
         min_format=WITH_COLLECTIONS,
     ),
     command(
-        "XREVRANGE key end start [COUNT count]", -4, "readonly", xrevrange, "stream", "5.0.0",
-        "Return the entries between two IDs, in reverse order", key=ONE_KEY, access=READ_ACCESS,
+        "XREVRANGE key end start [COUNT count]", -4, "readonly", partial(_range, reverse=True), "stream",
+        "5.0.0", "Return the entries between two IDs, in reverse order", key=ONE_KEY, access=READ_ACCESS,
         complexity=_RANGE_COMPLEXITY, min_format=WITH_COLLECTIONS,
     ),
     command(

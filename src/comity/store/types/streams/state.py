@@ -7,6 +7,7 @@ entries in the stream's second tree.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 import msgspec
@@ -97,7 +98,7 @@ def stream(ctx: CommandContext, key: bytes) -> tuple[Tree, StreamMetadata] | Non
 
 
 def run_subcommand(
-    ctx: CommandContext, args: list[bytes], table: dict[bytes, tuple[Apply, int, int]], syntax: str
+    ctx: CommandContext, args: list[bytes], table: Mapping[bytes, tuple[Apply, int, int]], syntax: str
 ) -> bytes:
     """Run XGROUP or XINFO. `table` has each subcommand's handler, and its least and most arguments."""
     name, sub = args[0].upper(), args[1].upper()

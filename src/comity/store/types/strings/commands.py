@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from comity.formats.resp import OK
 from comity.formats.resp import integer as number
 from comity.formats.versions import FIRST, WITH_REDIS_8_COMMANDS
@@ -37,7 +39,7 @@ from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext, check_length
 from comity.store.types.strings import drafts
-from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds
+from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds, parse_options
 
 ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
 OVERFLOW = b"ERR increment or decrement would overflow"
@@ -139,15 +141,9 @@ def setnx(ctx: CommandContext, args: list[bytes]) -> bytes:
     return ONE
 
 
-def setex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """SETEX: set a value and its time to live in seconds."""
-    ctx.put(args[1], args[3], expiry_time(ctx, b"setex", b"EX", args[2]))
-    return OK
-
-
-def psetex(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """PSETEX: set a value and its time to live in milliseconds."""
-    ctx.put(args[1], args[3], expiry_time(ctx, b"psetex", b"PX", args[2]))
+def _setex(option: bytes, ctx: CommandContext, args: list[bytes]) -> bytes:
+    """SETEX and PSETEX: set a value and its time to live."""
+    ctx.put(args[1], args[3], expiry_time(ctx, args[0], option, args[2]))
     return OK
 
 
@@ -178,30 +174,16 @@ def getdel(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETEX: return the value of a key and change its expiration time."""
-    persists = False
-    expiry: tuple[bytes, bytes] | None = None
-    position = 2
-    while position < len(args):
-        option = args[position].upper()
-        if option == b"PERSIST" and expiry is None:
-            persists = True
-        elif option in EXPIRY_OPTIONS and not persists and position + 1 < len(args):
-            if expiry is not None and expiry[0] != option:
-                raise syntax_error()
-            position += 1
-            expiry = option, args[position]
-        else:
-            raise syntax_error()
-        position += 1
+    (expiry,) = parse_options(iter(args[2:]), (EXPIRY_OPTIONS | {b"PERSIST"},))
     key = args[1]
     cell = ctx.string(key)
     if cell is None:
         return ctx.null
     data = cell[0] or b""
     ctx.charge_bytes(len(data))
-    if expiry is not None:
+    if expiry.name in EXPIRY_OPTIONS:
         ctx.put(key, data, expiry_time(ctx, b"getex", *expiry))
-    elif persists and cell[2]:
+    elif expiry.name and cell[2]:
         ctx.put(key, data)
     return bulk(data)
 
@@ -400,16 +382,13 @@ COMMANDS = (
         "Set a key to a value if the key does not exist", key=ONE_KEY, access=CREATE_ACCESS, min_format=FIRST,
         event="set",
     ),
-    command(
-        "SETEX key seconds value", 4, "write denyoom", setex, "string", "2.0.0",
-        "Set a value and its time to live in seconds", key=ONE_KEY, access=OVERWRITE_ACCESS, min_format=FIRST,
+    *(command(
+        f"{name} key {unit} value", 4, "write denyoom", partial(_setex, option), "string", since,
+        f"Set a value and its time to live in {unit}", key=ONE_KEY, access=OVERWRITE_ACCESS, min_format=FIRST,
         event="set",
-    ),
-    command(
-        "PSETEX key milliseconds value", 4, "write denyoom", psetex, "string", "2.6.0",
-        "Set a value and its time to live in milliseconds", key=ONE_KEY, access=OVERWRITE_ACCESS,
-        min_format=FIRST, event="set",
-    ),
+    ) for name, unit, option, since in (
+        ("SETEX", "seconds", b"EX", "2.0.0"), ("PSETEX", "milliseconds", b"PX", "2.6.0"),
+    )),
     command(
         "GETSET key value", 3, "write denyoom fast", getset, "string", "1.0.0",
         "Set the value of a key and return the old value", key=ONE_KEY, access=READ_UPDATE_ACCESS,
