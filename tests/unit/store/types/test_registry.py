@@ -24,7 +24,6 @@ EXEMPT = {
     SOURCE / "store/values/value.py",  # Declares the kinds.
     SOURCE / "store/crdt",  # Implements the types of gossip keyspaces, which reject all others.
     *(SOURCE / "simulator" / name for name in ("generated", "rounds", "workloads")),  # Test inputs.
-    SOURCE / "simulator/model/final_data.py",
 }
 KIND_CONSTANTS = {name for name, found in vars(value).items() if isinstance(found, value.Kind)}
 AMBIGUOUS_NAMES = {"string", "hash", "list", "set"}
