@@ -48,6 +48,8 @@ class FastPath:
         self.context = node.context
         self.update_deadline = update_deadline
         self._output: StepOutput | None = None
+        self._first_offset_ms: int | None = None
+        """The offset of the wall clock from the monotonic clock at the first `check`."""
         self._metrics = node.context.metrics
         self._last_contact_ns = node.peers.last_contact_ns
         self._rejected = node.peers.rejected
@@ -157,14 +159,18 @@ class FastPath:
     def check(self) -> None:
         """Assert that the steps have kept the node and its replicas stable, and have set their timers."""
         assert self._is_node_stable(), "the node is no longer stable"
+        offset_ms = self.context.wall_ms - self.context.now_ns // MILLISECOND_NS
+        if self._first_offset_ms is None:
+            self._first_offset_ms = offset_ms
         for stable in self.replicas.values():
             replica = stable.replica
             assert fast_path.is_stable(stable.core), f"group {replica.name} is no longer stable"
+            due_ns = replica.deadline_ns()
+            if due_ns == replica.expiry_deadline_ns() and abs(offset_ms - self._first_offset_ms) > 1:
+                continue  # On both paths, expiry may follow a changed wall clock only at the next heartbeat.
             # Expiry times are whole milliseconds.
-            assert (
-                self.node.scheduler.wakeup_ns(replica)
-                <= max(replica.deadline_ns(), self.context.now_ns) + 2 * MILLISECOND_NS
-            ), "a deadline is not scheduled"
+            latest_ns = max(due_ns, self.context.now_ns) + 2 * MILLISECOND_NS
+            assert self.node.scheduler.wakeup_ns(replica) <= latest_ns, "a deadline is not scheduled"
 
     def _find(self, number: int) -> StableReplica | None:
         """Return the replica of a group if it and the node are stable."""

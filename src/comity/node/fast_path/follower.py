@@ -34,7 +34,8 @@ class Follower(StableReplica):
     def send_pending(self) -> None:
         """Forward the open batch to the leader, and ask it for a read index."""
         context, core, replica = self.context, self.core, self.replica
-        if replica.committed_entries or replica.reads.awaiting_apply or self.node.jobs.needs_tick:
+        is_busy = replica.committed_entries or replica.reads.awaiting_apply or self.node.jobs.needs_tick
+        if is_busy or replica.has_locks:  # Requests for locked keys return to their connections.
             self.leave()
             return
         context.dirty_groups.clear()

@@ -71,6 +71,23 @@ def test_writes_are_applied_in_steps_again_after_a_conflict_with_a_transaction()
     assert len(calls_during_ten_writes(cluster, Leader, "apply_queued")) >= 8
 
 
+def test_follower_holds_back_a_transaction_on_locked_keys_in_a_turn():
+    cluster = SteppedCluster()
+    client, replica = cluster.connect(cluster.follower), cluster.hosts[cluster.follower].default
+    locked = 0
+    for events in range(60):  # Each event is checked, and some of these transactions meet the lock.
+        cluster.submit(cluster.follower, {client: encode(("MULTI",)) + encode(("SET", "k", 3))})
+        cluster.advance(2)
+        cluster.submit(cluster.leader, {cluster.client: encode(("MSET", "other:a", 1, "k", 2))})
+        for _ in range(events):
+            cluster.deliver_one(cluster.rng)
+        locked += replica.has_locks
+        cluster.submit(cluster.follower, {client: encode(("EXEC",))})
+        cluster.advance(50)
+        assert cluster.received(cluster.follower, client) == b"+OK\r\n+QUEUED\r\n*1\r\n+OK\r\n"
+    assert locked
+
+
 def test_commit_notice_is_sent_on_time_and_without_a_turn():
     cluster = SteppedCluster()
     logs = [host.default.core.log for host in cluster.hosts.values()]
