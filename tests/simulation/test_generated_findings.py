@@ -66,5 +66,9 @@ def test_watch_sees_a_key_that_a_cross_shard_script_creates_and_deletes() -> Non
     check(KEYSPACE, (Transaction(commands("PING"), ("t:e",), (script,)),))
 
 
+def test_unknown_command_behind_a_function_load_that_waits_for_the_catalogue() -> None:
+    check("", (Pipeline((LoadFunctions(1), command("NOSUCH"), LoadFunctions(2), command("NOSUCH"))),), node=2)
+
+
 def test_retries_behind_a_lock_do_not_keep_out_its_decision() -> None:
     assert run_case(generated_case(341)).violation is None

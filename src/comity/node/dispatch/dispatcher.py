@@ -96,6 +96,8 @@ class Dispatcher:
             info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
             error: bytes | None
             if info is None or not info.min_args <= len(args) <= info.max_args:
+                if connection.outstanding:
+                    return None
                 error = self._syntax_error(connection, info, args)
             elif (
                 connection.needs_acl_check
