@@ -166,9 +166,9 @@ class RoutingTable:
         return [group for place in (self.default_owner, *self.owners.values()) for group in place.groups]
 
     def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
-        """Return the one group that all handles in `found` belong to. If the placeholder for migrating keys
-        is among them, return that. Otherwise, if they differ, return the placeholder for multi-group
-        commands.
+        """Return the one group that all handles in `found` belong to. If the placeholder for migrating or
+        unknown keys is among them, return that. Otherwise, if they differ, return the placeholder for
+        multi-group commands.
 
         If `found` is empty, return the shard of `default_owner` that owns the empty key.
         """
@@ -176,7 +176,7 @@ class RoutingTable:
         if self.migrating_placeholder.number in different:
             return self.migrating_placeholder
         if len(different) > 1:
-            return self.multi_group_placeholder
+            return different.get(self.unknown_placeholder.number, self.multi_group_placeholder)
         return different.popitem()[1] if different else self.default_owner.shard_for(b"")
 
 
