@@ -67,7 +67,7 @@ from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
 from comity.node.dispatch.flushes import Flushes
-from comity.node.dispatch.local import Handler, LocalCommands
+from comity.node.dispatch.local import Commands, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.tracking import TrackingTable
@@ -332,8 +332,7 @@ class Components:
         statistics = Statistics(*common, self.traffic)
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
-        handlers: dict[str, Handler] = {}
-        for commands in (
+        self.command_modules: tuple[Commands, ...] = (
             self.backup,
             saves,
             SyncCommands(*common, self.exports),
@@ -381,8 +380,8 @@ class Components:
             self.sentinel,
             RouteCommands(*common, locator),
             SignedCommands(*common, self.byzantine_replicas),
-        ):
-            handlers.update(commands.handlers)
+        )
+        handlers = {name: each for module in self.command_modules for name, each in module.handlers.items()}
         self.catalogue_lease.guard(handlers)
         self.local_commands = LocalCommands(self.clients, handlers)
 

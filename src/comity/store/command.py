@@ -42,6 +42,7 @@ ALL_SHARDS_TIP = "request_policy:all_shards"
 MULTI_SHARD_TIP = "request_policy:multi_shard"
 SUM_REPLIES_TIP = "response_policy:agg_sum"
 ALL_SUCCEEDED_TIP = "response_policy:all_succeeded"
+NONDETERMINISTIC_TIP = "nondeterministic_output"
 RANGE_SCAN_TIP = "request_policy:special"
 """The routing tip of a range scan, which has no standard request policy."""
 
@@ -234,30 +235,3 @@ def mpop_events(change: KeyChange) -> list[str]:
 def node_only(ctx: CommandContext, args: list[bytes]) -> bytes:
     """Reject a command that reached the state machine although only the client's node can handle it."""
     raise CommandError(b"ERR '%b' concerns a connection and cannot be in the log" % args[0].lower())
-
-
-_GROUP_BY_CONTAINER = {
-    "CLIENT": "connection",
-    "SCRIPT": "scripting",
-    "FUNCTION": "scripting",
-    "PUBSUB": "pubsub",
-}
-"""The command group of each container's subcommands. `subcommand` chooses it for other containers."""
-
-
-def subcommand(usage: str, arity: int, flags: str, since: str, summary: str, tips: str = "") -> Command:
-    """Build the table entry of a subcommand, whose `usage` is the container, the name and the syntax."""
-    container, _, rest = usage.partition(" ")
-    group = _GROUP_BY_CONTAINER.get(
-        container, "comity" if container in ("KEYSPACE", "COMITY.TOKEN") else "server"
-    )
-    return command(
-        f"{container}|{rest}",
-        arity,
-        f"connection {flags}",
-        node_only,
-        group,
-        since,
-        summary,
-        tips=tips,
-    )

@@ -12,7 +12,6 @@ from types import MappingProxyType
 from comity.formats.versions import SUPPORTED, WITH_PARSED_STREAM_KEYS
 from comity.store.command import Command
 from comity.store.commands import (
-    access,
     catalogue,
     databases,
     dumps,
@@ -22,7 +21,7 @@ from comity.store.commands import (
     keys,
     lcs,
     migration,
-    node_specs,
+    node_commands,
     objects,
     patches,
     ranges,
@@ -67,8 +66,7 @@ TABLE: Mapping[bytes, Command] = MappingProxyType(
             *lcs.COMMANDS,
             *sorting.COMMANDS,
             *transactions.COMMANDS,
-            *node_specs.COMMANDS,
-            *access.COMMANDS,
+            *node_commands.COMMANDS,
         )
     }
 )

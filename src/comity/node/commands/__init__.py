@@ -1,9 +1,9 @@
 """Commands that a node answers itself, without passing them to a keyspace's state machine.
 
-Each module has a class with its dependencies and a `handlers` table. The table maps a command name to a
-method that returns the reply, or None if the reply comes later. The tables are merged into one
-`LocalCommands` executor (`node/dispatch/local.py`).
+Each module has a class with its dependencies, which declares its commands with `Commands.declare`. A handler
+returns the reply, or None if the reply comes later. `LocalCommands` (`node/dispatch/local.py`) calls it.
+After changing a declaration, run `python -m tools.node_commands` to update the command table.
 
-To add a command, add an entry with the flag `connection` to the command table in `store/`, and a handler
-here. A command that accesses keys belongs in `store/` alone.
+A command that accesses keys belongs in `store/`. If the node takes part in it, as in MEMORY, its module here
+sets `handlers` directly.
 """

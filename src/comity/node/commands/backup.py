@@ -14,7 +14,7 @@ from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest,
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.commands.backup_session import REPLY_LATER, BackupSession, DeferReply
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.peers import Peers
@@ -50,7 +50,10 @@ class BackupCommands(Commands):
     peers: Peers
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"comity.backup": self._backup}
+        self.declare(
+            NodeCommand("COMITY.BACKUP [request]", -1, ADMIN_FLAGS, self._backup, "comity", "7.0.0",
+                "Return the backup status as JSON; `comity backup` uses the form with an argument"),
+        )  # fmt: skip
         self.barrier = WriteBarrier(self.context, self.router)
         self.timer = self.context.timers.register(TimerId.BACKUP, self.on_timer)
         self._backup_run_id = ""

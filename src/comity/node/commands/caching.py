@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection, Tracking
 from comity.node.clients.ids import is_issued_by
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, subcommand
 from comity.node.dispatch.tracking import TrackingTable
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
@@ -39,12 +39,17 @@ class CachingCommands(Commands):
     tracking: TrackingTable
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "client|tracking": self._client_tracking,
-            "client|caching": _caching,
-            "client|getredir": _getredir,
-            "client|trackinginfo": _trackinginfo,
-        }
+        self.declare(
+            subcommand("CLIENT TRACKING ON|OFF [REDIRECT client-id] [PREFIX prefix]... "
+                "[BCAST] [OPTIN] [OPTOUT] [NOLOOP]", -3, CLIENT_FLAGS, self._client_tracking, "6.0.0",
+                "Turn invalidation messages for client-side caching on or off"),
+            subcommand("CLIENT TRACKINGINFO", 2, CLIENT_FLAGS, _trackinginfo, "6.2.0",
+                "Return the client-side caching settings of this connection"),
+            subcommand("CLIENT CACHING YES|NO", 3, CLIENT_FLAGS, _caching, "6.0.0",
+                "Choose whether to track the keys that the next command reads"),
+            subcommand("CLIENT GETREDIR", 2, CLIENT_FLAGS, _getredir, "6.0.0",
+                "Return the ID of the client that receives the invalidations"),
+        )  # fmt: skip
 
     def _client_tracking(self, connection: Connection, args: list[bytes]) -> bytes:
         switch = args[2].upper()

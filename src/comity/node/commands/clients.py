@@ -11,14 +11,26 @@ from comity.node.commands.client_filters import ClientFields, ClientFilter, pars
 from comity.node.commands.client_queries import ClientQueries, Result
 from comity.node.commands.wait import WaitCommands
 from comity.node.dispatch.blocking import BlockedClients
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import (
+    ADMIN_FLAGS,
+    CLIENT_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    subcommand,
+)
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
+from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 MAX_PAUSE_MS = 1 << 53
+_FILTER_SYNTAX = (
+    "ID client-id...|TYPE type|USER username|ADDR addr|LADDR addr|IP ip|NAME name|LIB-NAME name|"
+    "LIB-VER version|DB db|FLAGS flags|CAPA capa|NODE node|MAXAGE maxage|IDLE idle|SKIPME yes/no"
+)
 
 
 @dataclass(eq=False)
@@ -32,16 +44,26 @@ class ClientCommands(Commands):
     def __post_init__(self) -> None:
         self.queries = ClientQueries(self.context, self.clients, self._execute_for_peer)
         """The exchange that runs CLIENT LIST, KILL and UNBLOCK on the other nodes."""
-        self.handlers: dict[str, Handler] = {
-            "client|list": self._list,
-            "client|info": self._info,
-            "client|kill": self._kill_or_unblock,
-            "client|unblock": self._kill_or_unblock,
-            "client|pause": self._pause,
-            "client|unpause": self._unpause,
-            "client|no-evict": _accept_and_ignore,
-            "client|no-touch": _accept_and_ignore,
-        }
+        self.declare(
+            NodeCommand("CLIENT", -2, "", None, "connection", "2.4.0", "Manage client connections",
+                complexity=PER_SUBCOMMAND),
+            subcommand("CLIENT INFO", 2, CLIENT_FLAGS, self._info, "6.2.0", "Describe this connection",
+                tips=NONDETERMINISTIC_TIP),
+            subcommand(f"CLIENT LIST [{_FILTER_SYNTAX}]...", -2, ADMIN_FLAGS, self._list, "2.4.0",
+                "List the connections to all nodes", tips=NONDETERMINISTIC_TIP),
+            subcommand("CLIENT NO-EVICT ON|OFF", 3, ADMIN_FLAGS, _accept_and_ignore, "7.0.0",
+                "No effect: comity does not evict clients"),
+            subcommand("CLIENT PAUSE timeout [WRITE|ALL]", -3, ADMIN_FLAGS, self._pause, "3.0.0",
+                "Suspend commands on keys at this node for a number of milliseconds"),
+            subcommand("CLIENT UNPAUSE", 2, ADMIN_FLAGS, self._unpause, "6.2.0", "Resume paused clients"),
+            subcommand("CLIENT NO-TOUCH ON|OFF", 3, CLIENT_FLAGS, _accept_and_ignore, "7.2.0",
+                "No effect: reads always count for eviction"),
+            subcommand("CLIENT KILL {ip:port|{{" + _FILTER_SYNTAX + "}...}}", -3, ADMIN_FLAGS,
+                self._kill_or_unblock, "2.4.0", "Close connections on any node"),
+            subcommand("CLIENT UNBLOCK client-id [TIMEOUT|ERROR]", -3, ADMIN_FLAGS, self._kill_or_unblock,
+                "5.0.0", "Unblock a client that is waiting in a blocking command"),
+            subcommand("CLIENT HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
+        )  # fmt: skip
 
     # -- listing
 

@@ -10,7 +10,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.connection import Connection
 from comity.node.control.clock import ClusterClock
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.store.payloads.batches import encode_rewind
@@ -32,7 +32,11 @@ class ClockCommands(Commands):
     clock: ClusterClock
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"comity.resetclock": self._reset}
+        self.declare(
+            NodeCommand("COMITY.RESETCLOCK [seconds]", -1, ADMIN_FLAGS, self._reset, "comity", "7.0.0",
+                "Propose to reset the time of this node's led logs that are ahead; return their count",
+                complexity="O(N) in the number of keys that expire within the given seconds"),
+        )  # fmt: skip
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
         context = self.context

@@ -6,15 +6,16 @@ these as a standalone Redis server does.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.control.cluster_slots import SlotMap, hex_id
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import PER_SUBCOMMAND, Commands, Handler, NodeCommand, subcommand
 from comity.placement import SLOTS, slot_of
+from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import integer
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError
@@ -34,30 +35,45 @@ class ClusterCommands(Commands):
     slots: SlotMap
 
     def __post_init__(self) -> None:
-        found: dict[str, Callable[[Connection, list[bytes]], bytes]] = {
-            "cluster|slots": self._slots,
-            "cluster|shards": self._shards,
-            "cluster|nodes": self._nodes,
-            "cluster|info": self._info,
-            "cluster|myid": self._myid,
-            "cluster|myshardid": self._myshardid,
-            "cluster|keyslot": _keyslot,
-            "cluster|countkeysinslot": self._count_keys,
-            "cluster|getkeysinslot": self._list_keys,
-            "readonly": partial(_set_replica_reads, True),
-            "readwrite": partial(_set_replica_reads, False),
-            "asking": _asking,
-        }
-        self.handlers: dict[str, Handler] = {
-            name: self._cluster_port_only(answer) for name, answer in found.items()
-        }
+        self.declare(
+            NodeCommand("CLUSTER", -2, "", None, "server", "3.0.0",
+                "Inspect the Redis Cluster topology; available only on the cluster port",
+                complexity=PER_SUBCOMMAND),
+            subcommand("CLUSTER SLOTS", 2, "loading stale", self._slots, "3.0.0",
+                "List the slot ranges and their nodes", tips=NONDETERMINISTIC_TIP),
+            subcommand("CLUSTER SHARDS", 2, "loading stale", self._shards, "7.0.0",
+                "List the owners of slots, and their replicas", tips=NONDETERMINISTIC_TIP),
+            subcommand("CLUSTER NODES", 2, "loading stale", self._nodes, "3.0.0",
+                "List the nodes, one per line", tips=NONDETERMINISTIC_TIP),
+            subcommand("CLUSTER INFO", 2, "loading stale", self._info, "3.0.0", "Describe the cluster",
+                tips=NONDETERMINISTIC_TIP),
+            subcommand("CLUSTER MYID", 2, "loading stale", self._myid, "3.0.0",
+                "Return the Redis Cluster ID of this node"),
+            subcommand("CLUSTER MYSHARDID", 2, "loading stale", self._myshardid, "7.2.0",
+                "Return the Redis Cluster shard ID of this node", tips=NONDETERMINISTIC_TIP),
+            subcommand("CLUSTER KEYSLOT string", 3, "loading stale", _keyslot, "3.0.0",
+                "Return the hash slot of a key"),
+            subcommand("CLUSTER COUNTKEYSINSLOT slot", 3, "stale", self._count_keys, "3.0.0",
+                "Count a slot's keys in this node's log-replicated shards"),
+            subcommand("CLUSTER GETKEYSINSLOT slot count", 4, "stale", self._list_keys, "3.0.0",
+                "List a slot's keys in this node's log-replicated shards", tips=NONDETERMINISTIC_TIP),
+            subcommand("CLUSTER HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
+            NodeCommand("READONLY", 1, "loading stale fast", partial(_set_replica_reads, True), "connection",
+                "3.0.0", "On the cluster port, allow reads from this node's replicas"),
+            NodeCommand("READWRITE", 1, "loading stale fast", partial(_set_replica_reads, False),
+                "connection", "3.0.0",
+                "On the cluster port, allow reads only from the slots that this node owns"),
+            NodeCommand("ASKING", 1, "fast", _asking, "connection", "3.0.0",
+                "No effect: the cluster port never sends ASK redirections"),
+        )  # fmt: skip
+        self.handlers = {name: self._cluster_port_only(each) for name, each in self.handlers.items()}
 
-    def _cluster_port_only(self, answer: Callable[[Connection, list[bytes]], bytes]) -> Handler:
+    def _cluster_port_only(self, answer: Handler) -> Handler:
         """Wrap a handler so that it rejects clients that are not on the Redis Cluster port, and refreshes the
         slot map for the others.
         """
 
-        def reply(connection: Connection, args: list[bytes]) -> bytes:
+        def reply(connection: Connection, args: list[bytes]) -> bytes | None:
             if not connection.on_cluster_port:
                 return CLUSTER_SUPPORT_DISABLED
             self.slots.refresh()

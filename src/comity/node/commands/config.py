@@ -24,7 +24,15 @@ from comity.keyspaces.config_history import (
 )
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
+from comity.node.dispatch.local import (
+    ADMIN_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    printable,
+    subcommand,
+)
 from comity.node.runtime.dynamic_config import (
     IGNORED_SETTINGS,
     MAX_VALUE_LENGTH,
@@ -64,16 +72,27 @@ class ConfigCommands(Commands):
     export_dir: str
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "config|get": self._get,
-            "config|set": self._set,
-            "config|seton": self._set_on,
-            "config|reset": self._reset,
-            "config|undo": self._undo,
-            "config|describe": ignoring_arguments(self._describe),
-            "config|history": ignoring_arguments(self._history),
-            "config|rewrite": ignoring_arguments(lambda: resp.OK),
-        }
+        self.declare(
+            NodeCommand("CONFIG", -2, "", None, "server", "2.0.0", "Read and change settings",
+                complexity=PER_SUBCOMMAND),
+            subcommand("CONFIG GET parameter...", -3, ADMIN_FLAGS, self._get, "2.0.0",
+                "Return the settings that match the patterns"),
+            subcommand("CONFIG SET {parameter value}...", -4, ADMIN_FLAGS, self._set, "2.0.0",
+                "Change settings on all nodes, and persist them"),
+            subcommand("CONFIG SETON node {parameter value}...", -5, ADMIN_FLAGS, self._set_on, "7.0.0",
+                "Override settings on one node"),
+            subcommand("CONFIG RESET node parameter...", -4, ADMIN_FLAGS, self._reset, "7.0.0",
+                "Remove a node's overrides; with node 0, restore the defaults"),
+            subcommand("CONFIG DESCRIBE", 2, ADMIN_FLAGS, ignoring_arguments(self._describe), "7.0.0",
+                "Return the runtime settings with their defaults and overrides, as JSON"),
+            subcommand("CONFIG HISTORY", 2, ADMIN_FLAGS, ignoring_arguments(self._history), "7.0.0",
+                "Return the recent configuration changes, as JSON"),
+            subcommand("CONFIG UNDO change", 3, ADMIN_FLAGS, self._undo, "7.0.0",
+                "Revert a change listed by CONFIG HISTORY"),
+            subcommand("CONFIG REWRITE", 2, ADMIN_FLAGS, ignoring_arguments(lambda: resp.OK), "2.8.0",
+                "No effect: CONFIG SET already persists settings"),
+            subcommand("CONFIG HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
+        )  # fmt: skip
 
         self.context.settings.watch(self._configure)
 

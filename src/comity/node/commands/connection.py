@@ -10,7 +10,8 @@ from comity.node.clients.probe_traffic import is_probe_greeting, may_be_probe
 from comity.node.commands.authentication import Authenticator
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import Databases
-from comity.node.dispatch.local import Commands, Handler, printable
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand, printable, subcommand
+from comity.store.command import ALL_SHARDS_TIP, ALL_SUCCEEDED_TIP, NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import (
     syntax_error,
 )
@@ -40,22 +41,38 @@ class ConnectionCommands(Commands):
     databases: Databases
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "ping": self._ping,
-            "echo": self._echo,
-            "time": self._time,
-            "select": self.databases.select,
-            "quit": self._quit,
-            "reset": self._reset,
-            "hello": self._hello,
-            "client|once": self._once,
-            "client|reply": self._reply,
-            "comity.scope": _scope,
-            "client|id": _id,
-            "client|setname": _setname,
-            "client|getname": _getname,
-            "client|setinfo": _setinfo,
-        }
+        self.declare(
+            NodeCommand("PING [message]", -1, "fast in_subscribe no_acl_lease", self._ping, "connection",
+                "1.0.0", "Return PONG, or the message",
+                tips=f"{ALL_SHARDS_TIP} {ALL_SUCCEEDED_TIP}"),
+            NodeCommand("ECHO message", 2, "loading stale fast no_acl_lease", self._echo, "connection",
+                "1.0.0", "Return the message"),
+            NodeCommand("TIME", 1, "loading stale fast", self._time, "server", "2.6.0",
+                "Return this node's time, in seconds and microseconds", tips=NONDETERMINISTIC_TIP),
+            NodeCommand("HELLO [protover [AUTH username password] [SETNAME clientname]]", -1,
+                f"{CLIENT_FLAGS} fast no_auth allow_busy secret", self._hello, "connection", "6.0.0",
+                "Choose the protocol version"),
+            NodeCommand("SELECT index", 2, "loading stale fast", self.databases.select, "connection", "1.0.0",
+                "Select a database"),
+            NodeCommand("QUIT", -1, f"{CLIENT_FLAGS} fast no_auth allow_busy in_subscribe skips_multi",
+                self._quit, "connection", "1.0.0", "Close the connection"),
+            NodeCommand("RESET", 1, f"{CLIENT_FLAGS} fast no_auth allow_busy in_subscribe skips_multi",
+                self._reset, "connection", "6.2.0", "Reset the connection to its initial state"),
+            subcommand("CLIENT ID", 2, CLIENT_FLAGS, _id, "5.0.0", "Return the ID of this connection"),
+            subcommand("CLIENT GETNAME", 2, CLIENT_FLAGS, _getname, "2.6.9",
+                "Return the name of this connection"),
+            subcommand("CLIENT SETNAME connection-name", 3, CLIENT_FLAGS, _setname, "2.6.9",
+                "Name this connection"),
+            subcommand("CLIENT SETINFO attribute value", 4, CLIENT_FLAGS, _setinfo, "7.2.0",
+                "Set the LIB-NAME or LIB-VER of this connection"),
+            subcommand("CLIENT REPLY ON|OFF|SKIP", 3, f"{CLIENT_FLAGS} no_multi", self._reply, "3.2.0",
+                "Turn replies to this connection on or off"),
+            subcommand("CLIENT ONCE client-id sequence command [argument]...", -5, CLIENT_FLAGS, self._once,
+                "7.0.0", "Execute a command exactly once, even if it is retried within a day"),
+            NodeCommand("COMITY.SCOPE [NODE|CLUSTER]", -1, f"{CLIENT_FLAGS} fast", _scope, "comity", "7.0.0",
+                "Get or set whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover "
+                "this node or all"),
+        )  # fmt: skip
 
     def _ping(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2:

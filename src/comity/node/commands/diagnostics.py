@@ -6,7 +6,14 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.dispatch.local import (
+    ADMIN_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    subcommand,
+)
 from comity.node.runtime.latency import MAX_SAMPLES
 from comity.node.runtime.metrics import Histogram
 from comity.store.compat.arguments import integer
@@ -21,17 +28,33 @@ class DiagnosticCommands(Commands):
 
     def __post_init__(self) -> None:
         self.monitor = self.clients.monitor
-        self.handlers: dict[str, Handler] = {
-            "monitor": self._monitor,
-            "slowlog|get": self._slowlog_get,
-            "slowlog|len": ignoring_arguments(lambda: resp.integer(len(self.monitor.slow_log))),
-            "slowlog|reset": self._slowlog_reset,
-            "latency|latest": self._latest,
-            "latency|history": self._history,
-            "latency|histogram": self._histogram,
-            "latency|reset": self._reset,
-            "latency|doctor": self._doctor,
-        }
+        self.declare(
+            NodeCommand("SLOWLOG", -2, "", None, "server", "2.2.12", "Inspect the slow log",
+                complexity=PER_SUBCOMMAND),
+            subcommand("SLOWLOG GET [count]", -2, "admin loading stale", self._slowlog_get, "2.2.12",
+                "Return this node's recent slow commands, timed from arrival to reply"),
+            subcommand("SLOWLOG LEN", 2, "admin loading stale",
+                ignoring_arguments(lambda: resp.integer(len(self.monitor.slow_log))), "2.2.12",
+                "Count the entries in the slow log"),
+            subcommand("SLOWLOG RESET", 2, "admin loading stale", self._slowlog_reset, "2.2.12",
+                "Clear the slow log"),
+            subcommand("SLOWLOG HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
+            NodeCommand("LATENCY", -2, "", None, "server", "2.8.13", "Inspect latency statistics",
+                complexity=PER_SUBCOMMAND),
+            subcommand("LATENCY LATEST", 2, ADMIN_FLAGS, self._latest, "2.8.13",
+                "Return the latest and worst spike of each event above `latency-monitor-threshold`"),
+            subcommand("LATENCY HISTORY event", 3, ADMIN_FLAGS, self._history, "2.8.13",
+                "Return the latency spikes of one event"),
+            subcommand("LATENCY HISTOGRAM [command...]", -2, ADMIN_FLAGS, self._histogram, "7.0.0",
+                "Return the latency distribution of commands"),
+            subcommand("LATENCY DOCTOR", 2, ADMIN_FLAGS, self._doctor, "2.8.13",
+                "Return a readable latency report"),
+            subcommand("LATENCY RESET [event...]", -2, ADMIN_FLAGS, self._reset, "2.8.13",
+                "Clear the recorded latency spikes"),
+            subcommand("LATENCY HELP", 2, "loading stale", None, "2.8.13", "List the subcommands"),
+            NodeCommand("MONITOR", 1, ADMIN_FLAGS, self._monitor, "server", "1.0.0",
+                "Stream the commands that this node receives"),
+        )  # fmt: skip
 
     def _monitor(self, connection: Connection, args: list[bytes]) -> bytes:
         connection.close_callbacks.add(self.monitor.remove)

@@ -10,7 +10,14 @@ from comity.formats.versions import WITH_COLLECTIONS
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_libraries
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
+from comity.node.dispatch.local import (
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    printable,
+    subcommand,
+)
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.store.compat import replies
@@ -38,16 +45,28 @@ class FunctionCommands(Commands):
     scripts: ScriptRunner
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "function|load": self._load,
-            "function|delete": self._delete,
-            "function|flush": self._flush,
-            "function|list": self._list,
-            "function|dump": self._dump,
-            "function|restore": self._restore,
-            "function|stats": self._stats,
-            "function|kill": ignoring_arguments(lambda: self.scripts.long_scripts.kill(is_function=True)),
-        }
+        self.declare(
+            NodeCommand("FUNCTION", -2, "", None, "scripting", "7.0.0", "Manage function libraries",
+                complexity=PER_SUBCOMMAND, min_format=WITH_COLLECTIONS),
+            subcommand("FUNCTION LOAD [REPLACE] function-code", -3, "noscript dangerous", self._load, "7.0.0",
+                "Load a library on all nodes"),
+            subcommand("FUNCTION DELETE library-name", 3, "noscript dangerous", self._delete, "7.0.0",
+                "Delete a library"),
+            subcommand("FUNCTION FLUSH [ASYNC|SYNC]", -2, "noscript dangerous", self._flush, "7.0.0",
+                "Delete all libraries"),
+            subcommand("FUNCTION LIST [LIBRARYNAME library-name-pattern] [WITHCODE]", -2, "noscript",
+                self._list, "7.0.0", "List the libraries and their functions"),
+            subcommand("FUNCTION DUMP", 2, "noscript", self._dump, "7.0.0",
+                "Return all libraries, serialized in Redis's format"),
+            subcommand("FUNCTION RESTORE serialized-value [FLUSH|APPEND|REPLACE]", -3, "noscript dangerous",
+                self._restore, "7.0.0", "Restore libraries from a FUNCTION DUMP of comity or Redis"),
+            subcommand("FUNCTION STATS", 2, "noscript allow_busy", self._stats, "7.0.0",
+                "Count the libraries and functions"),
+            subcommand("FUNCTION KILL", 2, "noscript allow_busy",
+                ignoring_arguments(lambda: self.scripts.long_scripts.kill(is_function=True)), "7.0.0",
+                "Abort the running functions and discard their writes"),
+            subcommand("FUNCTION HELP", 2, "loading stale", None, "7.0.0", "List the subcommands"),
+        )  # fmt: skip
 
     # -- loading and deleting
 

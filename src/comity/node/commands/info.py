@@ -16,7 +16,7 @@ from comity.node.commands.saves import SaveCommands
 from comity.node.commands.statistics import Statistics
 from comity.node.commands.wait import WaitCommands
 from comity.node.dispatch.blocking import BlockedClients
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import Commands, NodeCommand
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS, HostConfig
@@ -57,7 +57,11 @@ class InfoCommand(Commands):
     saves: SaveCommands
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"info": self._info}
+        self.declare(
+            NodeCommand("INFO [section]...", -1, "loading stale dangerous", self._info, "server", "1.0.0",
+                "Return information and statistics about this node",
+                tips="nondeterministic_output request_policy:all_shards response_policy:special"),
+        )  # fmt: skip
         self.sections: dict[str, Callable[[], Fields]] = {
             "server": self._server,
             "clients": self._clients,

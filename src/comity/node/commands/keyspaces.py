@@ -41,7 +41,15 @@ from comity.node.commands.keyspace_info import KeyspaceInfo
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.split_points import choose_split_points
-from comity.node.dispatch.local import Commands, Handler, printable
+from comity.node.dispatch.local import (
+    ADMIN_FLAGS,
+    CLIENT_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    printable,
+    subcommand,
+)
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.errors import HELD
@@ -72,6 +80,10 @@ HELP = (
     "HELP",
     "    Print this help.",
 )
+_SYNTAX = (
+    "name [REPLICATION protocol] [CONSISTENCY level] [REPLICAS count] [PARTITION hash|range] [SHARDS count] "
+    "[NODES node,...|any] [OPTION name value]..."
+)
 
 
 @dataclass(eq=False)
@@ -87,7 +99,6 @@ class KeyspaceCommands(Commands):
     """The keyspaces that are defined in the node's startup configuration."""
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"keyspace": self._keyspace}
         info = KeyspaceInfo(
             self.context,
             self.router,
@@ -97,20 +108,28 @@ class KeyspaceCommands(Commands):
             self.static_keyspaces,
             self.updates,
         )
-        self._subcommands: dict[bytes, Handler] = {
-            b"CREATE": self._create,
-            b"LIST": info.list_keyspaces,
-            b"INFO": info.describe,
-            b"EXPLAIN": info.explain,
-            b"ALTER": self._alter,
-            b"LEAD": self._lead,
-            b"DROP": self._drop,
-            b"HELP": self._help,
-        }
+        self.declare(
+            NodeCommand("KEYSPACE", -2, f"{CLIENT_FLAGS} admin", self._keyspace, "comity", "7.0.0",
+                "Manage keyspaces", complexity=PER_SUBCOMMAND),
+            subcommand(f"KEYSPACE CREATE {_SYNTAX}", -3, f"{CLIENT_FLAGS} admin", self._create, "7.0.0",
+                "Create a keyspace: a key prefix with its own replication. Existing keys migrate into it"),
+            subcommand("KEYSPACE LIST", 2, CLIENT_FLAGS, info.list_keyspaces, "7.0.0", "List the keyspaces"),
+            subcommand("KEYSPACE INFO name", 3, CLIENT_FLAGS, info.describe, "7.0.0",
+                "Describe a keyspace, as JSON"),
+            subcommand("KEYSPACE EXPLAIN name [TEXT|JSON]", -3, CLIENT_FLAGS, info.explain, "7.0.0",
+                "Explain the guarantees of a keyspace, as text or JSON"),
+            subcommand(f"KEYSPACE ALTER {_SYNTAX}", -3, f"{CLIENT_FLAGS} admin", self._alter, "7.0.0",
+                "Change the replication mode, consistency level, replicas or shards of a keyspace online"),
+            subcommand("KEYSPACE LEAD name node", 4, f"{CLIENT_FLAGS} admin", self._lead, "7.0.0",
+                "Make a node the leader of the keyspace's shards that it replicates"),
+            subcommand("KEYSPACE DROP name DELETE|KEEP", -3, ADMIN_FLAGS, self._drop, "7.0.0",
+                "Drop a keyspace. DELETE removes its keys; KEEP moves them to the default keyspace"),
+            subcommand("KEYSPACE HELP", 2, CLIENT_FLAGS, self._help, "7.0.0", "List the subcommands"),
+        )  # fmt: skip
 
     def _keyspace(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Dispatch a KEYSPACE subcommand; `HELP` lists them."""
-        handler = self._subcommands.get(args[1].upper())
+        handler = self.handlers.get("keyspace|" + printable(args[1].lower()))
         if handler is None:
             return resp.error(f"ERR unknown subcommand '{printable(args[1])}'. Try KEYSPACE HELP.")
         changes = args[1].upper() in (b"CREATE", b"ALTER", b"LEAD", b"DROP")

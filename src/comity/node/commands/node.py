@@ -16,13 +16,14 @@ from comity.formats import resp
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand, subcommand
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
 from comity.node.status.redaction import hide_data
 from comity.observe.tables import format_table
+from comity.store.command import SLOW_ON_MANY_KEYS
 
 TIMESTAMP_DIGIT_LIMIT = 20
 """An event timestamp in a command must have fewer digits than this."""
@@ -37,14 +38,36 @@ class NodeCommands(Commands):
     cluster_status: ClusterStatus
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "command": self._command,
-            "comity.digest": self._digest,
-            "comity.status": self._status,
-            "comity.cluster": self._cluster,
-            "comity.events": self._events,
-            "comity.verdict": self._verdict,
-        }
+        self.declare(
+            NodeCommand("COMMAND", -1, "loading stale", self._command, "server", "2.8.13",
+                "Describe all commands", tips="nondeterministic_output_order",
+                complexity="O(N) in the number of commands"),
+            subcommand("COMMAND COUNT", 2, "loading stale", None, "2.8.13", "Count the commands"),
+            subcommand("COMMAND DOCS [command-name]...", -2, "loading stale", None, "7.0.0",
+                "Return the documentation of commands", tips="nondeterministic_output_order"),
+            subcommand("COMMAND GETKEYS command [argument]...", -4, "loading stale", None, "2.8.13",
+                "Return the keys that a command accesses"),
+            subcommand("COMMAND GETKEYSANDFLAGS command [argument]...", -4, "loading stale", None, "7.0.0",
+                "Return the keys that a command accesses, with their access flags"),
+            subcommand("COMMAND INFO [command-name]...", -2, "loading stale", None, "2.8.13",
+                "Return the arity, flags and key positions of commands",
+                tips="nondeterministic_output_order"),
+            subcommand("COMMAND LIST [FILTERBY {MODULE module-name|ACLCAT category|PATTERN pattern}]", -2,
+                "loading stale", None, "7.0.0", "List the names of commands",
+                tips="nondeterministic_output_order"),
+            subcommand("COMMAND HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
+            NodeCommand("COMITY.DIGEST [keyspace]", -1, f"{CLIENT_FLAGS} dangerous", self._digest, "comity",
+                "7.0.0", "Return the applied index and a digest of all data of this replica",
+                slow_on=SLOW_ON_MANY_KEYS, complexity="O(N) in the size of all data"),
+            NodeCommand("COMITY.STATUS [TEXT|JSON]", -1, f"{CLIENT_FLAGS} dangerous", self._status, "comity",
+                "7.0.0", "Return the status of this node and its keyspaces, as JSON or text"),
+            NodeCommand("COMITY.CLUSTER [since]", -1, f"{CLIENT_FLAGS} dangerous", self._cluster, "comity",
+                "7.0.0", "Return the last known status of all nodes, as JSON, and request fresh reports"),
+            NodeCommand("COMITY.EVENTS [since]", -1, f"{CLIENT_FLAGS} dangerous", self._events, "comity",
+                "7.0.0", "Return this node's recent events as JSON, optionally only those after a timestamp"),
+            NodeCommand("COMITY.VERDICT json", 2, f"{CLIENT_FLAGS} admin", self._verdict, "comity", "7.0.0",
+                "Record a result of the consistency probe, `comity probe`"),
+        )  # fmt: skip
 
     def _command(self, connection: Connection, args: list[bytes]) -> bytes:
         from comity.store.introspection import command_info as introspection

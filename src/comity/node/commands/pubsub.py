@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
 from comity.formats import resp
+from comity.formats.versions import WITH_COLLECTIONS
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.commands.remote_subscribers import (
     CHANNEL,
@@ -21,7 +22,14 @@ from comity.node.commands.remote_subscribers import (
     matches,
 )
 from comity.node.commands.subscription_feed import SubscriptionFeed
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import (
+    CLIENT_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    Handler,
+    NodeCommand,
+    subcommand,
+)
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
@@ -63,18 +71,51 @@ class PubSub(Commands):
         """Sends this node's subscriber counts to its peers."""
         self.remote = RemoteSubscribers(self.context, self.peers)
         """This node's copy of its peers' subscriber counts."""
-        self.handlers: dict[str, Handler] = {
-            "publish": self._publish,
-            "spublish": self._publish,
-            "pubsub|channels": self._channels,
-            "pubsub|shardchannels": self._channels,
-            "pubsub|numsub": self._numsub,
-            "pubsub|shardnumsub": self._numsub,
-            "pubsub|numpat": lambda connection, _: resp.integer(len(self._names(connection, PATTERN))),
-        }
-        for kind, subscribers in self._by_kind.items():
-            self.handlers[f"{kind}subscribe"] = self._subscribe_handler(kind, subscribers)
-            self.handlers[f"{kind}unsubscribe"] = self._unsubscribe_handler(kind, subscribers)
+        self.declare(
+            NodeCommand("SUBSCRIBE channel...", -2, f"{CLIENT_FLAGS} pubsub in_subscribe",
+                self._subscribe_handler(CHANNEL), "pubsub", "2.0.0", "Subscribe to channels",
+                complexity="O(N) in the channels", min_format=WITH_COLLECTIONS),
+            NodeCommand("UNSUBSCRIBE [channel...]", -1, f"{CLIENT_FLAGS} pubsub in_subscribe",
+                self._unsubscribe_handler(CHANNEL), "pubsub", "2.0.0",
+                "Unsubscribe from the given channels, or from all", complexity="O(N) in the channels",
+                min_format=WITH_COLLECTIONS),
+            NodeCommand("PSUBSCRIBE pattern...", -2, f"{CLIENT_FLAGS} pubsub in_subscribe",
+                self._subscribe_handler(PATTERN), "pubsub", "2.0.0",
+                "Subscribe to the channels that match patterns", complexity="O(N) in the patterns",
+                min_format=WITH_COLLECTIONS),
+            NodeCommand("PUNSUBSCRIBE [pattern...]", -1, f"{CLIENT_FLAGS} pubsub in_subscribe",
+                self._unsubscribe_handler(PATTERN), "pubsub", "2.0.0",
+                "Unsubscribe from the given patterns, or from all", complexity="O(N) in the patterns",
+                min_format=WITH_COLLECTIONS),
+            NodeCommand("SSUBSCRIBE channel...", -2, f"{CLIENT_FLAGS} pubsub in_subscribe shard_channels",
+                self._subscribe_handler(SHARD_CHANNEL), "pubsub", "7.0.0", "Subscribe to shard channels",
+                complexity="O(N) in the channels", min_format=WITH_COLLECTIONS),
+            NodeCommand("SUNSUBSCRIBE [channel...]", -1, f"{CLIENT_FLAGS} pubsub in_subscribe shard_channels",
+                self._unsubscribe_handler(SHARD_CHANNEL), "pubsub", "7.0.0",
+                "Unsubscribe from the given shard channels, or from all", complexity="O(N) in the channels",
+                min_format=WITH_COLLECTIONS),
+            NodeCommand("PUBLISH channel message", 3, "pubsub loading stale fast publishes", self._publish,
+                "pubsub", "2.0.0", "Publish a message on all nodes, and return the number of receivers",
+                complexity="O(N+M), N subscribers and M patterns", min_format=WITH_COLLECTIONS),
+            NodeCommand("SPUBLISH channel message", 3, "pubsub loading stale fast publishes shard_channels",
+                self._publish, "pubsub", "7.0.0",
+                "Publish a message to a shard channel, and return the number of receivers",
+                complexity="O(N) in the subscribers", min_format=WITH_COLLECTIONS),
+            NodeCommand("PUBSUB", -2, "", None, "pubsub", "2.8.0", "Inspect Pub/Sub subscriptions",
+                complexity=PER_SUBCOMMAND, min_format=WITH_COLLECTIONS),
+            subcommand("PUBSUB CHANNELS [pattern]", -2, "pubsub loading stale", self._channels, "2.8.0",
+                "List the channels that have subscribers"),
+            subcommand("PUBSUB NUMSUB [channel...]", -2, "pubsub loading stale", self._numsub, "2.8.0",
+                "Count the subscribers of channels"),
+            subcommand("PUBSUB NUMPAT", 2, "pubsub loading stale",
+                lambda connection, _: resp.integer(len(self._names(connection, PATTERN))), "2.8.0",
+                "Count the patterns that have subscribers"),
+            subcommand("PUBSUB SHARDCHANNELS [pattern]", -2, "pubsub loading stale", self._channels, "7.0.0",
+                "List the shard channels that have subscribers"),
+            subcommand("PUBSUB SHARDNUMSUB [channel...]", -2, "pubsub loading stale", self._numsub, "7.0.0",
+                "Count the subscribers of shard channels"),
+            subcommand("PUBSUB HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
+        )  # fmt: skip
         self.context.settings.watch(self._configure)
 
     def submit(self, request: ClientRequest) -> None:
@@ -93,7 +134,9 @@ class PubSub(Commands):
 
     # -- subscriptions
 
-    def _subscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
+    def _subscribe_handler(self, kind: str) -> Handler:
+        subscribers = self._by_kind[kind]
+
         def subscribe(connection: Connection, args: list[bytes]) -> bytes | None:
             if len(connection.subscriptions) + len(args) - 1 > MAX_SUBSCRIPTIONS:
                 return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
@@ -115,7 +158,9 @@ class PubSub(Commands):
 
         return subscribe
 
-    def _unsubscribe_handler(self, kind: str, subscribers: Subscribers) -> Handler:
+    def _unsubscribe_handler(self, kind: str) -> Handler:
+        subscribers = self._by_kind[kind]
+
         def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
             subscribed = [channel for of, channel in connection.subscriptions if of == kind]
             count, confirmations = self._subscription_count(connection, subscribers), []

@@ -10,7 +10,7 @@ from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT
 from comity.node.clients.connection import Connection
 from comity.node.control.topology import NodeLocator
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.placement import UNLABELLED, WHOLE
 from comity.replica import LINEARIZABLE
 
@@ -25,7 +25,11 @@ class RouteCommands(Commands):
     locator: NodeLocator
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"comity.routes": self._routes}
+        self.declare(
+            NodeCommand("COMITY.ROUTES", 1, f"{CLIENT_FLAGS} fast", self._routes, "comity", "7.0.0",
+                "Return the routing table for clients: nodes, leaders and this node's latency",
+                complexity="O(N) in the number of keyspaces"),
+        )  # fmt: skip
 
     def _routes(self, connection: Connection, args: list[bytes]) -> bytes:
         """Return three arrays: the nodes, the keyspaces, and this node's latency totals.

@@ -8,9 +8,10 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.commands.exports import Exports
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.dispatch.local import Commands, NodeCommand, ignoring_arguments
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.export_messages import Outcome, Output, Size
+from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
 
@@ -24,11 +25,15 @@ class SaveCommands(Commands):
     exports: Exports
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "save": self._save,
-            "bgsave": self._bgsave,
-            "lastsave": ignoring_arguments(lambda: resp.integer(self._last_save_s())),
-        }
+        self.declare(
+            NodeCommand("SAVE", 1, "admin noscript no_multi dangerous", self._save, "server", "1.0.0",
+                "Export all data to an RDB file in the node's `export_dir`; no effect without that setting"),
+            NodeCommand("BGSAVE [SCHEDULE|CANCEL]", -1, "admin noscript dangerous", self._bgsave, "server",
+                "1.0.0", "Like SAVE, but reply at once"),
+            NodeCommand("LASTSAVE", 1, "loading stale fast dangerous",
+                ignoring_arguments(lambda: resp.integer(self._last_save_s())), "server", "1.0.0",
+                "Return the time of this node's last successful SAVE or BGSAVE", tips=NONDETERMINISTIC_TIP),
+        )  # fmt: skip
         self._export: int | None = None
         self._waiting: ClientRequest | None = None
         """The SAVE that is answered when the export ends."""

@@ -17,11 +17,18 @@ from comity.node.commands.pubsub import PubSub
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.sentinel_ports import SentinelPortDirectory
 from comity.node.control.topology import HostPort, NodeLocator
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.dispatch.local import (
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    subcommand,
+)
 from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.parsing.addresses import join_address
 from comity.replica import NEVER
+from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.errors import CommandError
 
 USUAL_MASTER_NAME = "mymaster"
@@ -49,18 +56,30 @@ class SentinelCommands(Commands):
 
     def __post_init__(self) -> None:
         self.context.timers.register_computed(TimerId.SENTINEL, self.on_timer, self._deadline_ns)
-        self.handlers: dict[str, Handler] = {
-            "sentinel|get-master-addr-by-name": self._address,
-            "sentinel|master": lambda connection, args: self._master(self._master_name(args[2]), connection),
-            "sentinel|masters": self._masters,
-            "sentinel|replicas": self._replicas,
-            "sentinel|slaves": self._replicas,
-            "sentinel|sentinels": self._sentinels,
-            "sentinel|ckquorum": self._check_quorum,
-            "sentinel|myid": ignoring_arguments(
-                lambda: resp.bulk(self.slots.redis_node_id(self.context.node))
-            ),
-        }
+        self.declare(
+            NodeCommand("SENTINEL", -2, "", None, "server", "2.8.4",
+                "Discover keyspace leaders through the Redis Sentinel protocol, on any node",
+                complexity=PER_SUBCOMMAND),
+            subcommand("SENTINEL GET-MASTER-ADDR-BY-NAME name", 3, "loading stale", self._address, "2.8.4",
+                "Return the host and port of a keyspace's leader"),
+            subcommand("SENTINEL MASTER name", 3, "loading stale",
+                lambda connection, args: self._master(self._master_name(args[2]), connection), "2.8.4",
+                "Describe a keyspace's leader", tips=NONDETERMINISTIC_TIP),
+            subcommand("SENTINEL MASTERS", 2, "loading stale", self._masters, "2.8.4",
+                "Describe the leaders of all keyspaces", tips=NONDETERMINISTIC_TIP),
+            subcommand("SENTINEL REPLICAS name", 3, "loading stale", self._replicas, "5.0.0",
+                "Describe a keyspace's other replicas", tips=NONDETERMINISTIC_TIP),
+            subcommand("SENTINEL SLAVES name", 3, "loading stale", self._replicas, "2.8.0",
+                "Alias of SENTINEL REPLICAS", tips=NONDETERMINISTIC_TIP),
+            subcommand("SENTINEL SENTINELS name", 3, "loading stale", self._sentinels, "2.8.4",
+                "Describe the other nodes", tips=NONDETERMINISTIC_TIP),
+            subcommand("SENTINEL CKQUORUM name", 3, "loading stale", self._check_quorum, "2.8.4",
+                "Check whether a majority of the nodes is reachable"),
+            subcommand("SENTINEL MYID", 2, "loading stale",
+                ignoring_arguments(lambda: resp.bulk(self.slots.redis_node_id(self.context.node))), "6.2.0",
+                "Return the Sentinel ID of this node"),
+            subcommand("SENTINEL HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
+        )  # fmt: skip
 
     # -- names and addresses
 

@@ -7,7 +7,14 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.roles import PortRoles
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.dispatch.local import (
+    CLIENT_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    subcommand,
+)
 from comity.node.groups.peers import Peers
 from comity.parsing.addresses import host_in
 
@@ -22,11 +29,19 @@ class ServerCommands(Commands):
     roles: PortRoles
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "role": self._role,
-            "bgrewriteaof": ignoring_arguments(lambda: b"+Background append only file rewriting started\r\n"),
-            "module|list": ignoring_arguments(lambda: resp.array([])),
-        }
+        self.declare(
+            NodeCommand("ROLE", 1, f"{CLIENT_FLAGS} fast dangerous", self._role, "server", "2.8.12",
+                "Return the role, which is always master: every node accepts writes"),
+            NodeCommand("BGREWRITEAOF", 1, "admin noscript dangerous",
+                ignoring_arguments(lambda: b"+Background append only file rewriting started\r\n"), "server",
+                "1.0.0", "No effect: the log is compacted automatically"),
+            NodeCommand("MODULE", -2, "", None, "server", "4.0.0", "List modules; comity supports none",
+                complexity=PER_SUBCOMMAND),
+            subcommand("MODULE LIST", 2, "admin noscript dangerous",
+                ignoring_arguments(lambda: resp.array([])), "4.0.0",
+                "Return an empty list: modules are not supported"),
+            subcommand("MODULE HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
+        )  # fmt: skip
 
     def _role(self, connection: Connection, args: list[bytes]) -> bytes:
         if (reply := self.roles.role_reply(connection)) is not None:

@@ -14,9 +14,10 @@ import msgspec
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL
 from comity.node.clients.connection import LEVELS, Connection
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.local import LocalReplica
 from comity.replica import KeyedProtocol
+from comity.store.command import METADATA_ACCESS, ONE_KEY
 from comity.store.leaderless.registers import client_data
 
 MAX_QUORUM = 1000
@@ -42,13 +43,23 @@ class SessionCommands(Commands):
     """Executes the commands in a connection's queue."""
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "comity.at": self._at,
-            "comity.consistency": self._consistency,
-            "comity.quorum": self._quorum,
-            "comity.session": self._session,
-            "comity.siblings": self._siblings,
-        }
+        self.declare(
+            NodeCommand("COMITY.CONSISTENCY [linearizable|sequential|causal|session|eventual|default]", -1,
+                f"{CLIENT_FLAGS} fast", self._consistency, "comity", "7.0.0",
+                "Get or set the consistency level of this connection"),
+            NodeCommand("COMITY.AT level [QUORUM read write] command [argument]...", -3, CLIENT_FLAGS,
+                self._at, "comity", "7.0.0",
+                "Execute one command with its own consistency level or quorum sizes",
+                complexity="depends on the command"),
+            NodeCommand("COMITY.QUORUM [read write]", -1, f"{CLIENT_FLAGS} fast", self._quorum, "comity",
+                "7.0.0",
+                "Get or set this connection's quorum sizes in quorum keyspaces; 0 uses the keyspace's"),
+            NodeCommand("COMITY.SIBLINGS key", 2, f"{CLIENT_FLAGS} fast", self._siblings, "comity", "7.0.0",
+                "Return the concurrent values of a key that this replica knows", key=ONE_KEY,
+                access=METADATA_ACCESS),
+            NodeCommand("COMITY.SESSION [token]", -1, f"{CLIENT_FLAGS} fast", self._session, "comity",
+                "7.0.0", "Return this connection's session token, or resume a session from a token"),
+        )  # fmt: skip
 
     def _at(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.AT level [QUORUM read write] command [argument ...]: run one command at

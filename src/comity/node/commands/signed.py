@@ -14,7 +14,7 @@ import msgspec
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.signed_requests import INVALID_SIGNATURE_REPLY
 from comity.protocols.byzantine.charter import amended
@@ -34,7 +34,13 @@ class SignedCommands(Commands):
     byzantine_replicas: Sequence[ByzantineReplica]
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"comity.signed": self._signed, "comity.charter": self._charter}
+        self.declare(
+            NodeCommand("COMITY.SIGNED keyspace order", 3, f"{CLIENT_FLAGS} no_auth", self._signed, "comity",
+                "7.0.0", "Execute a signed request in a Byzantine keyspace, and return a signed reply"),
+            NodeCommand("COMITY.CHARTER keyspace [amendment]", -2, f"{CLIENT_FLAGS} no_auth", self._charter,
+                "comity", "7.0.0",
+                "Return a Byzantine replica's status as JSON, or submit a signed charter amendment"),
+        )  # fmt: skip
 
     def _find_replica(self, name: bytes) -> ByzantineReplica:
         for log in self.byzantine_replicas:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.clients.traffic import TrafficMeter
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import ADMIN_FLAGS, Commands, subcommand
 
 ALWAYS_ZERO_COUNTERS = (
     "sync_full", "sync_partial_ok", "sync_partial_err", "latest_fork_usec", "total_forks",
@@ -30,7 +30,9 @@ class Statistics(Commands):
     traffic: TrafficMeter
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"config|resetstat": self._reset}
+        self.declare(
+            subcommand("CONFIG RESETSTAT", 2, ADMIN_FLAGS, self._reset, "2.0.0", "Reset the statistics"),
+        )  # fmt: skip
         self._at_reset: dict[str, int] = {}
         """The values of `_counters` at the last reset. Prometheus exports some, so they keep growing."""
         self._removals_before_reset = 0

@@ -12,7 +12,7 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.commands.exports import Exports
-from comity.node.dispatch.local import Commands, Handler, printable
+from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand, printable
 from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.export_messages import Outcome, Output, Size
 from comity.node.runtime.timers import TimerId
@@ -70,13 +70,20 @@ class SyncCommands(Commands):
     exports: Exports
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {
-            "replconf": self._replconf,
-            "sync": self._sync,
-            "psync": self._psync,
-            "replicaof": self._replicaof,
-            "slaveof": self._replicaof,
-        }
+        self.declare(
+            NodeCommand("SYNC", 1, "admin noscript no_multi dangerous", self._sync, "server", "1.0.0",
+                "Send all data as an RDB file, and close the connection",
+                complexity="O(N) in the size of the data"),
+            NodeCommand("PSYNC replicationid offset", -3, "admin noscript no_multi dangerous", self._psync,
+                "server", "2.8.0", "Like SYNC, after REPLCONF rdb-only 1; replicas are rejected",
+                complexity="O(N) in the size of the data"),
+            NodeCommand("REPLCONF [option value ...]", -1, f"{ADMIN_FLAGS} allow_busy", self._replconf,
+                "server", "3.0.0", "Set the options of a following SYNC"),
+            NodeCommand("REPLICAOF host port", 3, "admin noscript stale dangerous", self._replicaof, "server",
+                "5.0.0", "Rejected, except for NO ONE: use `comity import`"),
+            NodeCommand("SLAVEOF host port", 3, "admin noscript stale dangerous", self._replicaof, "server",
+                "1.0.0", "The former name of REPLICAOF"),
+        )  # fmt: skip
         self._options: dict[int, _Options] = {}
         self._transfers: dict[int, _Transfer] = {}
         """The running transfers, by connection number."""

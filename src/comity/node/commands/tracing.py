@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.runtime.spans import is_trace_id, parse_traceparent
 from comity.node.status.trace_collector import TraceCollector
 
@@ -19,7 +19,12 @@ class TraceCommands(Commands):
     collector: TraceCollector
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"comity.trace": self._trace, "comity.spans": self._spans}
+        self.declare(
+            NodeCommand("COMITY.TRACE traceparent", 2, f"{CLIENT_FLAGS} fast", self._trace, "comity", "7.0.0",
+                "Trace the next command as a child of a W3C traceparent"),
+            NodeCommand("COMITY.SPANS trace", 2, f"{CLIENT_FLAGS} dangerous", self._spans, "comity", "7.0.0",
+                "Return the known spans of a trace as JSON, and request the rest from other nodes"),
+        )  # fmt: skip
 
     def _trace(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.TRACE traceparent: if the trace is sampled, make the given span the parent of the

@@ -8,7 +8,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.control.cluster_version import ClusterVersion
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand
 
 
 @dataclass(eq=False)
@@ -19,7 +19,10 @@ class UpgradeCommands(Commands):
     cluster_version: ClusterVersion
 
     def __post_init__(self) -> None:
-        self.handlers: dict[str, Handler] = {"comity.finalize": self._finalize}
+        self.declare(
+            NodeCommand("COMITY.FINALIZE", 1, ADMIN_FLAGS, self._finalize, "comity", "7.0.0",
+                "Finalize a rolling upgrade, and return the new cluster format version"),
+        )  # fmt: skip
 
     def _finalize(self, connection: Connection, args: list[bytes]) -> bytes | None:
         newest = self.cluster_version.newest_format

@@ -16,7 +16,16 @@ from comity.node.clients.connection import Connection
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.control.join_tokens import hash_token, new_token
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments, printable
+from comity.node.dispatch.local import (
+    ADMIN_FLAGS,
+    CLIENT_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    printable,
+    subcommand,
+)
 from comity.security import tokens, users
 from comity.security.rights import COMMAND, DATABASE, Denial
 from comity.security.rule_formats import rule_needing_upgrade
@@ -58,28 +67,44 @@ class UserCommands(Commands):
 
     def __post_init__(self) -> None:
         self.access = self.admission.access
-        self.handlers: dict[str, Handler] = {
-            "auth": self._auth,
-            "acl|whoami": lambda connection, _: resp.bulk(
-                connection.permissions.name if connection.permissions else b""
-            ),
-            "acl|users": ignoring_arguments(
-                lambda: resp.array([resp.bulk(name) for name in sorted(self.access.users)])
-            ),
-            "acl|list": ignoring_arguments(self._list),
-            "acl|getuser": self._getuser,
-            "acl|setuser": self._setuser,
-            "acl|deluser": self._deluser,
-            "acl|dryrun": self._dryrun,
-            "acl|cat": self._cat,
-            "acl|genpass": self._genpass,
-            "acl|log": self._log,
-            "acl|save": ignoring_arguments(lambda: resp.OK),
-            "acl|load": ignoring_arguments(lambda: NO_ACL_FILE),
-            "comity.token|issue": self._issue_token,
-            "comity.token|revoke": self._revoke_token,
-            "comity.token|invite": self._issue_join_token,
-        }
+        self.declare(
+            NodeCommand("AUTH [username] password", -2, f"{CLIENT_FLAGS} fast no_auth allow_busy secret",
+                self._auth, "connection", "1.0.0", "Authenticate with a password or an access token"),
+            NodeCommand("ACL", -2, "secret", None, "server", "6.0.0", "Manage users and permissions",
+                complexity=PER_SUBCOMMAND),
+            subcommand("ACL CAT [category]", -2, CLIENT_FLAGS, self._cat, "6.0.0",
+                "List the ACL categories, or the commands in one category"),
+            subcommand("ACL DELUSER username...", -3, ADMIN_FLAGS, self._deluser, "6.0.0",
+                "Remove users on all nodes, and close their connections"),
+            subcommand("ACL DRYRUN username command [arg]...", -4, ADMIN_FLAGS, self._dryrun, "7.0.0",
+                "Check whether a user may run a command, without running it"),
+            subcommand("ACL GENPASS [bits]", -2, CLIENT_FLAGS, self._genpass, "6.0.0",
+                "Generate a random password"),
+            subcommand("ACL GETUSER username", 3, ADMIN_FLAGS, self._getuser, "6.0.0", "Describe a user"),
+            subcommand("ACL LIST", 2, ADMIN_FLAGS, ignoring_arguments(self._list), "6.0.0",
+                "List the users with their rules"),
+            subcommand("ACL LOAD", 2, ADMIN_FLAGS, ignoring_arguments(lambda: NO_ACL_FILE), "6.0.0",
+                "Not supported: users are stored in the cluster, not in a file"),
+            subcommand("ACL LOG [count|RESET]", -2, ADMIN_FLAGS, self._log, "6.0.0",
+                "List the requests that this node recently denied"),
+            subcommand("ACL SAVE", 2, ADMIN_FLAGS, ignoring_arguments(lambda: resp.OK), "6.0.0",
+                "No effect: ACL SETUSER already persists users"),
+            subcommand("ACL SETUSER username [rule]...", -3, ADMIN_FLAGS, self._setuser, "6.0.0",
+                "Create or modify a user; the change applies on all nodes before the reply"),
+            subcommand("ACL USERS", 2, ADMIN_FLAGS, self._users, "6.0.0", "List the names of the users"),
+            subcommand("ACL WHOAMI", 2, CLIENT_FLAGS, self._whoami, "6.0.0",
+                "Return the name of this connection's user"),
+            subcommand("ACL HELP", 2, "loading stale", None, "6.0.0", "List the subcommands"),
+            NodeCommand("COMITY.TOKEN", -2, "secret", None, "comity", "7.0.0",
+                "Manage access tokens and join tokens", complexity=PER_SUBCOMMAND),
+            subcommand("COMITY.TOKEN ISSUE username seconds", 4, ADMIN_FLAGS, self._issue_token, "7.0.0",
+                "Create an expiring access token for a user, and return it with its ID"),
+            subcommand("COMITY.TOKEN REVOKE number", 3, ADMIN_FLAGS, self._revoke_token, "7.0.0",
+                "Revoke an access token on all nodes, and close the connections that used it"),
+            subcommand("COMITY.TOKEN INVITE node", 3, ADMIN_FLAGS, self._issue_join_token, "7.0.0",
+                "Create a single-use join token for a new node"),
+            subcommand("COMITY.TOKEN HELP", 2, CLIENT_FLAGS, None, "7.0.0", "List the subcommands"),
+        )  # fmt: skip
 
     def _auth(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if len(args) > 3:
@@ -104,6 +129,12 @@ class UserCommands(Commands):
         return resp.array(
             [resp.bulk(b"user %b %b" % (name, users.format_user(stored.user))) for name, stored in named]
         )
+
+    def _users(self, connection: Connection, args: list[bytes]) -> bytes:
+        return resp.array([resp.bulk(name) for name in sorted(self.access.users)])
+
+    def _whoami(self, connection: Connection, args: list[bytes]) -> bytes:
+        return resp.bulk(connection.permissions.name if connection.permissions else b"")
 
     def _getuser(self, connection: Connection, args: list[bytes]) -> bytes:
         found, protocol = self.access.users.get(args[2]), connection.protocol

@@ -21,7 +21,7 @@ from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection, Written
 from comity.node.commands.replica_counts import GroupCount
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.dispatch.local import Commands, Handler
+from comity.node.dispatch.local import Commands, NodeCommand
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.copies import ANY_TERM, report_copies
 from comity.node.groups.lineage import FIRST_TERM
@@ -83,7 +83,13 @@ class WaitCommands(Commands):
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.WAITS, self._on_timer)
-        self.handlers: dict[str, Handler] = {"wait": self._wait, "waitaof": self._waitaof}
+        self.declare(
+            NodeCommand("WAIT numreplicas timeout", 3, "noscript", self._wait, "connection", "3.0.0",
+                "Wait until this many further replicas have the connection's writes, and return their number",
+                tips="request_policy:all_shards response_policy:agg_min"),
+            NodeCommand("WAITAOF numlocal numreplicas timeout", 4, "noscript", self._waitaof, "connection",
+                "7.2.0", "Like WAIT, and also report whether the first copy of the writes is on disk"),
+        )  # fmt: skip
 
     # -- commands
 

@@ -1,11 +1,12 @@
-"""The executor of commands that a node answers itself. Their handlers are in `comity.node.commands`."""
+"""The declaration and execution of commands that a node answers itself; see `comity.node.commands`."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import KW_ONLY, dataclass
 
 from comity.formats import resp
+from comity.formats.versions import FIRST
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.descriptions import MAX_NAME_BYTES
@@ -24,6 +25,49 @@ Handler = Callable[[Connection, list[bytes]], bytes | None]
 command must be retried later, or None if it delivers the reply itself.
 """
 
+CLIENT_FLAGS = "noscript loading stale"
+"""The flags of most commands that any client may send."""
+ADMIN_FLAGS = f"admin dangerous {CLIENT_FLAGS}"
+PER_SUBCOMMAND = "depends on the subcommand"
+"""The complexity of a container such as CLIENT."""
+
+
+@dataclass(slots=True)
+class NodeCommand:
+    """The declaration of a node command. The fields are the arguments of `comity.store.command.command`.
+
+    The flag "connection" is implied, unless the command has the flag "script".
+    """
+
+    usage: str
+    arity: int
+    flags: str
+    handler: Handler | None
+    """None for a container, for HELP, and for a command that its container or another executor answers."""
+    group: str
+    since: str
+    summary: str
+    _: KW_ONLY
+    key: tuple[int, int, int] = (0, 0, 0)
+    access: tuple[str, ...] = ()
+    complexity: str = "O(1)"
+    slow_on: str = ""
+    tips: str = ""
+    numkeys_at: int = 0
+    min_format: int = FIRST
+
+    @property
+    def name(self) -> str:
+        """The lower-case name, such as `client|list`."""
+        return self.usage.partition(" ")[0].lower()
+
+
+def subcommand(
+    usage: str, arity: int, flags: str, handler: Handler | None, since: str, summary: str, tips: str = ""
+) -> NodeCommand:
+    """Declare a subcommand, whose `usage` begins with its container. It belongs to the container's group."""
+    return NodeCommand(usage.replace(" ", "|", 1), arity, flags, handler, "", since, summary, tips=tips)
+
 
 @dataclass(eq=False)
 class Commands:
@@ -33,6 +77,11 @@ class Commands:
     clients: ClientManager
     router: KeyRouter
     admission: Admission
+
+    def declare(self, *commands: NodeCommand) -> None:
+        """Declare the commands of this module, and set `handlers` to their handlers by name."""
+        self.declared = commands
+        self.handlers: dict[str, Handler] = {each.name: each.handler for each in commands if each.handler}
 
 
 class LocalCommands:

@@ -12,12 +12,18 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DATABASES, WITH_TRANSACTIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_TRANSACTIONS
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.databases import Databases
-from comity.node.dispatch.local import Commands, Handler, ignoring_arguments
+from comity.node.dispatch.local import (
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    ignoring_arguments,
+    subcommand,
+)
 from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.peers import Peers
@@ -35,6 +41,7 @@ from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
 from comity.node.txn.lua.memory import OomCheck, declares_growth
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.transaction import ResolvedCommands
+from comity.store.command import READ_ACCESS, READ_UPDATE_ACCESS
 from comity.store.command_table import (
     COMMANDS_READING_UNDECLARED_KEYS,
     LISTING_COMMANDS,
@@ -72,6 +79,7 @@ QUEUED_COMMAND_WORK = 2000
 _FUNCTION_COMMANDS = frozenset({b"FCALL", b"FCALL_RO"})
 _SHA_COMMANDS = frozenset({b"EVALSHA", b"EVALSHA_RO"})
 _READ_ONLY_COMMANDS = frozenset({b"EVAL_RO", b"EVALSHA_RO", b"FCALL_RO"})
+_SCRIPT_FLAGS = "script noscript stale skip_monitor no_mandatory_keys movablekeys"
 
 
 class ScriptCall(msgspec.Struct, frozen=True):
@@ -103,12 +111,38 @@ class ScriptRunner(Commands):
         self.cache = ScriptCache(self.context, self.peers, self.lua)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.context.settings.watch(self._configure)
-        self.handlers: dict[str, Handler] = {
-            "script|load": self.cache.load,
-            "script|exists": self.cache.exists,
-            "script|flush": self.cache.flush,
-            "script|kill": ignoring_arguments(lambda: self.long_scripts.kill(is_function=False)),
-        }
+        self.declare(
+            NodeCommand("EVAL script numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, None, "scripting",
+                "2.6.0", "Run a Lua script", numkeys_at=2, access=READ_UPDATE_ACCESS,
+                complexity="depends on the script", min_format=WITH_COLLECTIONS),
+            NodeCommand("EVALSHA sha1 numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, None, "scripting",
+                "2.6.0", "Run a cached script by its SHA-1 digest", numkeys_at=2, access=READ_UPDATE_ACCESS,
+                complexity="depends on the script", min_format=WITH_COLLECTIONS),
+            NodeCommand("EVAL_RO script numkeys [key...] [arg...]", -3, f"readonly {_SCRIPT_FLAGS}", None,
+                "scripting", "7.0.0", "Run a read-only Lua script", numkeys_at=2, access=READ_ACCESS,
+                complexity="depends on the script", min_format=WITH_COLLECTIONS),
+            NodeCommand("EVALSHA_RO sha1 numkeys [key...] [arg...]", -3, f"readonly {_SCRIPT_FLAGS}", None,
+                "scripting", "7.0.0", "Run a cached read-only script by its SHA-1 digest", numkeys_at=2,
+                access=READ_ACCESS, complexity="depends on the script", min_format=WITH_COLLECTIONS),
+            NodeCommand("FCALL function numkeys [key...] [arg...]", -3, _SCRIPT_FLAGS, None, "scripting",
+                "7.0.0", "Call a function", numkeys_at=2, access=READ_UPDATE_ACCESS,
+                complexity="depends on the function", min_format=WITH_COLLECTIONS),
+            NodeCommand("FCALL_RO function numkeys [key...] [arg...]", -3, f"readonly {_SCRIPT_FLAGS}", None,
+                "scripting", "7.0.0", "Call a read-only function", numkeys_at=2, access=READ_ACCESS,
+                complexity="depends on the function", min_format=WITH_COLLECTIONS),
+            NodeCommand("SCRIPT", -2, "", None, "scripting", "2.6.0", "Manage the script cache",
+                complexity=PER_SUBCOMMAND, min_format=WITH_COLLECTIONS),
+            subcommand("SCRIPT LOAD script", 3, "noscript stale", self.cache.load, "2.6.0",
+                "Add a script to the script cache of every node"),
+            subcommand("SCRIPT EXISTS sha1...", -3, "noscript", self.cache.exists, "2.6.0",
+                "Check whether scripts are in the script cache"),
+            subcommand("SCRIPT FLUSH [ASYNC|SYNC]", -2, "noscript", self.cache.flush, "2.6.0",
+                "Clear the script cache of this node"),
+            subcommand("SCRIPT KILL", 2, "noscript allow_busy",
+                ignoring_arguments(lambda: self.long_scripts.kill(is_function=False)), "2.6.0",
+                "Abort the running scripts and discard their writes"),
+            subcommand("SCRIPT HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
+        )  # fmt: skip
 
     def _configure(self) -> None:
         self.lua.timeout_ms = self.context.settings.number("comity-script-milliseconds")
