@@ -1,1 +1,1 @@
-"""The Redis data types: the storage layout and the commands of each, and helpers that they share."""
+"""The Redis data types: a package for each, which `registry` lists, and helpers that they share."""

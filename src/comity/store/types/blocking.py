@@ -9,8 +9,10 @@ from __future__ import annotations
 import re
 
 from comity.formats.versions import WITH_CORRECTED_PARSING
+from comity.store.command import Apply
 from comity.store.compat.arguments import INTEGER_MAX, integer
 from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import parse_double
 
 INVALID_TIMEOUT = b"ERR timeout is not a float or out of range"
@@ -38,3 +40,14 @@ def parse_timeout_ms(text: bytes) -> int:
     if found < 0:
         raise CommandError(NEGATIVE_TIMEOUT)
     return found
+
+
+def blocking(apply: Apply, timeout_at: int) -> Apply:
+    """Return the handler of a blocking variant, whose arguments are those of `apply` and a timeout."""
+
+    def checked(ctx: CommandContext, args: list[bytes]) -> bytes:
+        rest = list(args)
+        parse_timeout_seconds(rest.pop(timeout_at), ctx.format)
+        return apply(ctx, rest)
+
+    return checked

@@ -9,7 +9,7 @@ from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import command, move_events, mpop_events
 from comity.store.compat.replies import bulk
 from comity.store.state.context import CommandContext
-from comity.store.types.blocking import parse_timeout_seconds
+from comity.store.types.blocking import blocking, parse_timeout_seconds
 from comity.store.types.lists import commands as lists
 from comity.store.types.lists.commands import lmove_events
 
@@ -23,24 +23,6 @@ def _pop(ctx: CommandContext, args: list[bytes], left: bool) -> bytes:
     return ctx.null_array
 
 
-def blmove(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BLMOVE: blocking variant of LMOVE."""
-    parse_timeout_seconds(args[5], ctx.format)
-    return lists.lmove(ctx, args[:5])
-
-
-def brpoplpush(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BRPOPLPUSH: blocking variant of RPOPLPUSH."""
-    parse_timeout_seconds(args[3], ctx.format)
-    return lists.rpoplpush(ctx, args[:3])
-
-
-def blmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BLMPOP: blocking variant of LMPOP."""
-    parse_timeout_seconds(args[1], ctx.format)
-    return lists.lmpop(ctx, [args[0], *args[2:]])
-
-
 # fmt: off
 _POP_ACCESS = ("RW access delete",)
 _MOVE_ACCESS = ("RW access delete", "RW insert")
@@ -51,20 +33,20 @@ COMMANDS = (
         complexity="O(N) in the number of keys", min_format=WITH_COLLECTIONS, event=name.lower(),
     ) for name in ("LPOP", "RPOP")),
     command(
-        "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking", blmove,
-        "list", "6.2.0", "Blocking variant of LMOVE", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,
-        min_format=WITH_COLLECTIONS, event=lmove_events,
+        "BLMOVE source destination {LEFT|RIGHT} {LEFT|RIGHT} timeout", 6, "write denyoom blocking",
+        blocking(lists.lmove, -1), "list", "6.2.0", "Blocking variant of LMOVE", key=(1, 2, 1),
+        access=_MOVE_ACCESS, timeout_at=-1, min_format=WITH_COLLECTIONS, event=lmove_events,
     ),
     command(
-        "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", brpoplpush, "list", "2.2.0",
-        "Blocking variant of RPOPLPUSH", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,
+        "BRPOPLPUSH source destination timeout", 4, "write denyoom blocking", blocking(lists.rpoplpush, -1),
+        "list", "2.2.0", "Blocking variant of RPOPLPUSH", key=(1, 2, 1), access=_MOVE_ACCESS, timeout_at=-1,
         min_format=WITH_COLLECTIONS, event=move_events("rpop", "lpush"),
     ),
     command(
         "BLMPOP timeout numkeys key... {LEFT|RIGHT} [COUNT count]", -5, "write blocking movablekeys removes",
-        blmpop, "list", "7.0.0", "Blocking variant of LMPOP", numkeys_at=2, access=_POP_ACCESS,
-        complexity="O(N+M), N keys and M elements", timeout_at=1, min_format=WITH_COLLECTIONS,
-        event=mpop_events,
+        blocking(lists.lmpop, 1), "list", "7.0.0", "Blocking variant of LMPOP", numkeys_at=2,
+        access=_POP_ACCESS, complexity="O(N+M), N keys and M elements", timeout_at=1,
+        min_format=WITH_COLLECTIONS, event=mpop_events,
     ),
 )
 # fmt: on

@@ -9,7 +9,7 @@ from comity.formats.versions import WITH_COLLECTIONS
 from comity.store.command import command, mpop_events
 from comity.store.compat.replies import bulk
 from comity.store.state.context import CommandContext
-from comity.store.types.blocking import parse_timeout_seconds
+from comity.store.types.blocking import blocking, parse_timeout_seconds
 from comity.store.types.sorted_sets import changes
 from comity.store.types.sorted_sets.order import score_reply, sorted_set
 
@@ -24,12 +24,6 @@ def _pop(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
     return ctx.null_array
 
 
-def bzmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """BZMPOP: blocking variant of ZMPOP."""
-    parse_timeout_seconds(args[1], ctx.format)
-    return changes.zmpop(ctx, [args[0], *args[2:]])
-
-
 # fmt: off
 _POP_ACCESS = ("RW access delete",)
 COMMANDS = (
@@ -41,9 +35,9 @@ COMMANDS = (
     ) for name in ("ZPOPMIN", "ZPOPMAX")),
     command(
         "BZMPOP timeout numkeys key... {MIN|MAX} [COUNT count]", -5, "write blocking movablekeys removes",
-        bzmpop, "sorted-set", "7.0.0", "Blocking variant of ZMPOP", numkeys_at=2, access=_POP_ACCESS,
-        complexity="O(K + M log N), K keys and M members", timeout_at=1, min_format=WITH_COLLECTIONS,
-        event=mpop_events,
+        blocking(changes.zmpop, 1), "sorted-set", "7.0.0", "Blocking variant of ZMPOP", numkeys_at=2,
+        access=_POP_ACCESS, complexity="O(K + M log N), K keys and M members", timeout_at=1,
+        min_format=WITH_COLLECTIONS, event=mpop_events,
     ),
 )
 # fmt: on
