@@ -22,12 +22,12 @@ from comity.backup.replay import CACHE_BYTES as REPLAY_CACHE_BYTES
 from comity.chaos.cluster import Cluster, Node, serve_command
 from comity.chaos.network import Endpoint, Loopback
 from comity.node.groups.space_reclaimer import INTERVAL_NS
-from comity.node.runtime.config import SECOND_NS
 from comity.ops.admin_http import post_json
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.keyspace_status import query_keyspaces
 from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
 from comity.server.config import ServerConfig
+from comity.units import SECOND_NS
 
 SHARDS = 4
 POLL_S = 0.05

@@ -18,6 +18,7 @@ from comity.backup.node_client import Nodes
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import Progress
 from comity.server.memory import MemoryReclaimer
+from comity.units import HOUR_S
 
 CAPTURE_LEAD_MS = 100
 """How long before each full second a recovery point is captured, so that `--at` with that second
@@ -29,7 +30,6 @@ CANCELLED_EXIT_DELAY_S = 2.0
 """How long the nodes must be configured for another backup run, or for none, before this one exits."""
 FINAL_UPLOAD_TIMEOUT_S = 15.0
 """How long shutdown waits for the remaining backup segments to be uploaded."""
-HOUR_S = 3600
 MAX_TEXT_LENGTH = 1000
 """The length at which the URL and the messages in a status report are cut."""
 

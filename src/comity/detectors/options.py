@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from comity.replica.options import Options
-
-MILLISECOND_NS = 1_000_000
-SECOND_NS = 1000 * MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 
 class HeartbeatOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):

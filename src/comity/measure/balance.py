@@ -11,11 +11,12 @@ from __future__ import annotations
 import msgspec
 
 from comity.measure.clients import OK, WRITE, ProbeConnection, Sample
-from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredCluster, settings_for
+from comity.measure.keyspaces import KeyspaceMode, MeasuredCluster, settings_for
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads.clients import encode_command
+from comity.units import MILLISECOND_NS
 
 SLOW_NODE_SPEED = 1 / 3
 """Relative CPU speed of the last node. The others have speed 1."""

@@ -14,23 +14,23 @@ import msgspec
 from comity.placement.balancers import BALANCERS, Balancer
 from comity.replica.rng import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
+from comity.units import MILLISECOND_NS
 from comity.workers import spread
 
-MS = 1_000_000
 """Nanoseconds per millisecond."""
 CLIENTS = 16
 NODES = 3
 LOAD_FACTOR = 0.4
 """Offered load as a fraction of the nodes' full capacity."""
-SERVICE_NS = 1 * MS
+SERVICE_NS = 1 * MILLISECOND_NS
 """Mean service time of a request at speed 1."""
 SLOW_NODE_SPEED = 1 / 3
-DURATION_NS = 30_000 * MS
-WARMUP_NS = 2_000 * MS
+DURATION_NS = 30_000 * MILLISECOND_NS
+WARMUP_NS = 2_000 * MILLISECOND_NS
 """The initial period that the results leave out."""
 EWMA_WEIGHT = 0.1
 """Weight of the newest sample in the moving average of latencies."""
-BACKOFF_NS = 1_000 * MS
+BACKOFF_NS = 1_000 * MILLISECOND_NS
 """How long a client avoids a node that it could not reach."""
 KEYS = 1_000
 
@@ -161,8 +161,8 @@ def simulate_balancer(balancer: str, scene: str, seed: int = 0) -> BalancerResul
         balancer=balancer,
         scene=scene,
         per_second=len(took) / (DURATION_NS - WARMUP_NS) * 1e9,
-        median_ms=took[len(took) // 2] / MS,
-        p99_ms=took[99 * len(took) // 100] / MS,
+        median_ms=took[len(took) // 2] / MILLISECOND_NS,
+        p99_ms=took[99 * len(took) // 100] / MILLISECOND_NS,
         shares=tuple(node.answered_count / answered for node in nodes),
     )
 

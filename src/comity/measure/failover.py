@@ -13,11 +13,12 @@ from itertools import pairwise
 import msgspec
 
 from comity.measure.clients import OK, WRITE, ProbeConnection, Sample
-from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredCluster, settings_for
+from comity.measure.keyspaces import KeyspaceMode, MeasuredCluster, settings_for
 from comity.replica import SeededRng
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads.clients import encode_command
+from comity.units import MILLISECOND_NS
 
 PROCESS = "process"
 """Failure mode in which the process is killed, and its kernel resets the connections."""

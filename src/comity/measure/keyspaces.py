@@ -24,8 +24,8 @@ from comity.simulator.runtime.topologies import Topology, uniform
 from comity.simulator.settings import Case, Settings
 from comity.simulator.sim_profiles import NAME, TRIALS, Trial
 from comity.simulator.simulation import create_keyspace
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 CALIBRATION_DELAY_US = 20_000
 """One-way delay when counting round trips: small enough to trigger no retry, large enough to dwarf other
 costs.

@@ -11,9 +11,10 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.measure.clients import OK, READ, Probes
-from comity.measure.keyspaces import MILLISECOND_NS, KeyspaceMode, MeasuredCluster, settings_for
+from comity.measure.keyspaces import KeyspaceMode, MeasuredCluster, settings_for
 from comity.simulator.runtime.topologies import Topology
 from comity.simulator.sim_profiles import NAME
+from comity.units import MILLISECOND_NS
 
 PERIOD_MS = 100
 DURATION_MS = 6_000

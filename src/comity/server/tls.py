@@ -22,6 +22,7 @@ from comity.parsing import read_pem
 from comity.server import certificates
 from comity.server.certificates import NODE, USER, Identity
 from comity.server.errors import SettingsError
+from comity.units import DAY_S
 
 CA_CERTIFICATE_FILE, CERTIFICATE_FILE, PRIVATE_KEY_FILE, REVOCATION_LIST_FILE = (
     "ca.crt",
@@ -33,7 +34,6 @@ CLUSTER_KEY_FILE, USERS_FILE = "cluster.key", "users.acl"
 POLL_INTERVAL_S = 1.0
 EXPIRY_WARNING_S = 21 * 86_400
 """A daily warning is logged when the certificate expires within this time."""
-DAY_S = 86_400
 
 
 class Tls:

@@ -25,8 +25,8 @@ from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import transactions
 from comity.simulator.workloads.clients import SimulatedClient
 from comity.simulator.workloads.tracking_clients import TrackingClient
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 STEP_NS = 200 * MILLISECOND_NS
 """The virtual time between two checks of a condition that the run waits for, such as convergence."""
 MAX_CHECKER_STATES = 400_000

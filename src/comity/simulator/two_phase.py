@@ -23,8 +23,8 @@ from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.settings import Case, Settings
 from comity.simulator.simulation import Result
 from comity.store.state.txn_table import PreparedTxn, TxnTable
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 CLASSIC, COMITY = "two-phase-classic", "two-phase"
 NODES = 4
 BEGINS_MS = 20

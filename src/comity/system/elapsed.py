@@ -11,7 +11,8 @@ import time
 from collections.abc import Callable
 from functools import partial
 
-SECOND_NS = 1_000_000_000
+from comity.units import SECOND_NS
+
 SUSPEND_THRESHOLD_NS = 100_000_000
 """`FallbackClock` assumes a suspend if the wall clock gains more than this on the monotonic clock."""
 

@@ -12,18 +12,16 @@ from comity.measure.detectors.scenarios import (
     CONTENDERS,
     CRASH,
     CRASH_FREE_SCENARIOS,
-    MILLISECOND_NS,
-    SECOND_NS,
     Contender,
     NodeFaults,
     Scenario,
 )
 from comity.measure.detectors.world import DetectorCluster, StatusChange
 from comity.replica import NodeId, SeededRng
+from comity.units import HOUR_NS, MILLISECOND_NS, SECOND_NS
 
 SIZES = (3, 10, 100, 300, 1000)
 """The cluster sizes that are measured by default."""
-HOUR_NS = 3600 * SECOND_NS
 MAX_OBSERVERS, MAX_SUBJECTS = 40, 25
 """Sample sizes for false suspicions in all-to-all detectors: observers, and subjects per observer."""
 MAX_VICTIMS = 10

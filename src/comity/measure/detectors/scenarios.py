@@ -15,9 +15,7 @@ from comity.detectors import (
     Swim,
 )
 from comity.replica import SeededRng
-
-MILLISECOND_NS = 1_000_000
-SECOND_NS = 1000 * MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 
 class Scenario(msgspec.Struct, frozen=True, kw_only=True):

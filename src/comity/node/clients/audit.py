@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.runtime import messages
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import MAX_VALUE_LENGTH
 from comity.node.runtime.timers import TimerId
@@ -27,6 +26,7 @@ from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
 from comity.store.compat.glob import matcher
+from comity.units import SECOND_NS
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 """Kinds of line: a node's start, a login attempt, a denied request and an administrative command."""

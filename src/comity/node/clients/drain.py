@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.node.clients.manager import ClientManager
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 DRAIN_TIMEOUT_NS = 500 * MILLISECOND_NS
 """The time limit for clients that never become idle, or are blocked on a key."""

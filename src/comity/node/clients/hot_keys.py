@@ -8,11 +8,11 @@ from heapq import nlargest
 from comity.formats.escaping import escape_truncated
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.own_traffic import sender_of
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
 from comity.store.command_table import keys_of
 from comity.store.state.probe_keys import is_probe_key
+from comity.units import SECOND_NS
 
 MAX_COUNTED_KEYS = 100
 """The number of keys whose accesses are counted in one window."""

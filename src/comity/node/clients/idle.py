@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from comity.node.clients.connection import Connection
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.units import SECOND_NS
 
 
 class IdleReaper:

@@ -6,11 +6,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from comity.node.clients.connection import Connection
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 10 * MILLISECOND_NS
 """The retry interval, in case no event releases the client earlier."""

@@ -13,12 +13,12 @@ from heapq import heappop, heappush
 import msgspec
 
 from comity.node.clients.connection import Connection
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import parse_networks
 from comity.node.runtime.timers import TimerId
 from comity.parsing.addresses import host_in
 from comity.replica import NEVER
+from comity.units import SECOND_NS
 
 ADDRESS_NOT_ALLOWED = (
     b"-NOPERM connections from your address are not allowed: see the setting comity-allow\r\n"

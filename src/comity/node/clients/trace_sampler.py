@@ -13,10 +13,10 @@ from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.descriptions import describe_command, describe_error, error_code
 from comity.node.clients.hot_keys import HotKeys
 from comity.node.clients.own_traffic import sender_of
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
+from comity.units import MILLISECOND_NS
 
 KEY_SAMPLE_INTERVAL = 251
 """The sampling interval for hot keys, in commands. It is prime to avoid aliasing with periodic workloads."""

@@ -8,7 +8,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from comity.node.clients.manager import ClientManager
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 SLOT_NS = 500 * MILLISECOND_NS
 """The length of a time slot: the interval at which the totals are sampled."""

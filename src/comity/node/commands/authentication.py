@@ -21,13 +21,13 @@ from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest,
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.parsing.addresses import host_in
 from comity.replica import NEVER
 from comity.security import passwords, tokens
 from comity.security.rights import Permissions
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 WRONG_PASSWORD = b"-WRONGPASS invalid username-password pair or user is disabled.\r\n"
 LOCKED_OUT = b"-WRONGPASS too many wrong passwords for this user from your address: wait %d s\r\n"

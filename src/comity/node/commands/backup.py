@@ -20,10 +20,10 @@ from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.peers import Peers
 from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_messages import EXPORT_RUN, SESSION_ID_SETTING, Greeting, Group, Progress
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 PEER_TIMEOUT_NS = SECOND_NS
 """A peer that is silent for this long is reported as unreachable. Nodes that share a keyspace exchange

@@ -16,7 +16,6 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
 from comity.node.runtime.backup_messages import MAX_KEYS
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import Timer
 from comity.replica import NEVER, Answered, Outcome
@@ -26,6 +25,7 @@ from comity.store.leaderless.keyed_store import CLIENT, MAX_BACKUP_TRACKING_BYTE
 from comity.store.limits import KEY_OVERHEAD_BYTES
 from comity.store.machine.digest import sampled_digest_of
 from comity.store.persistence.snapshots import SnapshotChunkData, SnapshotSender
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 _Replica = TypeVar("_Replica", bound=LocalReplica)
 

@@ -9,11 +9,11 @@ from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.runtime import messages
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.errors import CommandError
+from comity.units import SECOND_NS
 
 TIMEOUT_NS = SECOND_NS
 

@@ -20,10 +20,10 @@ from comity.node.dispatch.local import (
     subcommand,
 )
 from comity.node.groups.peers import Peers
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 UNBLOCKED = b"-UNBLOCKED client unblocked via CLIENT UNBLOCK\r\n"
 MAX_PAUSE_MS = 1 << 53

@@ -18,13 +18,13 @@ from comity.node.dispatch.local import (
     printable,
     subcommand,
 )
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.store.compat import replies
 from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
 from comity.store.scripts.libraries import ENGINE, Library, LibraryError, decode_dump, encode_dump, name_of
 from comity.store.scripts.lua import ScriptError
+from comity.units import MILLISECOND_NS
 
 MAX_TOTAL_CODE_BYTES = 1 << 20
 """The limit on the total size of all libraries. They are part of the catalogue, which is written as

@@ -19,11 +19,12 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, NodeCommand
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS, HostConfig
+from comity.node.runtime.config import HostConfig
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.key_counts import keyspace_fields
 from comity.node.storage.health import DiskHealth
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 NON_DEFAULT_SECTIONS = {"commandstats", "latencystats"}
 """The sections that INFO omits by default."""

@@ -10,12 +10,12 @@ from dataclasses import dataclass, field
 
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
+from comity.units import SECOND_NS
 
 CHANNEL, PATTERN, SHARD_CHANNEL = KINDS = "", "p", "s"
 """The kinds of subscriptions, named by the prefix of their SUBSCRIBE command."""

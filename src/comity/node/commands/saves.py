@@ -9,11 +9,11 @@ from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import Commands, NodeCommand, ignoring_arguments
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.export_messages import Outcome, Output, Size
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 STARTED = b"+Background saving started\r\n"
 

@@ -24,12 +24,12 @@ from comity.node.dispatch.local import (
     ignoring_arguments,
     subcommand,
 )
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.parsing.addresses import join_address
 from comity.replica import NEVER
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS
 
 USUAL_MASTER_NAME = "mymaster"
 """Another name for `default`, unless a keyspace has this name."""

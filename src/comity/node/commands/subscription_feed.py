@@ -17,10 +17,10 @@ from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 REFRESH_INTERVAL_NS = SECOND_NS
 ACK_TIMEOUT_NS = 500 * MILLISECOND_NS

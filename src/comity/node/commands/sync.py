@@ -13,12 +13,12 @@ from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand, printable
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.export_messages import Outcome, Output, Size
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 NO_REPLICATION = (
     b"ERR comity does not replicate to or from Redis: copy data in with `comity import`, and out with "

@@ -28,11 +28,11 @@ from comity.node.groups.lineage import FIRST_TERM
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, KeyedProtocol
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS
 
 CATCH_UP_NS = 500 * MILLISECOND_NS
 """The longest wait for the replicas of a group that is not asynchronous."""

@@ -15,11 +15,11 @@ from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import with_users
 from comity.node.auth.acl import AccessControl
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Outcome, ReadAt
 from comity.security.rule_formats import rule_needing_upgrade
+from comity.units import MILLISECOND_NS
 
 LEASE_NS = 2500 * MILLISECOND_NS
 LEASE_EXPIRY_WAIT_NS = 3000 * MILLISECOND_NS

@@ -18,9 +18,9 @@ from typing import NamedTuple
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 STEP_THRESHOLD_MS = 250
 """A system clock that has moved further than this against the monotonic clock is checked again."""

@@ -10,9 +10,9 @@ from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import with_cluster_key
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 1000 * MILLISECOND_NS
 

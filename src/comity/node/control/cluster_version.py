@@ -20,10 +20,10 @@ from comity.keyspaces.catalogue import Catalogue, KeyspaceError, with_format
 from comity.node.control.format_1 import Format1Entries
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peers import Peers
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 1000 * MILLISECOND_NS
 HANDSHAKE_WAIT_NS = 2000 * MILLISECOND_NS

@@ -36,13 +36,13 @@ from comity.node.control.split_merge import SplitMergePolicy
 from comity.node.control.swap_coordinator import SwapCoordinator
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeReport, Position
 from comity.node.runtime.timers import TimerId
 from comity.placement import UNLABELLED
 from comity.replica import NEVER, Members, SeededRng, View
 from comity.replica.logged import next_aligned_ns
+from comity.units import MILLISECOND_NS
 
 TICK_NS = 100 * MILLISECOND_NS
 """The interval between runs. They are aligned with the heartbeats, so that the node wakes once for both."""

@@ -13,10 +13,10 @@ from dataclasses import dataclass
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica.logged import LoggedCore
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 100 * MILLISECOND_NS
 

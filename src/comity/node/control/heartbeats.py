@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
 from comity.replica.logged import next_aligned_ns
+from comity.units import MILLISECOND_NS
 
 HEARTBEAT_INTERVAL_NS = 100 * MILLISECOND_NS
 """The heartbeat interval. It is aligned with the groups' own heartbeats, so that both share one frame."""

@@ -16,8 +16,8 @@ from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.peers import Peers
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
+from comity.units import SECOND_NS
 
 RETRY_NS = SECOND_NS
 

@@ -16,12 +16,12 @@ from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, Members
 from comity.store.commands.catalogue import NAME
+from comity.units import MILLISECOND_NS
 
 MAX_ATTEMPTS = 20
 """The maximum number of attempts for a catalogue change that conflicts with other changes."""

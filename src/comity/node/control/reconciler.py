@@ -39,7 +39,7 @@ from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyOwners
 from comity.node.groups.sharded import ShardedKeyspace
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS, HostConfig
+from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import LOADING_ERROR, NOT_A_MEMBER
 from comity.node.runtime.timers import TimerId
@@ -47,6 +47,7 @@ from comity.node.storage.health import DiskHealth
 from comity.placement import UNLABELLED, Shards
 from comity.replica import NEVER, AddMember, Members, Operation, Outcome, ReadAt, RemoveMember, ReplaceMembers
 from comity.replica.logged import next_aligned_ns
+from comity.units import MILLISECOND_NS
 
 REPORT_INTERVAL_NS = 200 * MILLISECOND_NS
 """Periodic reports are aligned with the heartbeats, so that both share one wake-up and one frame."""

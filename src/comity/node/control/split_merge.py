@@ -16,10 +16,10 @@ import msgspec
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import migrations
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, ShardRange
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import Load
 from comity.placement import HASH, Shards
+from comity.units import MILLISECOND_NS
 
 SPLIT_CPU_FRACTION = 0.7
 """A shard is split if it alone uses more than this fraction of a node's CPU time."""

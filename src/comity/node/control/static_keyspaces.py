@@ -18,9 +18,9 @@ from comity.keyspaces.migrations import Members, state_of
 from comity.keyspaces.options import AnyProtocol
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 1000 * MILLISECOND_NS
 """The interval between attempts to create a keyspace. A failure, such as too few members, may be

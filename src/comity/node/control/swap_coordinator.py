@@ -17,9 +17,9 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.session_copy import SessionCopy
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.store.commands.migration import FREEZE
+from comity.units import SECOND_NS
 
 SWAP_TIMEOUT_NS = 2 * SECOND_NS
 """A swap is cancelled after this long, so that the commands that wait for it do not time out."""

@@ -33,7 +33,6 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.local import LogReplicaBase
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
@@ -43,6 +42,7 @@ from comity.store.errors import CommandError
 from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
 from comity.store.types.registry import TYPE_BY_GROUP
 from comity.store.types.streams.read_options import option_value, streams_position
+from comity.units import MILLISECOND_NS
 
 NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
 """The null replies with which a blocking command reports that it found nothing."""

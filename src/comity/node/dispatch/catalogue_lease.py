@@ -17,10 +17,10 @@ from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.internal_requests import new_session
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
+from comity.units import MILLISECOND_NS
 
 LEASE_NS = 25 * MILLISECOND_NS
 EXPIRY_WAIT_NS = 30 * MILLISECOND_NS

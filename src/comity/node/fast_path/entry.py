@@ -22,12 +22,12 @@ from comity.node.fast_path.leader import Leader
 from comity.node.fast_path.output import StepOutput
 from comity.node.fast_path.replica import StableReplica
 from comity.node.groups.log.replica import LogReplica
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE, KIND_FORWARD
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore, fast_path
 from comity.protocols.raft.messages import CODEC, Append
 from comity.replica import NodeId
+from comity.units import MILLISECOND_NS
 
 MAX_APPENDS_PER_STEP = 16
 

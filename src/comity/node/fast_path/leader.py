@@ -6,7 +6,6 @@ import msgspec
 
 from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableLeader
@@ -14,6 +13,7 @@ from comity.protocols.raft.messages import AppendReply, HeartbeatReply, Message,
 from comity.replica import NEVER, NodeId
 from comity.replica.logged.heartbeats import HeartbeatRounds
 from comity.store.payloads.batches import encode_proposal
+from comity.units import MILLISECOND_NS
 
 USEFUL_DELAYS_NS = range(MILLISECOND_NS // 2, 3 * MILLISECOND_NS)
 """An Append is delayed only if the follower must be told the commit index in 0.5 to 3 ms anyway."""

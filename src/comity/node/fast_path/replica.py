@@ -9,7 +9,6 @@ from comity.formats.wal import LogRecord
 from comity.node.assemble import Components
 from comity.node.fast_path.output import Frames, StepOutput
 from comity.node.groups.log.replica import LogReplica
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
@@ -17,6 +16,7 @@ from comity.protocols.raft.messages import CODEC, Append, Message
 from comity.replica import NodeId
 from comity.replica.logged import COMMAND
 from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
+from comity.units import MILLISECOND_NS
 
 SLOW_WRITE_NS = MILLISECOND_NS
 """A faster write is no event for the latency monitor, and the step need not advance its clock for it."""

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.backup_messages import LogPosition, Position
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 MAX_HOLD_NS = 50 * MILLISECOND_NS
 """The time after which a barrier that was not released is lifted."""

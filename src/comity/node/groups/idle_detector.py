@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 
 from comity.node.groups.local import Replica
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.replica.logged.core import LoggedCore
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 OPERATIONS_PER_SECOND = 20
 """The rate up to which a node counts as idle. It allows for monitoring, which never stops."""

@@ -11,12 +11,12 @@ from dataclasses import dataclass, field
 
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import Replica
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.replica.logged.core import LoggedCore
 from comity.store.engines import Tables, layout
 from comity.store.errors import EngineError
+from comity.units import SECOND_NS
 
 INTERVAL_NS = 5 * SECOND_NS
 SHORT_INTERVAL_NS = SECOND_NS

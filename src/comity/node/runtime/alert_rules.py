@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
+from comity.units import DAY_S
 
 SLOW_FSYNC_NS = 100_000_000
 _LAST_FAST_BUCKET = bisect_left(BUCKETS_NS, SLOW_FSYNC_NS)
@@ -31,7 +32,6 @@ HOT_SHARD_SHARE = 0.5
 HOT_KEY_SHARE = 0.25
 MAX_RESENT_BATCHES_PER_S = 0.2
 """The rate of resent batches above which messages count as lost."""
-DAY_S = 86_400
 MAX_DIGITS = 15
 """The end time of a silenced alert must have fewer digits than this."""
 MAX_BACKUP_AGE_S = 30

@@ -11,9 +11,8 @@ from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
 from comity.placement import UNLABELLED, Machine
 from comity.replica import NEVER, Member
+from comity.units import MILLISECOND_NS, SECOND_NS
 
-MILLISECOND_NS = 1_000_000
-SECOND_NS = 1_000_000_000
 MAX_CLUSTER_NAME_BYTES = 255
 
 

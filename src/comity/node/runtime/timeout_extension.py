@@ -16,9 +16,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.timers import TimerId, TimerQueue
 from comity.replica import NEVER
+from comity.units import SECOND_NS
 
 NS_PER_ARGUMENT = 40_000
 NS_PER_BYTE = 250

@@ -17,11 +17,11 @@ from comity.formats import resp
 from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.runtime.alert_rules import RULES, AlertInput, parse_silences
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
 from comity.node.runtime.timers import TimerId
 from comity.node.status.cluster import ClusterStatus
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 EVALUATION_INTERVAL_NS = 5 * SECOND_NS
 RESOLVE_AFTER_NS = 30 * SECOND_NS

@@ -27,7 +27,6 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.alert_rules import RULES, VERDICT_MAX_AGE_S, parse_silences
 from comity.node.runtime.backup_messages import Progress
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_log import EVENT_BUFFER_SIZE
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
@@ -36,6 +35,7 @@ from comity.node.status.ineffective_settings import ineffective_settings
 from comity.observe.messages import message_of
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
+from comity.units import MILLISECOND_NS
 
 POLL_INTERVAL_NS = 700 * MILLISECOND_NS
 """The minimum interval between status requests to the same peer."""

@@ -21,13 +21,13 @@ from comity.formats import resp
 from comity.node.clients.connection import NO_GROUP
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.groups.base import GroupHandle
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import Transaction
 from comity.store.commands import migration
 from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED
+from comity.units import MILLISECOND_NS
 
 LOCK_FREE_ATTEMPTS = 3
 """The number of lock-free attempts before a read-only transaction falls back to two-phase commit."""

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-MILLISECOND_NS = 1_000_000
-MIB = 1 << 20
+from comity.units import MIB, MILLISECOND_NS
 
 
 class ByzantineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

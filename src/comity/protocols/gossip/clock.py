@@ -6,8 +6,8 @@ from comity.clocks import ClockDriftExceeded, HybridTime
 from comity.protocols.gossip.vectors import Counts
 from comity.replica import CoreContext, within_reach
 from comity.replica.registers import Report
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 MAX_WRITES_PER_MS = 1000
 """A write rate that no replica reaches. A version vector that implies a higher rate is rejected as
 corrupt.

@@ -7,7 +7,7 @@ from typing import Any
 
 from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.buffer import CausalBuffer
-from comity.protocols.gossip.clock import MILLISECOND_NS, Clock
+from comity.protocols.gossip.clock import Clock
 from comity.protocols.gossip.exchange import Exchange
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
@@ -42,6 +42,7 @@ from comity.replica import (
     View,
 )
 from comity.replica.registers import RegisterCore
+from comity.units import MILLISECOND_NS
 
 STATUS_COUNTERS = ("collected", "transfers", "stale_parts", "duplicates", "overflows", "clock_refusals")
 

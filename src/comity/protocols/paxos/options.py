@@ -4,9 +4,8 @@ from __future__ import annotations
 
 from comity.protocols.paxos.messages import MAX_KEYS
 from comity.replica.options import Options
+from comity.units import MIB, MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
-MIB = 1024 * 1024
 BACKOFF_ROUNDS = 4
 """The maximum backoff, in quorum round trips, on a slow network. A competing write needs two."""
 

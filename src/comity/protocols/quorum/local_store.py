@@ -12,10 +12,11 @@ from xxhash import xxh3_64_intdigest
 from comity.protocols.quorum.merkle import Forest
 from comity.protocols.quorum.options import QuorumOptions
 from comity.protocols.quorum.placement import Placement
-from comity.protocols.quorum.timestamps import MILLISECOND_NS, TimestampAllocator
+from comity.protocols.quorum.timestamps import TimestampAllocator
 from comity.protocols.quorum.versions import EMPTY_COPY, Copy, decode_copy, encode_copy, resolver_of
 from comity.replica import NEVER, NodeId
 from comity.replica.registers import CLIENT, DurabilityTracker, Report
+from comity.units import MILLISECOND_NS
 
 MAX_KEY_HASH = (1 << 64) - 1
 BUILD_PAUSE_NS = 1_000_000

@@ -4,12 +4,7 @@ from __future__ import annotations
 
 from comity.protocols.quorum.arithmetic import LAST_WRITER_WINS, SIBLINGS
 from comity.replica.options import Options
-
-MILLISECOND_NS = 1_000_000
-SECOND_NS = 1000 * MILLISECOND_NS
-MINUTE_NS = 60 * SECOND_NS
-KIB = 1024
-MIB = 1024 * KIB
+from comity.units import MIB, MILLISECOND_NS, MINUTE_NS, SECOND_NS
 
 
 class QuorumOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):

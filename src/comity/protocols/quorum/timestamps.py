@@ -12,10 +12,10 @@ from collections.abc import Callable
 from comity.clocks.hybrid import TICK_NS
 from comity.replica import within_reach
 from comity.replica.registers import DurabilityTracker
+from comity.units import MILLISECOND_NS
 
 RESERVE_NS = 1_000_000_000
 """How far above the latest timestamp a new upper bound is set, so that it is rarely written."""
-MILLISECOND_NS = 1_000_000
 MAX_CLOCK_SKEW_NS = 7 * 86_400 * 1_000_000_000
 """The tolerated clock skew: one week, so that writes from a clock set to the wrong day are not rejected."""
 CEILING_KEY = b"q-clock"

@@ -11,8 +11,8 @@ from collections.abc import Iterable, Sequence
 
 from comity.protocols.two_phase.messages import Decided, Name, Request, Step
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 RETRY_NS = 20 * MILLISECOND_NS
 """The initial retry delay of a failed request. It doubles with each failure in the same transaction, up to
 `MAX_RETRY_NS`.

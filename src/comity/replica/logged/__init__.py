@@ -19,11 +19,12 @@ from comity.replica.logged.follower_reads import ReadIndexClient
 from comity.replica.logged.heartbeats import LONG_AGO_NS, HeartbeatRounds, next_aligned_ns
 from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES, Log, size_of
 from comity.replica.logged.messages import COMMAND, MEMBERS, NOOP, Entry, Natural, flaw_of, flaw_of_snapshot
-from comity.replica.logged.options import MILLISECOND_NS, LogOptions
+from comity.replica.logged.options import LogOptions
 from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 from comity.replica.logged.recovery import Appended, Base, LogRecovery, base_record, entry_record
 from comity.replica.logged.replicator import Replicator
 from comity.replica.logged.snapshots import IncomingSnapshot, PartialSnapshot
+from comity.units import MILLISECOND_NS
 
 __all__ = [
     "COMMAND",

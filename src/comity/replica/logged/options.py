@@ -5,10 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from comity.replica.options import Options
-
-MILLISECOND_NS = 1_000_000
-KIB = 1024
-MIB = 1024 * KIB
+from comity.units import KIB, MIB, MILLISECOND_NS
 
 
 class LogOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -11,8 +11,9 @@ from comity.protocols.byzantine.client import BftClient
 from comity.simulator.byzantine.charters import charter_of, signing_key_of
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Client
-from comity.simulator.workloads.clients import MILLISECOND_NS, TIMEOUT_NS, Request, SimulatedClient
+from comity.simulator.workloads.clients import TIMEOUT_NS, Request, SimulatedClient
 from comity.simulator.workloads.connection import RespConnection
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 300 * MILLISECOND_NS
 UNKNOWN = b"-INDETERMINATE too few replicas agree\r\n"

@@ -23,6 +23,7 @@ from comity.simulator.settings import Case, Client, Fault, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import STEP_NS, Simulation
 from comity.simulator.workloads.clients import PLAIN_COMMANDS, SimulatedClient
+from comity.units import DAY_MS
 
 BFT_CLIENT_KINDS = frozenset({*PLAIN_COMMANDS, "pair", "both", "ttl"})
 """The operation kinds that BFT clients support."""
@@ -30,7 +31,6 @@ BYZANTINE_FAULTS = ("amend", "usurp")
 """Fault kinds of Byzantine runs (charter amendment, metadata takeover), kept if the faults are
 regenerated.
 """
-DAY_MS = 86_400_000
 
 
 def as_byzantine_case(case: Case, usurped: bool) -> Case:

@@ -11,8 +11,8 @@ import msgspec
 
 from comity.simulator.diagrams.recording import Frame, Recording
 from comity.simulator.simulation import FINAL_READER_ID
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 MAX_LABELLED_OPERATIONS = 24
 """Client operations are labelled only up to this many, except for violating ones and on the
 interactive page.

@@ -20,10 +20,10 @@ from comity.simulator.diagrams.recording import Frame, LeaderSpan, RecordedOpera
 from comity.simulator.runtime.message_names import shortened
 from comity.simulator.schedule_text import describe_case
 from comity.simulator.simulation import FINAL_READER_ID
+from comity.units import MILLISECOND_NS
 
 __all__ = ["OUTCOME_LABELS", "STYLE", "Drawing", "Window", "client_name", "draw"]
 
-MILLISECOND_NS = 1_000_000
 WIDTH = 1200
 LEFT = 92
 """The left margin of the plot in pixels."""

@@ -31,8 +31,8 @@ from comity.simulator.faults.write_bursts import start_write_burst
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Fault, Settings
 from comity.simulator.sim_profiles import NAME
+from comity.units import DAY_MS, MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 LATE_KEYSPACE = "group1"
 """A keyspace that the "found" fault creates mid-run. Some workloads use its keys before it exists."""
 Key = TypeVar("Key")
@@ -133,7 +133,7 @@ def random_fault(stream: SeededRng, kind: str, nodes: int, at_ms: int) -> Fault:
     elif kind == "jump":
         amount = stream.between(-5000, 5000)
     elif kind == "wrong-clock":
-        amount = stream.pick((wrong_clocks.DAY_MS, -wrong_clocks.DAY_MS))
+        amount = stream.pick((DAY_MS, -DAY_MS))
     elif kind == "drift":
         amount = stream.between(-20_000, 20_000)
     elif kind == "replace":

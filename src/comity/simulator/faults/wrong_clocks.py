@@ -6,10 +6,9 @@ from comity.replica import SeededRng
 from comity.simulator.errors import ViolationFound
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case, Fault
+from comity.units import DAY_MS, HOUR_MS
 
 KINDS = ("suspend", "wrong-clock")
-DAY_MS = 86_400_000
-HOUR_MS = 3_600_000
 STEP_NS = 20_000_000
 PROBE_KEY, PROBE_TTL_MS = "clock-probe", 200
 PROBE_STEPS = 250

@@ -14,8 +14,8 @@ from comity.simulator.model.history import ConnectionHistory, Exchange
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Session
 from comity.simulator.workloads.connection import RespConnection
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 RECONNECT_NS = 20 * MILLISECOND_NS
 MAX_DISCONNECT_NS = 4 * MILLISECOND_NS
 """The longest time between a client's last command and its disconnect."""

@@ -26,8 +26,9 @@ from comity.simulator.model.server import NULLS, Model, Request, Rules
 from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
 from comity.simulator.settings import Case, Fault, Round, Session
-from comity.simulator.simulation import MILLISECOND_NS, Result, Simulation
+from comity.simulator.simulation import Result, Simulation
 from comity.store.scripts.lua import sha_of
+from comity.units import MILLISECOND_NS
 
 POLL_NS = 10 * MILLISECOND_NS
 FAULTY_PAUSE_NS = 40 * MILLISECOND_NS

@@ -21,8 +21,8 @@ from comity.protocols.engine.contract import (
 )
 from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 FAULT_MODES = ("refused", "lost", "unanswered", "late", "slow", "down")
 """How a call can fail: it is refused, never arrives, executes but loses its response, executes long after it
 timed out, is slow in one direction, or finds the backend down for a while.

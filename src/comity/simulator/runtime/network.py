@@ -11,9 +11,7 @@ from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.recorded_choices import Timing
 from comity.simulator.settings import Delay, DelayKind, Settings
-
-MICROSECOND_NS = 1_000
-MILLISECOND_NS = 1_000_000
+from comity.units import MICROSECOND_NS, MILLISECOND_NS
 
 LINK_TIMEOUT_NS = 2_000 * MILLISECOND_NS
 """How long a connection stays up when no traffic gets through, as in the real server."""

@@ -29,9 +29,8 @@ from comity.simulator.runtime.environment import Environment
 from comity.simulator.runtime.volume import Volume
 from comity.simulator.settings import DelayKind
 from comity.store.engines.memory import MemoryEngine
+from comity.units import MICROSECOND_NS, MILLISECOND_NS
 
-MICROSECOND_NS = 1_000
-MILLISECOND_NS = 1_000_000
 DISK_RETRY_NS = 1_000 * MILLISECOND_NS
 """Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 IMMEDIATE_WRITE_SHARE = 0.25

@@ -13,8 +13,8 @@ from comity.replica import Codec
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.message_names import decode_messages, names_of
 from comity.simulator.settings import Case, Delay, DelayKind
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 EARLY_START_TOLERANCE_NS = 20 * MILLISECOND_NS
 """A recorded delay also covers actions that start up to this much earlier, as they do once shrinking has
 removed preceding delays.

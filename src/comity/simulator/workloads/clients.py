@@ -17,8 +17,8 @@ from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import collections, transactions
 from comity.simulator.workloads.connection import RespConnection
 from comity.simulator.workloads.request_ids import OnceNumbering
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 TIMEOUT_NS = 6_000 * MILLISECOND_NS
 """How long a client waits for a reply before it closes the connection."""
 RECONNECT_NS = 20 * MILLISECOND_NS

@@ -15,8 +15,8 @@ from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
 from comity.simulator.workloads.clients import encode_command
 from comity.simulator.workloads.connection import RespConnection
+from comity.units import MILLISECOND_NS
 
-MILLISECOND_NS = 1_000_000
 TICK_NS = 40 * MILLISECOND_NS
 TIMEOUT_TICKS = 160
 """The number of ticks with a reply outstanding after which the client closes its connection."""

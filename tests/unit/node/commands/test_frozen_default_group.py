@@ -9,7 +9,7 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node.runtime.config import MILLISECOND_NS
+from comity.units import MILLISECOND_NS
 
 NODE = 1
 OK = b"+OK\r\n"

@@ -9,8 +9,9 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
-from comity.node.runtime.config import MILLISECOND_NS, NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM
+from comity.units import MILLISECOND_NS
 
 DEADLINE_MS = 300
 NULL = b"*-1\r\n"

@@ -10,11 +10,11 @@ from tests.support.memory_cluster import Cluster, encode
 from comity.node import NodeLimits
 from comity.node.groups.log.linger import MAX_LINGER_NS
 from comity.node.groups.log.replica import MAX_DEFERRED_TURNS, LogReplica
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.turn import Turn
 from comity.protocols.raft.core import RaftCore
 from comity.replica import Committed, EntryKind
 from comity.store.payloads.batches import encode_batch, encode_proposal
+from comity.units import MILLISECOND_NS
 
 
 def record_turns(cluster: Cluster, node: int, seen: list[tuple[bool, bool, bool]]) -> None:

@@ -5,7 +5,7 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.node.groups.log.lazy_apply import MAX_DELAY_NS, MAX_POSTPONED_BYTES
-from comity.node.runtime.config import MILLISECOND_NS
+from comity.units import MILLISECOND_NS
 
 COMMIT_NOTICE_MS = 2
 

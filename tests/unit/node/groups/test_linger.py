@@ -1,8 +1,8 @@
 """How long a batch waits for the clients that were just answered."""
 
 from comity.node.groups.log.linger import MAX_LINGER_NS, BatchLinger
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 NOW_NS = 100 * MILLISECOND_NS
 

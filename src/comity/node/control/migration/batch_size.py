@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from comity.node.runtime.config import MILLISECOND_NS
+from comity.units import MILLISECOND_NS
 
 MIN_BATCH, MAX_BATCH = 16, 512
 """The limits of the number of keys per batch."""

@@ -15,10 +15,10 @@ from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, M
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import AnyProtocol, is_log_replicated, majority_settles
 from comity.node.control.migration.external_source import fence_existing_namespace
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress, NodeReport
 from comity.protocols.engine.contract import Space
+from comity.units import MILLISECOND_NS
 
 FREEZE_TIMEOUT_NS, MAX_FREEZE_TIMEOUT_NS = 400 * MILLISECOND_NS, 3200 * MILLISECOND_NS
 """The initial and maximum time for which a migration may block commands to its source groups. After the

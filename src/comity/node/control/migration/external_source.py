@@ -20,7 +20,6 @@ import msgspec
 from comity.keyspaces.catalogue import Catalogue
 from comity.node.control.migration.log_source import KeyCopies, MigrationSource
 from comity.node.groups.external.replica import ExternalGroup
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.protocols.engine.contract import (
     ERASED,
@@ -38,6 +37,7 @@ from comity.protocols.engine.contract import (
 )
 from comity.replica import NEVER
 from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 Result = TypeVar("Result")
 

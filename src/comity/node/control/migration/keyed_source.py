@@ -20,12 +20,12 @@ from comity.node.control.migration.log_source import KeyCopies, MigrationSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import DirtyKeysRequest, DirtyKeysResponse
 from comity.replica import EVENTUAL, NEVER, Answered, KeyOperation, Outcome
 from comity.store.commands.migration import decode_give_reply
 from comity.store.leaderless.keyed_store import CLIENT
+from comity.units import MILLISECOND_NS
 
 MAX_PAGE_KEYS = 1000
 MAX_PAGE_BYTES = 4 << 20

@@ -7,7 +7,7 @@ from collections.abc import Container
 from comity.node.control.migration.batch_size import BatchSize
 from comity.node.groups.idle_detector import IdleDetector
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.config import MILLISECOND_NS
+from comity.units import MILLISECOND_NS
 
 IDLE_MAX_BATCH = 2048
 IDLE_TARGET_LATENCY_NS = 100 * MILLISECOND_NS

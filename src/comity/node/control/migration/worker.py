@@ -37,13 +37,13 @@ from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
 from comity.replica import NEVER, KeyedProtocol
 from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS
 
 THROTTLE_LATENCY_NS = 4 * MILLISECOND_NS
 """A batch slower than this indicates a busy target, so the worker pauses for as long as the batch took."""

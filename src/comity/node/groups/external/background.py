@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections import deque
 
 from comity.node.groups.keyed.replica import KeyedReplica
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
 from comity.protocols.engine.core import EngineCore
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 PAGE_ROWS, PAGE_BYTES = 200, 128 << 10
 """The number of rows that one step of the expiry sweep reads, and the size of their values that adds one

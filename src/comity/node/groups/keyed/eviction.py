@@ -16,12 +16,12 @@ from comity.node.groups.internal_requests import submit_one_batch
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log.eviction import EVICT_ONE_IN
 from comity.node.groups.memory_budget import MemoryBudget
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.compat.replies import ONE
 from comity.store.leaderless.keyed_store import CLIENT
 from comity.store.machine.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.write_back_cache import weight_of
+from comity.units import MILLISECOND_NS
 
 STEP_RECORDS, STEP_BYTES = 256, 4 << 20
 """The maximum number of stored records and of bytes that the eviction scan reads in one step."""

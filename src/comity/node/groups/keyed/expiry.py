@@ -22,12 +22,12 @@ from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.groups.keyed.deadline_index import DeadlineIndex
 from comity.node.groups.keyed.interface import KeyedReplica
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
 from comity.replica.upkeep import StabilityCore, TrimmingCore
 from comity.store.leaderless.keyed_store import CLIENT, Put
 from comity.store.leaderless.registers import Registers
 from comity.store.payloads.reclaim import Marker, Reclaim
+from comity.units import MILLISECOND_NS
 
 MARGIN_MS = 2000
 """The delay between a deadline and reclaiming the data. It equals the clock skew at which the `clocks-differ`

@@ -16,13 +16,13 @@ from comity.node.groups.keyed.interface import KeyedReplica
 from comity.node.groups.keyed.key_walks import KeyWalk
 from comity.node.groups.keyed.pages import merge_pages, read_page
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import NO_QUORUM, OVERLOADED
 from comity.node.runtime.messages import ListedKey, PageReply, PageRequest
 from comity.replica import EVENTUAL, NEVER, Answered, Outcome
 from comity.replica.upkeep import VersionedCore
 from comity.store.compat import replies
 from comity.store.errors import CommandError
+from comity.units import MILLISECOND_NS
 
 RETRY_NS = 100 * MILLISECOND_NS
 """The time after which a page is requested again from the replicas that have not sent it."""

@@ -18,7 +18,6 @@ from comity.node.groups.local import ByzantineReplicaBase
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.log.signed_requests import SignedRequests, batch_of
 from comity.node.groups.peers import Peers
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
@@ -29,6 +28,7 @@ from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.payloads.batches import Batch, decode_batch, decode_proposal
 from comity.store.persistence.snapshots import SnapshotChunkData
+from comity.units import SECOND_NS
 
 ARGUMENT_OVERHEAD_BYTES, BATCH_OVERHEAD_BYTES = 5, 1024
 """Upper bounds on the encoding overhead of one command argument and of one batch."""

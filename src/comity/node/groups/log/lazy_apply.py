@@ -7,10 +7,10 @@ postponed entries before it reads any command (`KeyRouter.apply_postponed`).
 
 from __future__ import annotations
 
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER, Committed
 from comity.replica.logged import COMMAND
 from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
+from comity.units import MILLISECOND_NS
 
 APPLY_INTERVAL_NS = 25 * MILLISECOND_NS
 """Entries are postponed only for this long after the last time that `LazyApply.postpone` returned False."""

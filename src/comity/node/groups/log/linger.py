@@ -10,8 +10,8 @@ back well within the last batch's latency. Waiting for slower clients would leav
 
 from __future__ import annotations
 
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 BURST_COMMANDS = 3
 """The number of commands that make a burst if they arrive between two calls of `BatchLinger.tick`."""

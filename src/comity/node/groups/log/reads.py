@@ -18,10 +18,10 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
+from comity.units import MILLISECOND_NS
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
 ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS

@@ -26,7 +26,6 @@ from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.writes import WritePipeline
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED
 from comity.node.runtime.timers import TimerId
@@ -49,6 +48,7 @@ from comity.store.leaderless.scan import MAX_EXACT_COUNT
 from comity.store.machine.lock_checks import is_blocked
 from comity.store.machine.state_machine import StateMachine
 from comity.store.state.change_feed import UNWATCHED
+from comity.units import MILLISECOND_NS
 
 COMMAND_COST_BYTES = 128
 """The number of bytes that each executed command counts for in the limit on bytes applied per turn, in

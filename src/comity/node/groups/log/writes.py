@@ -17,12 +17,12 @@ from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.commands.two_phase import DECIDE
 from comity.store.payloads.batches import FROZEN, encode_batch
+from comity.units import MILLISECOND_NS
 
 SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""

@@ -11,7 +11,6 @@ from typing import Any
 import msgspec
 
 from comity.node.runtime import messages
-from comity.node.runtime.config import SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples, Marker, Sample, Traffic
 from comity.node.status.cluster import ClusterStatus
@@ -19,6 +18,7 @@ from comity.node.status.history.sampler import MARKED_EVENTS, Sampler
 from comity.node.status.history.timeline import COARSE_S, FINE_S, Timeline, decode, fine_since_s
 from comity.observe.log import level_of
 from comity.observe.messages import message_of
+from comity.units import SECOND_NS
 
 MAX_NODES = 64
 """The maximum number of nodes whose history is kept, counting this node and former members."""

@@ -7,12 +7,12 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from comity.keyspaces.catalogue import DEFAULT
-from comity.node.runtime.config import MILLISECOND_NS, SECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.history_messages import Marker, Sample, Traffic
 from comity.node.runtime.metrics import BUCKETS_NS
 from comity.node.status.cluster import ClusterStatus
 from comity.node.status.history.timeline import FINE_S, merge_markers
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 MARKED_EVENTS = (

@@ -17,7 +17,6 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
@@ -28,6 +27,7 @@ from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, S
 from comity.replica import NEVER
 from comity.store.commands import migration, two_phase
 from comity.store.state.txn_table import TxnTable
+from comity.units import MILLISECOND_NS
 
 RECOVERY_DELAY_MS = 300
 """How long a prepared transaction may stay undecided before the group's leader starts to recover it."""

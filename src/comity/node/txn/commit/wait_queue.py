@@ -9,9 +9,9 @@ from collections.abc import Callable, Collection, Hashable, Sequence
 
 import msgspec
 
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.replica import NEVER
 from comity.store.state.txn_table import TxnTable
+from comity.units import MILLISECOND_NS
 
 POLL_INTERVAL_NS = 10 * MILLISECOND_NS
 """The longest time between two checks of the waiting transactions."""

@@ -21,7 +21,6 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
@@ -37,6 +36,7 @@ from comity.node.txn.validate import read_sets
 from comity.store.scripts.effects import encode_effects
 from comity.store.scripts.lua import ScriptError
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
+from comity.units import MILLISECOND_NS
 
 NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
 MAX_BATCH_WORK = 3_000_000

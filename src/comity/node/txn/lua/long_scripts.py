@@ -11,7 +11,6 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import STOPPING
 from comity.node.runtime.timers import TimerId
@@ -19,6 +18,7 @@ from comity.node.txn.lua.statuses import ScriptStatuses, busy_error
 from comity.replica import NEVER
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Lua, LuaLimits
 from comity.store.scripts.sliced import SlicedCall
+from comity.units import MILLISECOND_NS
 
 NOT_BUSY = b"-NOTBUSY No scripts in execution right now.\r\n"
 KILLED = b"-ERR Script killed by user with %b KILL: nothing was done\r\n"

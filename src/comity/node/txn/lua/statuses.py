@@ -17,12 +17,12 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD
 from comity.node.runtime.messages import ScriptStatus
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
 
 RENEWAL_NS = 250 * MILLISECOND_NS
 """How often a node repeats its statuses that are not idle."""

@@ -11,9 +11,9 @@ from tests.support.memory_cluster import Cluster
 from comity.node import Host
 from comity.node.control.migration import client_export, worker
 from comity.node.control.migration.worker import InflightCopy, MigrationWorker
-from comity.node.runtime.config import MILLISECOND_NS
 from comity.store.commands.migration import IMPORT_SESSIONS
 from comity.store.machine.migration_cursor import MigrationCursor
+from comity.units import MILLISECOND_NS
 
 MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 OK = b"+OK\r\n"

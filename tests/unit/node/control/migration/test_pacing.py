@@ -10,9 +10,10 @@ from tests.support.waiting import run_until
 from comity.node.control.migration.pacing import Pacing
 from comity.node.control.migration.worker import MigrationWorker
 from comity.node.groups.idle_detector import IdleDetector
-from comity.node.runtime.config import MILLISECOND_NS, NodeLimits
+from comity.node.runtime.config import NodeLimits
 from comity.placement import HASH, Shards
 from comity.store.state import key_backlog
+from comity.units import MILLISECOND_NS
 
 OK = b"OK"
 
