@@ -78,7 +78,7 @@ lint: setup
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
-	$(BIN)/python tools/circles.py
+	$(BIN)/python tools/import_cycles.py
 
 format: setup
 	$(BIN)/ruff check --fix .
