@@ -16,6 +16,7 @@ from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_er
 from comity.node.clients.connection import (
     APPLIED,
     IDLE,
+    NO_EXECUTOR,
     NO_GROUP,
     REROUTED,
     ClientRequest,
@@ -292,6 +293,14 @@ class ClientManager:
         if self.read_bytes >= READ_BYTES_PER_TURN:
             self.defer(connection)
         self._schedule_flush(connection)
+
+    def reply_later(self, connection: Connection, words: list[bytes]) -> ClientRequest:
+        """Make a connection wait for a command that the node answers itself, and return the request to pass
+        to `deliver`. The slow log and traces show the command as `words`.
+        """
+        connection.add_outstanding(LOG, NO_GROUP)
+        info = self.command_index.by_name[words[0].upper()]
+        return ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [words], self.context.now_ns)
 
     def push(self, connection: Connection, message: bytes) -> None:
         """Send an out-of-band message, which may overtake the replies to outstanding commands."""

@@ -16,8 +16,7 @@ import msgspec
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.auth.acl_log import AUTH
 from comity.node.clients.audit import LOGIN
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
@@ -204,11 +203,7 @@ class Authenticator:
             and len(self._pending_verifications) >= MAX_PENDING_VERIFICATIONS
         ):
             return self._refuse(connection, TOO_MANY_LOGINS)
-        connection.add_outstanding(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[connection.last_command.upper().encode()]
-        request = ClientRequest(
-            connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
-        )
+        request = self.clients.reply_later(connection, [connection.last_command.upper().encode()])
 
         def done(matched: bool) -> None:
             """Finish this login with the result of the Argon2 verification."""

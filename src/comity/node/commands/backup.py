@@ -9,8 +9,7 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
 from comity.node.commands.backup_session import REPLY_LATER, BackupSession, DeferReply
 from comity.node.control.metadata_group import MetadataGroup
@@ -151,11 +150,7 @@ class BackupCommands(Commands):
 
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
         """Mark the command as outstanding, and return a callback that encodes and delivers its reply."""
-        connection.add_outstanding(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[b"COMITY.BACKUP"]
-        request = ClientRequest(
-            connection, NO_EXECUTOR, info, LOG, "", [[info.command.name]], self.context.now_ns
-        )
+        request = self.clients.reply_later(connection, [b"COMITY.BACKUP"])
         return lambda answer: self.clients.deliver([request], [resp.bulk(backup_messages.encode(answer))])
 
     def on_timer(self) -> None:

@@ -10,8 +10,7 @@ from comity.formats import resp
 from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.creation import Edit
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.admission import Admission
@@ -97,10 +96,8 @@ class CatalogueUpdates:
         )
         if rejection is not None:
             return rejection
-        connection.add_outstanding(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[connection.last_command.upper().encode()]
-        # The slow log and traces show these words. The other arguments may be secrets.
-        words = [info.command.name, *filter(None, [connection.last_subcommand])]
-        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [words], self.context.now_ns)
+        # The other arguments may be secrets.
+        words = [connection.last_command.upper().encode(), *filter(None, [connection.last_subcommand])]
+        request = self.clients.reply_later(connection, words)
         begin(lambda reply: self.clients.deliver([request], [reply]))
         return None

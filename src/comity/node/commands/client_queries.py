@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -75,9 +74,7 @@ class ClientQueries:
         awaited = set(peers) - self._late_peers if skips_late_peers else set(peers)
         if not awaited:
             return encode_reply({}, list(peers))
-        connection.add_outstanding(LOG, NO_GROUP)
-        info = self.clients.command_index.by_name[b"CLIENT"]
-        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], context.now_ns)
+        request = self.clients.reply_later(connection, args)
         self._pending[number] = PendingQuery(
             request, encode_reply, peers, awaited, context.now_ns + TIMEOUT_NS
         )

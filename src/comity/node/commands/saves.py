@@ -5,8 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import Commands, NodeCommand, ignoring_arguments
 from comity.node.runtime.export_messages import Outcome, Output, Size
@@ -71,9 +70,7 @@ class SaveCommands(Commands):
     def _save(self, connection: Connection, args: list[bytes]) -> bytes | None:
         if not self._start("save"):
             return resp.OK
-        connection.add_outstanding(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[b"SAVE"]
-        self._waiting = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], self.context.now_ns)
+        self._waiting = self.clients.reply_later(connection, args)
         return None
 
     def _bgsave(self, connection: Connection, args: list[bytes]) -> bytes:

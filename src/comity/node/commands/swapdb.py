@@ -11,8 +11,7 @@ from functools import partial
 from comity.formats import resp
 from comity.keyspaces import database_swaps, databases
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
-from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands, Handler
@@ -79,9 +78,7 @@ class SwapCommand(Commands):
             self._check_groups(catalogue, second)
             return database_swaps.begin(catalogue, name, first, second)
 
-        connection.add_outstanding(LOG, NO_GROUP)
-        info = self.admission.command_index.by_name[b"SWAPDB"]
-        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], context.now_ns)
+        request = self.clients.reply_later(connection, args)
         self.metadata.change(
             edit,
             f"the swap of databases {first} and {second}",

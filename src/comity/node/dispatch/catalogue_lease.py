@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.internal_requests import new_session
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
@@ -147,9 +147,8 @@ class CatalogueLease(Commands):
         """Catch up, and then call `run`, which returns what a `Handler` does. If the node cannot catch up,
         and that `is_required`, reply with the error instead.
         """
-        connection.add_outstanding(LOG, NO_GROUP)
-        words = [args[:2] if info.command.subcommands else args[:1]]  # The others may be secrets.
-        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", words, self.context.now_ns)
+        words = args[:2] if info.command.subcommands else args[:1]  # The others may be secrets.
+        request = self.clients.reply_later(connection, words)
         is_waiting = True
 
         def resume(error: bytes | None) -> None:
