@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any
 
+from comity.node.txn.commit.coordinator import OUTCOME_RESEND_MS
 from comity.protocols.two_phase import CommitProtocol, Name
 from comity.protocols.two_phase.core import TxnState
+from comity.replica import SeededRng
 from comity.simulator.mutants.mutation import Mutant, Replacement
-from comity.simulator.mutants.plans import often, world
-from comity.simulator.settings import Settings
+from comity.simulator.mutants.plans import FaultSeries, often, world
+from comity.simulator.settings import Fault, Settings
 from comity.store.machine import state_machine
 from comity.store.state.txn_table import PreparedTxn, TxnTable
 
@@ -82,14 +84,26 @@ def reject_only_known(self: TxnTable, name: Name) -> bool:
 
 
 def abort_after_timeout(self: CommitProtocol, name: Name, affair: TxnState, committed: bool) -> None:
-    """Abort a transaction whose votes arrived late, even if all of them were yes."""
-    _decide(self, name, affair, committed and affair.retry_delay_ns <= 20_000_000)
+    """Abort a transaction that recovery has taken over, even if all its votes are yes."""
+    _decide(self, name, affair, committed and affair.started_here)
 
 
 CRASHES = world(Settings(jitter_us=1000), often("crash crash-leader isolate pause", 500, 50, 400))
 """A scenario in which nodes crash, pause or are isolated at any step of a transaction."""
-LOSSES = world(Settings(jitter_us=2000, loss=0.02, duplicate=0.05), often("crash crash-leader", 400, 50, 300))
-"""A scenario with crashes, and with lost and duplicated frames."""
+
+
+def _outlast_outcomes(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
+    """Let nodes 1 and 2 lead one group each, and cut node 3 off from one of them. Meanwhile, move all clocks
+    past the time for which an outcome is kept.
+    """
+    yield Fault(at_ms=at_ms, kind="transfer", nodes=(2,))
+    yield Fault(at_ms=at_ms + 200, kind="freeze-links", nodes=(stream.pick((1, 2)), 3), duration_ms=900)
+    for node in range(1, nodes + 1):
+        yield Fault(at_ms=at_ms + 750, kind="jump", nodes=(node,), amount=2 * OUTCOME_RESEND_MS)
+
+
+LATE_PREPARES = world(Settings(), FaultSeries(1600, 1800, _outlast_outcomes))
+"""A scenario in which a prepare request arrives after recovery has aborted and forgotten its transaction."""
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement, plan: Any = CRASHES) -> Mutant:
@@ -147,14 +161,13 @@ MUTANTS: tuple[Mutant, ...] = (
         "a participant prepares a finished transaction that it has forgotten",
         "a prepare request for a forgotten transaction is always rejected",
         (TxnTable, "rejects", reject_only_known),
-        plan=LOSSES,
+        plan=LATE_PREPARES,
     ),
     _mutant(
         "impatient",
         "a timeout aborts a transaction that all participants voted to commit",
         "the votes alone decide the outcome, however late they arrive",
         (CommitProtocol, "_decide", abort_after_timeout),
-        plan=LOSSES,
     ),
     _mutant(
         "beside-a-vote",
