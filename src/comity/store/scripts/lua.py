@@ -471,6 +471,7 @@ class Lua:
             and self._protocol == 2
             and len(reply) <= MAX_UNPACKED_BYTES
             and reply.rfind(b"*") == 0
+            and b"\n-" not in reply
         ):
             if (elements := self._parse_reply(reply)) is None:
                 return False
@@ -514,7 +515,7 @@ class Lua:
             return table({b"set": table({self._to_lua(each): True for each in value})})
         if isinstance(value, float):
             return table({b"double": value})
-        return value
+        return self._error(str(value).encode()) if isinstance(value, hiredis.ReplyError) else value
 
     def _to_lua_in_slices(self, values: list[Any]) -> Any:
         """Convert a long array, ending a slice after each part. Lua 5.1 hashes only a sample of a long
