@@ -46,6 +46,7 @@ nav:
       - Embedded mode: developing/embedded.md
       - Scripts: developing/scripts.md
       - Blocking commands: developing/blocking-commands.md
+      - Bloom filters: developing/bloom-filters.md
       - Pub/Sub: developing/pubsub.md
       - Caching and eviction: developing/caching.md
       - Leases: developing/leases.md

@@ -41,6 +41,9 @@ _SORT = "key [LIMIT offset count] [GET get-pattern [GET get-pattern]] [ASC|DESC]
 _TRIM = "{{MAXLEN} [=] count|{MINID} [=] id|{MAXLEN} ~ {0|all} [LIMIT 0]}"
 """How much `~` trims is unspecified, unless that is everything or nothing."""
 _REFERENCES = "[KEEPREF|DELREF|ACKED]"
+_BLOOM_ERROR = "{0.01|0.2|0.00001}"
+_BLOOM_CAPACITY = "{count|count|100000}"
+"""A small filter soon grows or fills up, and a large one has many rows."""
 _RANGES = "start stop [REV]|min max BYSCORE [REV] [LIMIT offset count]"
 
 _REPLACED = {
@@ -98,6 +101,17 @@ _REPLACED = {
     "MEMORY": "USAGE key [SAMPLES count]",
     "SORT": f"{_SORT} [STORE stored]",
     "SORT_RO": _SORT,
+    "BF.RESERVE": f"key {_BLOOM_ERROR} {_BLOOM_CAPACITY} [EXPANSION count] [NONSCALING]",
+    "BF.ADD": "key element",
+    "BF.MADD": "key element...",
+    "BF.INSERT": (
+        f"key [{{CAPACITY}} {_BLOOM_CAPACITY}] [{{ERROR}} {_BLOOM_ERROR}] [EXPANSION count] [NOCREATE] "
+        "[NONSCALING] {ITEMS} element..."
+    ),
+    "BF.EXISTS": "key element",
+    "BF.MEXISTS": "key element...",
+    "BF.SCANDUMP": "key {0|1|9|137000}",
+    "BF.LOADCHUNK": "key {1|6|9|4099} value",
 }
 
 _SPECIAL = {
@@ -126,6 +140,7 @@ KEY_LETTERS = {
     "set": "e",
     "sorted-set": "z",
     "stream": "x",
+    "bf": "b",
     "geo": "g",
     "hyperloglog": "p",
     "equal-scores": "q",
@@ -133,7 +148,7 @@ KEY_LETTERS = {
     "clock-ids": "c",
 }
 """The data types, and the letter with which their keys start."""
-MIXED_TYPES = ("string", "bitmap", "hash", "list", "set", "sorted-set", "stream")
+MIXED_TYPES = ("string", "bitmap", "hash", "list", "set", "sorted-set", "stream", "bf")
 """The types whose commands sometimes use each other's keys."""
 
 
@@ -171,6 +186,7 @@ FILLING = {
         "sorted-set": "ZADD key {score member}...",
         "stream": "XADD key next-id field value; XADD key next-id field value; "
         "XGROUP CREATE key group 0 MKSTREAM; XREADGROUP {GROUP} group consumer [COUNT count] {STREAMS} key >",
+        "bf": f"BF.INSERT key {{CAPACITY}} {_BLOOM_CAPACITY} {{ITEMS}} element...; BF.ADD key element",
         "geo": "GEOADD key {longitude latitude member}...",
         "hyperloglog": "PFADD key element...",
     }.items()
@@ -184,6 +200,7 @@ READS = {
     "set": ("SMEMBERS {}",),
     "sorted-set": ("ZRANGE {} 0 -1 WITHSCORES",),
     "stream": ("XINFO STREAM {} FULL COUNT 0",),
+    "bf": ("BF.DEBUG {}", "BF.SCANDUMP {} 1", "BF.MEXISTS {} a b c 0 1 2"),
 }
 """The commands that read all of a value, by command group."""
 OWN_READS = {

@@ -14,10 +14,12 @@ from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import MODULE, module_name
 from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
-from comity.store.types import hashes, lists, sets, sorted_sets, streams, strings
+from comity.store.types import bloom_filters, hashes, lists, sets, sorted_sets, streams, strings
 from comity.store.types.data_type import DataType, RdbCodec, RdbType
 
-TYPES = tuple(package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams))
+TYPES = tuple(
+    package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams, bloom_filters)
+)
 
 TYPE_BY_KIND: dict[Any, DataType] = {each.kind: each for each in TYPES}
 TYPE_BY_NAME: dict[str, DataType] = {each.name: each for each in TYPES}

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_COLLECTIONS
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
 from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, pack_node, unpack_node
 from comity.store.values.tree import Tree
@@ -42,8 +42,9 @@ LIST = Kind(3, b"list", (True,), 1, WITH_COLLECTIONS, is_sequence=True)
 SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS)
 SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS)
 STREAM = Kind(6, b"stream", (True, True), 2, WITH_COLLECTIONS, may_be_empty=True)
+BLOOM_FILTER = Kind(7, b"MBbloom--", (True,), 1, WITH_BLOOM_FILTERS, may_be_empty=True)
 
-KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM)}
+KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM, BLOOM_FILTER)}
 
 
 class _Record(msgspec.Struct, array_like=True):

@@ -37,6 +37,10 @@ SAMPLES = {
         "XREADGROUP GROUP g reader COUNT 2 STREAMS @ >; XDEL @ 1-1",
         "XRANGE @ - +; XPENDING @ g; XINFO GROUPS @",
     ),
+    "MBbloom--": (
+        f"BF.RESERVE @ 0.001 100 EXPANSION 200; BF.MADD @ {NUMBERS}",
+        f"BF.DEBUG @; BF.SCANDUMP @ 1; BF.SCANDUMP @ 300; BF.MEXISTS @ {NUMBERS} a",
+    ),
 }
 """For each type, the commands that write a value at the key `@`, and those that read all of it."""
 

@@ -1,0 +1,31 @@
+"""Scalable Bloom filters, with the same bits as RedisBloom's.
+
+`header` has the parameters and limits, `pages` stores the bits, and `scalable` adds and tests items.
+"""
+
+from __future__ import annotations
+
+from comity.store.rdb.skipping import MODULE
+from comity.store.types.bloom_filters import transfer
+from comity.store.types.bloom_filters.commands import COMMANDS
+from comity.store.types.data_type import CommandGroup, DataType, Preview, RdbType, SourceReader
+from comity.store.values.value import BLOOM_FILTER
+
+DATA_TYPE = DataType(
+    kind=BLOOM_FILTER,
+    plural="Bloom filters",
+    commands=COMMANDS,
+    groups=(CommandGroup("bf", "Bloom filters", "bloom"),),
+    event_class="g",
+    encoding_name=lambda _value, _limits: b"raw",
+    to_rdb=transfer.to_rdb,
+    rdb_codecs={RdbType(MODULE, module=BLOOM_FILTER.name.decode()): transfer.Codec()},
+    rebuild=transfer.rebuild,
+    source_reader=SourceReader(transfer.read_ahead, transfer.source_commands),
+    preview=Preview(
+        b"BF.CARD", ("item", "items"), {"Property": "text", "Value": "number"}, transfer.read_page
+    ),
+    sortable=None,
+    gossip_command=None,
+    gossip_rejection=("concurrent additions cannot be merged", "SADD and SISMEMBER"),
+)
