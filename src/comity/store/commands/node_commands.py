@@ -46,7 +46,9 @@ _LOG_HANDLERS: dict[str, Apply] = {"PING": ping, "ECHO": echo, "SELECT": select,
 
 def _entry(row: dict[str, Any]) -> Command:
     """Build a table entry from a row of the file, which has the arguments of `command`."""
-    arguments = {name: tuple(value) if isinstance(value, list) else value for name, value in row.items()}
+    arguments: dict[str, Any] = {
+        name: tuple(value) if isinstance(value, list) else value for name, value in row.items()
+    }
     if "script" not in row["flags"].split():
         arguments["flags"] += " connection"
     arguments["subcommands"] = tuple(_entry(each) for each in row.get("subcommands", ()))
