@@ -16,7 +16,7 @@ from tests.support.waiting import until
 
 MEGABYTE = b"x" * (1 << 20)
 MAX_MEMORY_MB = 850
-"""The peak is 320 to 730 MB, depending on how the requests interleave. All replies together are 960 MB."""
+"""The peak is 490 to 810 MB, depending on how the requests interleave. All replies together are 960 MB."""
 
 
 @pytest.fixture

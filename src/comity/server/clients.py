@@ -346,9 +346,7 @@ class ClientPort:
         client.written_bytes += len(data)
         client.transport.write(data)
         if number in self.slow_readers:
-            self._unchecked_bytes += len(data)
-            if self._unchecked_bytes > CHECK_INTERVAL_BYTES:
-                self._check_slow_readers()
+            self._count_backlog(len(data))
 
     def on_buffer_full(self, client: Client) -> None:
         """Stop reading and executing the commands of a client whose write buffer is full, and start tracking
@@ -361,6 +359,13 @@ class ClientPort:
         assert client.transport is not None
         client.transport.pause_reading()
         self.driver.deliver(self.driver.host.client_input.on_writable, client.number, False)
+        self._count_backlog(client.buffered_bytes)
+
+    def _count_backlog(self, added_bytes: int) -> None:
+        """Check the slow readers if their buffers have grown much since the last check."""
+        self._unchecked_bytes += added_bytes
+        if self._unchecked_bytes > CHECK_INTERVAL_BYTES:
+            self._check_slow_readers()
 
     def on_buffer_drained(self, client: Client) -> None:
         """Lift the backpressure on a client whose write buffer has drained."""
