@@ -203,7 +203,6 @@ def test_batched_set_fast_path_matches_general_path(batches: list[list[str]], sm
 def replace_incr(monkeypatch: pytest.MonkeyPatch, handler: Apply) -> None:
     entry = (handler, 2, 2, True)
     monkeypatch.setitem(execution.LOG_DISPATCH, b"INCR", entry)
-    monkeypatch.setitem(execution._HANDLERS_BY_LENGTH, b"INCR", execution._handlers_by_length(*entry))
 
 
 def test_internal_error_in_command_becomes_error_reply(
