@@ -535,10 +535,10 @@ class ClientManager:
             connection = request.connection
             if connection.proxied_group != NO_GROUP:
                 connection.proxied_group = REROUTED
-                self.deliver(
-                    [request], [MOVED] * request.count
-                )  # The proxying node keeps its client waiting and retries.
-                continue
+                # Otherwise the dispatcher answers, after the replies to the earlier commands.
+                if connection.outstanding == request.count:
+                    self.deliver([request], [MOVED] * request.count)
+                    continue
             request.done = True
             connections[id(connection)] = connection
             commands.setdefault(id(connection), []).extend(request.commands)

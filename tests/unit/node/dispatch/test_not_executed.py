@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started
 
+from comity.node.groups.log.writes import WritePipeline
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, OVERLOADED
@@ -126,3 +128,25 @@ def test_starting_node_executes_no_write_behind_one_that_got_loading(first, rest
     assert error in others
     assert last == b"PONG"
     assert Client(cluster)("GET count") is None
+
+
+def test_requeued_end_of_a_proxied_pipeline_does_not_overtake_its_start(monkeypatch):
+    cluster = started()
+    client = Client(cluster)
+    assert client.pipeline("KEYSPACE CREATE far REPLICAS 2 NODES 2,3", "SET far:a 10") == [OK, OK]
+    send_batches, requeued = WritePipeline.send_batches, []
+
+    def send_one_batch_and_requeue_the_rest(self, now_ns, leader):
+        send_batches(self, now_ns, leader)
+        if self.inflight_batches and self.queue.waiting_commands and not requeued:
+            requeued.append(self.queue.waiting_commands)
+            self.requeue_unsent()
+
+    monkeypatch.setattr(WritePipeline, "send_batches", send_one_batch_and_requeue_the_rest)
+    for node in (2, 3):  # The proxying node still sends the whole pipeline at once.
+        bounds = replace(cluster.hosts[node].context.bounds, batch_commands=1, batches_in_flight=1)
+        cluster.hosts[node].context.bounds = bounds
+        for replica in cluster.hosts[node].router.replicas.values():
+            replica.writes.bounds = replica.writes.queue.bounds = bounds
+    assert client.pipeline("INCR far:a", "INCR far:b", "INCR far:a") == [11, 1, 12]
+    assert requeued
