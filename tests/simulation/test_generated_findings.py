@@ -72,3 +72,7 @@ def test_unknown_command_behind_a_function_load_that_waits_for_the_catalogue() -
 
 def test_retries_behind_a_lock_do_not_keep_out_its_decision() -> None:
     assert run_case(generated_case(341)).violation is None
+
+
+def test_blocking_xread_that_names_a_stream_twice() -> None:
+    check("XADD x 1-0 f v", commands("XREAD BLOCK 2 STREAMS x x $ 0"))

@@ -6,6 +6,7 @@ and their replies. It is therefore followed here, once, and the search does not 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
@@ -309,8 +310,17 @@ def _without_dollars(words: Words, reply: bytes | None) -> Words:
     }
     count = (len(words) - words.index(b"STREAMS") - 1) // 2
     resolved = list(words)
-    for at in range(len(words) - count, len(words)):
-        if words[at] == b"$" and words[at - count] in firsts:
-            time, sequence = map(int, firsts[words[at - count]].split(b"-"))
-            resolved[at] = b"%d-%d" % divmod((time << 64 | sequence) - 1, 1 << 64)
+    unexplained = Counter(name.text for name in streams[::2])
+    # A stream may be named twice. Its explicit IDs explain their replies first.
+    for at in sorted(range(len(words) - count, len(words)), key=lambda at: words[at] == b"$"):
+        if unexplained[name := words[at - count]]:
+            first = tuple(map(int, firsts[name].split(b"-")))
+            if words[at] == b"$":
+                resolved[at] = b"%d-%d" % divmod((first[0] << 64 | first[1]) - 1, 1 << 64)
+            elif words[at] == b"+" or _id_of(words[at]) < first:
+                unexplained[name] -= 1
     return resolved
+
+
+def _id_of(word: bytes) -> tuple[int, ...]:
+    return tuple(map(int, (*word.split(b"-"), b"0")[:2]))
