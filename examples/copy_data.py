@@ -27,9 +27,8 @@ READING = {
     "hash": ("HGETALL",),
     "set": ("SMEMBERS",),
     "zset": ("ZRANGE", 0, -1, "WITHSCORES"),
-    "list": ("DUMP",),
-    "stream": ("DUMP",),
 }
+"""Other types are read with DUMP."""
 WRITING = {"hash": "HSET", "set": "SADD", "zset": "ZADD"}
 """These types are written element by element, because `gossip` keyspaces merge them by element."""
 RAW = {"NEVER_DECODE": True}
@@ -100,7 +99,7 @@ def records(node: Any, keys: Iterable[bytes]) -> Iterator[dict[str, Any]]:
             replies = pipe.execute()
             kinds = [kind.decode() for kind in replies[::2]]
             for key, kind in zip(some, kinds, strict=True):
-                name, *rest = READING[kind]
+                name, *rest = READING.get(kind, ("DUMP",))
                 pipe.execute_command(name, key, *rest, **RAW)
             values = pipe.execute()
         for key, kind, expires_ms, value in zip(some, kinds, replies[1::2], values, strict=True):
@@ -136,7 +135,7 @@ def write(pipe: Any, entry: dict[str, Any]) -> None:
     key, kind, value, expires_ms = (entry[field] for field in ("key", "type", "value", "expires_ms"))
     key = key.encode("latin-1")
     parts = [part.encode("latin-1") for part in ([value] if isinstance(value, str) else value)]
-    if kind in ("list", "stream"):
+    if kind not in READING:
         pipe.restore(key, 0, parts[0], replace=True)
     elif kind == "string":
         pipe.set(key, parts[0], pxat=expires_ms if expires_ms > 0 else None)
