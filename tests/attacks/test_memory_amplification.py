@@ -87,11 +87,12 @@ def test_pipelined_reads_of_1800_mb_after_write_stay_within_memory_limit(nodes: 
 def test_setrange_amplification_is_throttled(nodes: Nodes) -> None:
     connection = nodes.leader().connect()
     commands = [("SETRANGE", f"k{number}", str(15 * MEBIBYTE), "x") for number in range(100)]
-    while commands:  # A slow disk may miss a deadline, and the command can safely be repeated.
+    for _ in range(100):  # A slow disk may miss a deadline, and the command can safely be repeated.
         send_pipeline(connection, *commands)
         replies = [str(connection.reply()) for _ in commands]
-        assert {reply.split()[0] for reply in replies} - {"INDETERMINATE", "CLUSTERDOWN"} == {"15728641"}
+        assert {reply.split()[0] for reply in replies} <= {"INDETERMINATE", "CLUSTERDOWN", "15728641"}
         commands = [each for each, reply in zip(commands, replies, strict=True) if reply != "15728641"]
+    assert not commands
     connection.close()
     restart_all(nodes)
 

@@ -93,6 +93,7 @@ def test_every_type_is_paged_completely(cluster: Cluster, client: Any) -> None:
     pipeline.zadd("t:zset", {word: at / 2 for at, word in enumerate(words)})
     for word in words:
         pipeline.xadd("t:stream", {"f": word})
+    pipeline.execute_command("BF.INSERT", "t:MBbloom--", "ERROR", "1e-9", "ITEMS", *words)
     pipeline.execute()
     found = listed(cluster, match="t:*")
     assert {key: (row["type"], row["length"]) for key, row in found.items()} == {

@@ -18,9 +18,9 @@ def test_default_cases_join_appends_and_commit_with_four_voters_and_with_a_learn
             missing.discard("joined Appends")
         return is_accepted
 
-    def commit_and_note(self):
+    def commit_and_note(self, *args):
         missing.discard((len(self.core.members.voters), len(self.core.members.learners)))
-        commit(self)
+        return commit(self, *args)
 
     monkeypatch.setattr(Follower, "receive_appends", receive_appends_and_note)
     monkeypatch.setattr(Leader, "_commit", commit_and_note)

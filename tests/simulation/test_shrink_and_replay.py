@@ -59,11 +59,12 @@ def test_shrinking_keeps_enough_nodes_for_the_replicas() -> None:
 def test_simulate_command_saves_draws_and_replays_failure(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
+    mutant = "confirms-deposed-leader"
     with pytest.raises(SystemExit) as ended:
-        main(["simulate", "--mutant", MUTANT, "--seed", "0", "--no-shrink", "--json", "--out", str(tmp_path)])
+        main([*f"simulate --mutant {mutant} --seed 0 --no-shrink --json --out".split(), str(tmp_path)])
     assert ended.value.code == 1
     found = json.loads(capsys.readouterr().out)
-    assert found["violation"]["kind"] in ("linearizability", "duplicate", "digest", "state-machine-safety")
+    assert found["violation"]["kind"] == "linearizability"
     assert Path(found["diagram"]).read_text().startswith("<svg")
     with pytest.raises(SystemExit) as ended:
         main(["simulate", "--replay", found["case"], "--json"])
@@ -73,8 +74,7 @@ def test_simulate_command_saves_draws_and_replays_failure(
     assert replayed["violation"] == found["violation"]
     seen = read_history(found["history of linearizable clients"])
     assert {o.f for o in seen.operations} & {"GET", "SET"}
-    if found["violation"]["kind"] == "linearizability":
-        assert analyse(seen, "kv").status is Status.VIOLATION
+    assert analyse(seen, "kv").status is Status.VIOLATION
 
 
 @pytest.mark.parametrize(

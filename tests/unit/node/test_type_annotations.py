@@ -31,7 +31,7 @@ def untyped_lines(source):
 
 
 def test_node_has_no_any_outside_json_documents():
-    paths = [*sorted((PACKAGE / "node").rglob("*.py")), PACKAGE / "store" / "semantics.py"]
+    paths = [*sorted((PACKAGE / "node").rglob("*.py")), PACKAGE / "store/leaderless/semantics.py"]
     assert len(paths) > 100
     found = [
         f"{path.relative_to(PACKAGE)}:{line}" for path in paths for line in untyped_lines(path.read_text())

@@ -119,7 +119,7 @@ def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(e
         words("XADD x 1-1 f v"), words("XGROUP CREATE x g 0"), words("PFADD p a"), words("GEOADD o 1 1 m")
     )
     replica.log.now_ms += 10
-    replica.run(words("SET c v"))
+    replica.run(words("SET c v"), words("BF.ADD f m"))
     samples = {
         b"GETRANGE": "a 0 1",
         b"SUBSTR": "a 0 1",
@@ -140,10 +140,11 @@ def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(e
         b"GEORADIUSBYMEMBER_RO": "o m 1 km", b"SORT_RO": "l", b"XRANGE": "x - +", b"XREVRANGE": "x + -",
         b"XREAD": "STREAMS x 0", b"XPENDING": "x g", b"XINFO": "STREAM x", b"COMITY.RANGE": "a z",
         b"ZSCAN": "z 0", b"ZUNION": "1 z", b"ZINTER": "1 z", b"ZDIFF": "1 z", b"ZINTERCARD": "1 z",
+        b"BF.EXISTS": "f m", b"BF.MEXISTS": "f m", b"BF.SCANDUMP": "f 0",
     }  # fmt: skip
     of_type = {
         "hash": "h", "list": "l", "set": "s", "sorted-set": "z", "stream": "x", "hyperloglog": "p",
-        "geo": "o",
+        "geo": "o", "bf": "f",
     }.get(entry.group, "a")  # fmt: skip
     args = [entry.name.lower(), *words(samples.get(entry.name, of_type))]
     digest = replica.machine.digest()
