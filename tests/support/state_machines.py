@@ -19,6 +19,7 @@ class Log:
     """A list of (kind, payload) entries, encoded as a leader would encode them."""
 
     entries: list[tuple[str, bytes]] = field(default_factory=list)
+    max_elements: int = field(default=0, kw_only=True)
     now_ms: int = START_MS
     format: int = SUPPORTED.newest
     sequences: dict[tuple[int, int], int] = field(default_factory=dict)
@@ -31,7 +32,9 @@ class Log:
         return encode_batch(origin, incarnation, last + 1, last, protocol, commands)
 
     def propose(self, *batches: bytes) -> None:
-        self.entries.append(("command", encode_proposal(self.now_ms, list(batches), self.format)))
+        self.entries.append(
+            ("command", encode_proposal(self.now_ms, list(batches), self.format, 0, self.max_elements))
+        )
 
     def commands(self, *commands: list[bytes], protocol: int = 2) -> None:
         self.propose(self.batch(list(commands), protocol=protocol))

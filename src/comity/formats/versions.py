@@ -13,7 +13,8 @@ format what is new in it
 8      each log entry names its format, so that a command can change and older entries replay as before;
        digests for CLIENT ONCE, directory names in the catalogue, clock checks, edits of large collections
 9      numbered databases, short SCAN cursors, larger transactions and values, new data commands
-10     a transaction or script runs whole, whatever shares its log entry; Bloom filters
+10     a transaction or script runs whole, whatever shares its log entry; Bloom filters; commands on
+       millions of elements
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -77,6 +78,7 @@ WITH_CHARTER_FORMATS = 10
 WITH_VALIDATED_LISTINGS = 10
 WITH_CORRECTED_REPLIES = 10
 WITH_BLOOM_FILTERS = 10
+WITH_LARGE_COLLECTIONS = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -287,6 +287,7 @@ ERROR_TEXTS = (
     "ERR min or max not valid string range item",
     "ERR min-idle-time is not an integer or out of range",
     "ERR min-idle-time must be a positive integer",
+    "ERR more than … elements at once (comity-command-elements); ask for fewer at a time",
     "ERR more than … elements at once; ask for fewer at a time",
     "ERR more than … items or … bytes at once; send fewer at a time",
     "ERR must be exactly … hexadecimal characters",

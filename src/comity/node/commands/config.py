@@ -49,7 +49,7 @@ from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import FILE_NAME
 from comity.security.redaction import redact_url_list, restore_url_list
 from comity.store.compat.arguments import integer
-from comity.store.limits import ENCODING_LIMITS, MAX_ENCODING_LIMIT
+from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, MAX_ENCODING_LIMIT
 
 MAX_PATTERNS = 100
 MAX_PATTERN_BYTES = 256
@@ -99,6 +99,7 @@ class ConfigCommands(Commands):
     def _configure(self) -> None:
         for name in ENCODING_LIMITS:
             self.context.encoding_limits[name] = min(self.context.settings.number(name), MAX_ENCODING_LIMIT)
+        self.context.encoding_limits[ELEMENTS_SETTING] = self.context.settings.number(ELEMENTS_SETTING)
 
     def _get(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 2 + MAX_PATTERNS:

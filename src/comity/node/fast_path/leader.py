@@ -103,9 +103,7 @@ class Leader(StableReplica):
         """Append a batch to the log, send it to the followers, and write it while they do."""
         context = self.context
         context.dirty_groups.clear()
-        payload = encode_proposal(
-            context.wall_ms, [batch], context.format, context.request_limits.string_bytes
-        )
+        payload = encode_proposal(context.wall_ms, [batch], context.format, *context.request_limits.logged)
         notice_ns = self.rounds.commit_deadline_ns - context.now_ns
         record, message = self.rules.append(context.now_ns, payload)
         self.writes.proposer.last_proposal_index = index = self.log.last

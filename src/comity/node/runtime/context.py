@@ -56,7 +56,7 @@ class NodeContext:
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
         self.latency = LatencyMonitor(self.settings)
         self.encoding_limits = dict(ENCODING_LIMITS)
-        """The settings of OBJECT ENCODING, which all of this node's stores share."""
+        """The settings that all of this node's stores share; see `StoreLimits.encodings`."""
         self.changes = ChangeFeed()
         """The key changes made by applied log entries, recorded only while there is a listener."""
         self.events = EventRecorder(config.node, self, log_event)

@@ -17,6 +17,7 @@ from comity.formats.versions import (
     WITH_COLLECTIONS,
     WITH_DATABASES,
     WITH_EXPORTS,
+    WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,
     WITH_LONG_SCRIPTS,
     WITH_SETTINGS_HISTORY,
@@ -25,7 +26,7 @@ from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.parsing.fields import parse_field
 from comity.parsing.scalars import InvalidValueError, parse_boolean, parse_size
 from comity.security.redaction import is_valid_url, redact_url
-from comity.store.limits import ENCODING_LIMITS, MAX_STORED_BYTES
+from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, MAX_ELEMENTS, MAX_STORED_BYTES
 
 MAX_VALUE_LENGTH = 256
 URL_SETTINGS = ("comity-alert-to", "comity-traces-to")
@@ -269,6 +270,12 @@ SETTINGS = {
         integer_parser(0, 10_000_000),
         "Maximum commands in a transaction; 0 means `bounds.transaction_commands`.",
         since=WITH_LARGE_REQUESTS,
+    ),
+    ELEMENTS_SETTING: Setting(
+        str(MAX_ELEMENTS),
+        integer_parser(1, 1_000_000_000),
+        "Maximum elements that one command sorts, combines, copies or lists. Removal has no limit.",
+        since=WITH_LARGE_COLLECTIONS,
     ),
     "slowlog-log-slower-than": Setting(
         "100000",

@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.formats.requests import RequestParser
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.dynamic_config import DynamicConfig
-from comity.store.limits import MAX_STRING_BYTES
+from comity.store.limits import ELEMENTS_SETTING, MAX_ELEMENTS, MAX_STRING_BYTES
 
 ROOM_AROUND_VALUE_BYTES = 1 << 20
 """The room for the other arguments of a request that has a value of the maximum size."""
@@ -23,8 +23,9 @@ class RequestLimits:
         bounds, number = self._bounds, self._settings.number
         value_bytes, buffer_bytes = number("proto-max-bulk-len"), number("client-query-buffer-limit")
         room = value_bytes and value_bytes + ROOM_AROUND_VALUE_BYTES
-        self.string_bytes = value_bytes
-        """The longest string that APPEND and SETRANGE make, or 0 for the state machine's own limit."""
+        max_elements = number(ELEMENTS_SETTING)
+        self.logged = value_bytes, 0 if max_elements == MAX_ELEMENTS else max_elements
+        """The limits that a leader logs: `Proposal.string_bytes` and `Proposal.max_elements`."""
         self.value_bytes = value_bytes or min(MAX_STRING_BYTES, buffer_bytes or bounds.request_bytes)
         """The longest argument."""
         self.request_bytes = buffer_bytes or max(bounds.request_bytes, room)

@@ -6,6 +6,7 @@ from comity.formats.errors import FormatError
 from comity.formats.resp import OK
 from comity.formats.versions import (
     WITH_COLLECTIONS,
+    WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,
     WITH_REDIS_8_RDB_TYPES,
     WITH_WHOLE_REQUESTS,
@@ -26,8 +27,10 @@ from comity.store.rdb.payloads import (
     with_footer,
 )
 from comity.store.state.context import TOO_LONG, CommandContext
+from comity.store.types.elements import check_count
 from comity.store.types.registry import open_payload, type_of
-from comity.store.values.value import Value
+from comity.store.types.streams.dumping import check_pending_counts
+from comity.store.values.value import STREAM, Value
 
 FLAVOR = Flavor.VALKEY
 """The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both Redis and
@@ -52,13 +55,18 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     cell = ctx.cell(args[1])
     if cell is None:
         return ctx.null
-    # Encoding a collection takes much longer for each byte than encoding a string.
-    limit = _max_dump_bytes(ctx) if cell[0].__class__ is bytes else MAX_DUMP_BYTES
+    may_be_large = cell[0].__class__ is bytes or ctx.format >= WITH_LARGE_COLLECTIONS
+    limit = _max_dump_bytes(ctx) if may_be_large else MAX_DUMP_BYTES
     # The cached size of a collection depends on when this replica loaded it, so the payload's is counted.
     counts_payload = cell[0].__class__ is Value and ctx.format >= WITH_WHOLE_REQUESTS
     if (cell[0].recompute_sizes() if counts_payload else len(cell[0])) > limit:
         raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
     ctx.charge_visits(0 if counts_payload else len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
+    if cell[0].__class__ is Value:
+        if may_be_large:
+            check_count(ctx, len(cell[0].trees[0]))
+        if cell[0].kind is STREAM:
+            check_pending_counts(ctx, cell[0])
     flavor = FLAVOR if ctx.format >= WITH_REDIS_8_RDB_TYPES else None
     data = joined(type_of(cell[0]).to_rdb(cell[0], ctx.now_ms, flavor), limit)
     if counts_payload:

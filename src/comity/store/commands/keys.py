@@ -9,7 +9,7 @@ import msgspec
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as number
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_LARGE_COLLECTIONS
 from comity.store.command import (
     ALL_KEYS,
     ALL_SHARDS_TIP,
@@ -34,6 +34,7 @@ from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
+from comity.store.types.elements import check_count
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import KINDS
 
@@ -119,8 +120,10 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.charge_bytes(len(data))
         ctx.put(target, data, cell[2])
         return ONE
+    if ctx.format >= WITH_LARGE_COLLECTIONS:
+        check_count(ctx, len(data.trees[0]))
     ctx.charge_visits(data.element_count)
-    ctx.charge_bytes(data.exact_content_bytes() + ENTRY_BYTES * data.element_count)
+    ctx.charge_bytes(data.exact_content_bytes(), ENTRY_BYTES * data.element_count)
     ctx.put(target, data.duplicate(), cell[2])
     return ONE
 

@@ -67,8 +67,8 @@ def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]
     value = cell[0]
     if (sortable := type_of(value).sortable) is None:
         raise CommandError(WRONG_TYPE)
-    ctx.charge_visits(check_count(len(value.trees[0])))
-    return sortable(value)
+    ctx.charge_visits(check_count(ctx, len(value.trees[0])))
+    return sortable(ctx, value)
 
 
 def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
@@ -116,14 +116,14 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
         found.reverse()
     start = max(0, options.start)
     found = found[start : start + options.count] if options.count >= 0 else found[start:]
-    ctx.charge_visits(check_count(len(found) * max(1, len(options.get_patterns))))
+    ctx.charge_visits(check_count(ctx, len(found) * max(1, len(options.get_patterns))))
     shown = [
         _resolve_pattern(ctx, pattern, element)
         for element in found
         for pattern in options.get_patterns or (b"#",)
     ]
     size = sum([len(each or b"") for each in shown])
-    ctx.charge_bytes(size + ENTRY_BYTES * len(shown))
+    ctx.charge_bytes(size, ENTRY_BYTES * len(shown))
     if options.store_key is None:
         return array_reply(ctx, len(shown), (ctx.null if each is None else bulk(each) for each in shown))
     ctx.delete(options.store_key)

@@ -13,7 +13,6 @@ from comity.store.compat import replies
 from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 from comity.store.scripts.hard_limits import REPLIES_TOO_LARGE
 from comity.store.state.context import CommandContext
-from comity.store.types import elements
 from comity.store.values.node import ENTRY_BYTES
 
 _COST_OF_ARGUMENTS = frozenset(
@@ -76,7 +75,7 @@ def _may_exceed_limits(ctx: CommandContext, commands: list[list[bytes]], size: i
         sizes, counts = zip(*[_measure(ctx, key) for key in keys], strict=True)
         repeats = len(args) - 1  # Each argument may select the same key or element.
         room -= (max(sizes) + added_bytes) * repeats
-        if room < 0 or (max(counts) + added_count) * repeats >= elements.MAX_ELEMENTS:
+        if room < 0 or (max(counts) + added_count) * repeats >= ctx.max_elements:
             return True
         if len(keys) > 1:
             added_bytes, added_count = added_bytes + sum(sizes), added_count + sum(counts)

@@ -5,6 +5,7 @@ See `comity.protocols.two_phase` for the protocol, and `comity.store.state.txn_t
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 
 import msgspec
@@ -236,13 +237,16 @@ def _format_and_effects(vote: PreparedTxn) -> tuple[int, list[list[bytes]]]:
 def _speculate_again(
     ctx: CommandContext, commands: Sequence[list[bytes] | bytes], vote: PreparedTxn
 ) -> list[bytes]:
-    """Return the replies of a prepared transaction, by repeating its run in the format that it had."""
-    entry_format = ctx.format
+    """Return the replies of a prepared transaction, by repeating its run in the format that it had.
+    It was within the limit on elements, which may have been lowered since.
+    """
+    entry_format, max_elements = ctx.format, ctx.logged_max_elements
+    ctx.logged_max_elements = sys.maxsize
     ctx.format = _format_and_effects(vote)[0] or min(entry_format, WITH_ENTRY_FORMATS)
     try:
         return list(ctx.speculate(ctx, commands, vote.tried_ms, vote.tried_index).replies)
     finally:
-        ctx.format = entry_format
+        ctx.format, ctx.logged_max_elements = entry_format, max_elements
 
 
 def _whole_group_commands(commands: Sequence[list[bytes] | bytes]) -> frozenset[bytes]:

@@ -28,7 +28,7 @@ from comity.store.execution import (
     keys_in,
     read_all,
 )
-from comity.store.limits import KEY_OVERHEAD_BYTES, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
+from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker
 from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
@@ -151,9 +151,11 @@ class StateMachine:
             context.limits = context.clients.limits = limits
         if proposal.rewind_ttl_ms is not None:
             self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
-        if index <= self.format_1_until:
-            return self._apply_format_1(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
-        return self._apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+        apply_batches = self._apply_format_1 if index <= self.format_1_until else self._apply_batches
+        context.logged_max_elements = proposal.max_elements or MAX_ELEMENTS
+        answers = apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
+        context.logged_max_elements = 0
+        return answers
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context

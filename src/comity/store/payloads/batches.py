@@ -13,7 +13,13 @@ from typing import Annotated
 
 import msgspec
 
-from comity.formats.versions import SUPPORTED, WITH_ENGINES, WITH_ENTRY_FORMATS, WITH_LARGE_REQUESTS
+from comity.formats.versions import (
+    SUPPORTED,
+    WITH_ENGINES,
+    WITH_ENTRY_FORMATS,
+    WITH_LARGE_COLLECTIONS,
+    WITH_LARGE_REQUESTS,
+)
 from comity.store.limits import MAX_STORED_BYTES
 
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -66,6 +72,8 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """
     string_bytes: Annotated[int, msgspec.Meta(ge=0, le=MAX_STORED_BYTES)] = 0
     """The leader's `proto-max-bulk-len`, or 0 if that is not set. Since cluster format 9."""
+    max_elements: Natural = 0
+    """The leader's `comity-command-elements`, or 0 if that has its default. Since cluster format 10."""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -149,10 +157,13 @@ def encode_proposal(
     batches: Sequence[bytes | memoryview],
     cluster_format: int = SUPPORTED.newest,
     string_bytes: int = 0,
+    max_elements: int = 0,
 ) -> bytes:
     """Encode a `Proposal` as the payload of a log entry."""
     if cluster_format < WITH_ENTRY_FORMATS:
         return _encode((stamp_ms, batches))
+    if max_elements and cluster_format >= WITH_LARGE_COLLECTIONS:
+        return _encode((stamp_ms, batches, cluster_format, None, string_bytes, max_elements))
     if string_bytes and cluster_format >= WITH_LARGE_REQUESTS:
         return _encode((stamp_ms, batches, cluster_format, None, string_bytes))
     return _encode((stamp_ms, batches, cluster_format))

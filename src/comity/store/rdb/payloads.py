@@ -13,7 +13,7 @@ MAX_VERSION = 80
 """The highest RDB version that RESTORE and FUNCTION RESTORE accept."""
 MAX_DUMP_BYTES = 8 << 20
 """The size limit of a dump. From cluster format 9 on, RESTORE and the DUMP of a string accept as much as a
-string may hold, if that is more.
+string may hold, if that is more. From format 10 on, so does every DUMP.
 """
 BAD_FORMAT = b"ERR Bad data format"
 

@@ -6,6 +6,7 @@ writes. Each replica validates the versions and then applies all of the writes, 
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Sequence
 
 import msgspec
@@ -138,7 +139,8 @@ def execute_as_of(
     made, visited, left, now_ms = ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget, ctx.now_ms
     ctx.generated_bytes = ctx.scanned_count = 0
     ctx.now_ms = tried_ms  # Keys that were unexpired in the speculative run must be unexpired here.
-    limits, entry_format = ctx.limits, ctx.format
+    limits, entry_format, max_elements = ctx.limits, ctx.format, ctx.logged_max_elements
+    ctx.logged_max_elements = sys.maxsize
     ctx.format, ctx.inside_effects = max(entry_format, min_format), True
     if ctx.format >= WITH_LONG_SCRIPTS:
         ctx.limits = limits.for_checked_writes()
@@ -148,6 +150,7 @@ def execute_as_of(
             ctx.execute(ctx, each)
     finally:
         ctx.limits, ctx.format, ctx.inside_effects = limits, entry_format, False
+        ctx.logged_max_elements = max_elements
     ctx.now_ms, ctx.reply_budget = now_ms, left
     if entry_format >= WITH_WHOLE_REQUESTS:
         ctx.add_finished_work(made, visited)

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 import msgspec
 
 from comity.store.engines.layout import ABSENT
-from comity.store.limits import COPY_COST_DIVISOR, REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.limits import COPY_COST_DIVISOR, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.state.context import CommandContext
 
 TOO_MUCH_WORK = (
@@ -23,6 +23,9 @@ REPLIES_TOO_LARGE = (
     b"ERR the replies of a transaction can have at most %d bytes: nothing was done; split it into smaller "
     b"ones"
 )
+
+ROW_WEIGHT_DIVISOR = 4
+"""The weight of B-tree nodes is mostly `ENTRY_BYTES`, so that only this share of it counts as data."""
 
 
 class HardLimits(msgspec.Struct, gc=False):
@@ -39,11 +42,13 @@ class HardLimits(msgspec.Struct, gc=False):
         """Return an error if the request has scanned or built too much, or b"". It has accessed `keys`."""
         limits, generated = overlay.limits, overlay.generated_bytes - self.generated_before
         work = overlay.scanned_count - self.scanned_before + generated // REPLY_BYTES_PER_SCANNED_KEY
-        if work > limits.visited_per_request:
-            return TOO_MUCH_WORK % limits.visited_per_request
+        max_elements = max(overlay.max_elements, MAX_ELEMENTS)
+        if work > (max_work := limits.visited_per_request * max_elements // MAX_ELEMENTS):
+            return TOO_MUCH_WORK % max_work
         if generated > self.next_weighing_bytes:
             values = sum([len(overlay.dirty.get(key, ABSENT)[0] or b"") for key in keys])
-            room = limits.written_bytes - values - (overlay.rows.dirty_bytes - self.row_bytes_before)
+            row_bytes = (overlay.rows.dirty_bytes - self.row_bytes_before) * MAX_ELEMENTS // max_elements
+            room = limits.written_bytes - values - row_bytes // ROW_WEIGHT_DIVISOR
             if room < 0:
                 return TOO_MUCH_DATA % limits.written_bytes
             self.next_weighing_bytes = generated + room // COPY_COST_DIVISOR

@@ -113,7 +113,7 @@ class Overlay(CommandContext):
         self.now_ms = below.now_ms
         self.index = below.index + 1
         self.format, self.encoding_limits = below.format, below.encoding_limits
-        self.has_fixed_format = below.has_fixed_format
+        self.has_fixed_format, self.logged_max_elements = below.has_fixed_format, below.logged_max_elements
         self.keys = self.initial_key_count = below.keys
         """The number of keys."""
         self.execute = execute_nested

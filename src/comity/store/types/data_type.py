@@ -145,7 +145,7 @@ class DataType:
     source_reader: SourceReader | None
     """None if no paged reads exist. An import reads a string with GET, and rejects other such values."""
     preview: Preview
-    sortable: Callable[[Value], tuple[list[bytes], bool, bool]] | None
+    sortable: Callable[[CommandContext, Value], tuple[list[bytes], bool, bool]] | None
     """Returns what SORT needs: the elements, whether they have an order, and whether that is by score."""
     gossip_command: Callable[[bytes, list[bytes], list[Any]], list[bytes]] | None
     """Turns keys and values of the first tree into one command that adds them in a gossip keyspace."""

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Any, Literal, NamedTuple
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_LARGE_COLLECTIONS
 from comity.store.rdb.reading import Decoder, Reader
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import PAGE, RdbCodec, RdbType, RdbValue, Source, SourceReader, Words
@@ -69,7 +69,7 @@ class _Codec(NamedTuple):
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value:
         found = read_payload(reader, self.decode, self.elements.width)
-        charge_elements(ctx, found, len(found))
+        charge_elements(ctx, found, self.elements.width)
         return self.elements.build(ctx, found)
 
     def commands(self, value: RdbValue) -> Iterator[Words]:
@@ -88,10 +88,13 @@ def read_payload(reader: Reader, decode: Decoder, width: int) -> list[bytes]:
     return found
 
 
-def charge_elements(ctx: CommandContext, found: list[bytes], visits: int) -> None:
-    """Count the work of restoring elements."""
-    ctx.charge_visits(check_count(visits))
-    ctx.charge_bytes(sum(map(len, found)) + ENTRY_BYTES * len(found))
+def charge_elements(ctx: CommandContext, found: list[bytes], width: int) -> None:
+    """Count the work of restoring items that have `width` elements each."""
+    items = len(found) // width
+    ctx.charge_visits(
+        check_count(ctx, items if ctx.format >= WITH_LARGE_COLLECTIONS else items * min(width, 2))
+    )
+    ctx.charge_bytes(sum(map(len, found)), ENTRY_BYTES * len(found))
 
 
 def distinct(names: list[bytes]) -> list[bytes]:

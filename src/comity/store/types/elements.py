@@ -10,7 +10,7 @@ from operator import add
 
 from xxhash import xxh3_64_digest
 
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.cursors import bucket_start, parse_cursor
 from comity.store.compat.glob import matcher
@@ -39,13 +39,11 @@ default settings, returns in one call.
 MAX_RANDOM_COUNT = 100_000
 """The most random members that a command returns for a negative count, which allows repetitions."""
 
-MAX_ELEMENTS = 200_000
-"""The number of elements that one command may hold in memory to sort, combine or list them."""
+FORMAT_9_ELEMENT_BYTES = 64 << 20
+"""Before format 10, the limit on the total size of the tree keys that one command holds in memory."""
 
-MAX_TOTAL_ELEMENT_BYTES = 64 << 20
-"""The limit on the total size of a list of elements that one command holds in memory; see `check_bytes`."""
-
-TOO_MANY_ELEMENTS = b"ERR more than %d elements at once; ask for fewer at a time" % MAX_ELEMENTS
+TOO_MANY_ELEMENTS = b"ERR more than %d elements at once (comity-command-elements); ask for fewer at a time"
+TOO_MANY_BEFORE_FORMAT_10 = b"ERR more than %d elements at once; ask for fewer at a time"
 TOO_LONG = b"ERR the answer would have more than %d bytes; ask for less at a time"
 
 
@@ -70,11 +68,25 @@ def members_of(places: Iterable[bytes]) -> list[bytes]:
     return [place[HASH_BYTES:] for place in places]
 
 
-def check_count(count: int) -> int:
-    """Return `count`, or raise `CommandError` if it exceeds `MAX_ELEMENTS`."""
-    if count > MAX_ELEMENTS:
-        raise LimitError(TOO_MANY_ELEMENTS)
+def check_count(ctx: CommandContext, count: int) -> int:
+    """Return `count`, or raise `CommandError` if one command may not hold that many elements."""
+    if count > (limit := ctx.max_elements):
+        is_adjustable = ctx.format >= WITH_LARGE_COLLECTIONS
+        raise LimitError((TOO_MANY_ELEMENTS if is_adjustable else TOO_MANY_BEFORE_FORMAT_10) % limit)
     return count
+
+
+def check_removal(ctx: CommandContext, count: int) -> int:
+    """Return `count`, a number of elements to remove. Only formats before 10 limit it."""
+    return count if ctx.format >= WITH_LARGE_COLLECTIONS else check_count(ctx, count)
+
+
+def charge_removal(ctx: CommandContext, visits: int) -> None:
+    """Count the work of a removal. It can end its log entry, but however large it is, it uses only one
+    entry's budget of the hard limit on a transaction.
+    """
+    is_unlimited = ctx.format >= WITH_LARGE_COLLECTIONS
+    ctx.charge_visits(min(visits, ctx.limits.visited_per_entry) if is_unlimited else visits)
 
 
 def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
@@ -82,16 +94,16 @@ def charge_combination(sizes: list[int], ctx: CommandContext) -> None:
     if it exceeds a limit.
     """
     ctx.charge_visits(
-        check_count(sum(sizes)) + check_count(max(sizes, default=0) * len(sizes) // LOOKUPS_PER_VISIT)
+        check_count(ctx, sum(sizes))
+        + check_count(ctx, max(sizes, default=0) * len(sizes) // LOOKUPS_PER_VISIT)
     )
 
 
-def check_bytes(places: list[bytes]) -> list[bytes]:
-    """Return the tree keys `places`, or raise `CommandError` if their total size exceeds
-    `MAX_TOTAL_ELEMENT_BYTES`.
-    """
-    if sum(map(len, places)) > MAX_TOTAL_ELEMENT_BYTES:
-        raise LimitError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
+def check_bytes(ctx: CommandContext, places: list[bytes]) -> list[bytes]:
+    """Return the tree keys `places`, or raise `CommandError` if one command may not hold their bytes."""
+    limit = ctx.limits.written_bytes if ctx.format >= WITH_LARGE_COLLECTIONS else FORMAT_9_ELEMENT_BYTES
+    if sum(map(len, places)) > limit:
+        raise LimitError(TOO_LONG % limit)
     return places
 
 
@@ -123,14 +135,18 @@ def array_reply(ctx: CommandContext, count: int, pieces: Iterable[bytes], head: 
     return b"".join(encoded)
 
 
-def charge_returned_elements(ctx: CommandContext, found: Sequence[bytes]) -> None:
+def charge_returned_elements(
+    ctx: CommandContext, found: Sequence[bytes], overhead_bytes: int = MAX_OVERHEAD_BYTES
+) -> None:
     """Count elements that a command will return against the log entry's work limits, or raise `CommandError`.
-    Call before changing any state.
+    Call before changing any state. The reply must count no more than `overhead_bytes` on top of each.
     """
-    size = sum(map(len, found)) + MAX_OVERHEAD_BYTES * len(found)
+    if ctx.format < WITH_LARGE_COLLECTIONS:
+        overhead_bytes = MAX_OVERHEAD_BYTES
+    size = sum(map(len, found)) + overhead_bytes * len(found)
     if size > ctx.limits.answer_bytes:
         raise LimitError(TOO_LONG % ctx.limits.answer_bytes)
-    ctx.charge_visits(len(found))
+    charge_removal(ctx, len(found))
     ctx.charge_bytes(size)
 
 

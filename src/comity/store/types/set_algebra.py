@@ -22,8 +22,8 @@ def charge_full_scan(ctx: CommandContext, trees: Inputs) -> None:
     charge_combination([len(tree) for tree in trees if tree is not None], ctx)
 
 
-def _lookup_cost(members: int, inputs: int) -> int:
-    return check_count(members) + check_count(members * inputs // LOOKUPS_PER_VISIT)
+def _lookup_cost(ctx: CommandContext, members: int, inputs: int) -> int:
+    return check_count(ctx, members) + check_count(ctx, members * inputs // LOOKUPS_PER_VISIT)
 
 
 def _charge_lookups(ctx: CommandContext, trees: Inputs, members: int) -> None:
@@ -31,7 +31,7 @@ def _charge_lookups(ctx: CommandContext, trees: Inputs, members: int) -> None:
     if ctx.format < WITH_ENTRY_FORMATS:
         charge_full_scan(ctx, trees)
     else:
-        ctx.charge_visits(_lookup_cost(members, sum([tree is not None for tree in trees])))
+        ctx.charge_visits(_lookup_cost(ctx, members, sum([tree is not None for tree in trees])))
 
 
 def _members(tree: Tree | None) -> Iterator[bytes]:
@@ -62,7 +62,7 @@ def intersection_size(ctx: CommandContext, trees: Inputs, limit: int) -> int:
     count = cost = 0
     try:
         for scanned, key in enumerate(_members(smallest), start=1):
-            cost = _lookup_cost(scanned, len(trees))
+            cost = _lookup_cost(ctx, scanned, len(trees))
             count += all(key in tree for tree in others)
             if count == limit:
                 break

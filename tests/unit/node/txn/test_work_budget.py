@@ -14,7 +14,6 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.payloads.batches import decode_batch
 from comity.store.state.change_feed import ChangeFeed
-from comity.store.types import elements
 
 TIGHT = StoreLimits(replicated=ReplicatedLimits(made_per_entry=600, visited_per_entry=3))
 LOW_HARD_LIMITS = StoreLimits(
@@ -134,7 +133,7 @@ def test_proxied_pipeline_is_carried_over_in_order():
     [
         (["SINTERCARD 1 set"] * 5, "can scan at most 300"),
         ([f"SETRANGE new{n} 2999 x" for n in range(5)], "can create at most 8000"),
-        (["SUNIONSTORE copy set"], "would create more than 4000"),
+        (["SETRANGE copy 4500 x"], "would create more than 4000"),
     ],
     ids=["scans", "values", "one command"],
 )
@@ -181,9 +180,9 @@ def test_transaction_replays_under_the_budget_of_its_entry(entry_format, length)
     assert replica.run(words("LLEN list")) == [b":%d\r\n" % length]
 
 
-def test_transaction_with_a_command_on_too_many_elements_has_no_effect(monkeypatch):
-    monkeypatch.setattr(elements, "MAX_ELEMENTS", 50)
+def test_transaction_with_a_command_on_too_many_elements_has_no_effect():
     client = Client(started())
+    client("CONFIG SET comity-command-elements 50")
     replies = run(client, wrapped("transaction", ["INCR counter", "RENAME set moved", "SUNION moved"]))
     assert "elements at once" in replies[-1]
     assert client("EXISTS counter moved") == 0

@@ -101,7 +101,8 @@ class _ExpiringCodec(NamedTuple):
     def restore(self, ctx: CommandContext, reader: Reader) -> Value | None:
         found = read_payload(reader, self.decode, 3)
         fields = _unexpired(found, ctx.now_ms)
-        charge_elements(ctx, found, 2 * len(distinct(found[::3])))
+        distinct(found[::3])
+        charge_elements(ctx, found, 3)
         if not (kept := sorted((member_key(name), held, at_ms) for name, held, at_ms in fields)):
             return None
         value = new_value(HASH, ctx.rows).fill(([each[0] for each in kept], [each[1] for each in kept]))

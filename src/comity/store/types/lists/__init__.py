@@ -16,7 +16,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.ELEMENTS.rebuild,
     source_reader=transfer.SOURCE_READER,
     preview=transfer.PREVIEW,
-    sortable=lambda value: (value.trees[0].span_values(), True, False),
+    sortable=lambda _, value: (value.trees[0].span_values(), True, False),
     gossip_command=None,
     gossip_rejection=("concurrent pushes to a list have no defined order", "ZADD with timestamps as scores"),
 )

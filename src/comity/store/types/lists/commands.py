@@ -13,6 +13,7 @@ from comity.formats.versions import (
     WITH_COLLECTIONS,
     WITH_CORRECTED_REPLIES,
     WITH_ENTRY_FORMATS,
+    WITH_LARGE_COLLECTIONS,
     WITH_WHOLE_REQUESTS,
 )
 from comity.store.command import (
@@ -38,10 +39,12 @@ from comity.store.errors import CommandError
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
-    MAX_ELEMENTS,
+    MIN_BULK_FRAMING_BYTES,
+    charge_removal,
     charge_returned_element,
     charge_returned_elements,
     check_count,
+    check_removal,
     split_numkeys,
     strings_reply,
 )
@@ -109,10 +112,10 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
         return [_pop_one(ctx, key, value, left)]
     tree = value.trees[0]
     size = len(tree)
-    count = check_count(min(count, size))
+    count = check_removal(ctx, min(count, size))
     start, stop = (0, count) if left else (size - count, size)
     found = tree.span_values(start, stop)
-    charge_returned_elements(ctx, found)
+    charge_returned_elements(ctx, found, MIN_BULK_FRAMING_BYTES)
     tree.cut(start, stop)
     ctx.save(key, value)
     return found if left else found[::-1]
@@ -210,11 +213,18 @@ def _matches(tree: Tree, element: bytes, backwards: bool, length: int) -> Iterat
 
 
 def _charge_comparisons(ctx: CommandContext, count: int) -> None:
-    ctx.charge_visits(count if ctx.format < WITH_WHOLE_REQUESTS else 1 + count // COMPARISONS_PER_VISIT)
+    charge_removal(ctx, count if ctx.format < WITH_WHOLE_REQUESTS else 1 + count // COMPARISONS_PER_VISIT)
 
 
 def _find(
-    ctx: CommandContext, tree: Tree, element: bytes, count: int, *, backwards: bool = False, maxlen: int = 0
+    ctx: CommandContext,
+    tree: Tree,
+    element: bytes,
+    count: int,
+    *,
+    backwards: bool = False,
+    maxlen: int = 0,
+    removes: bool = False,
 ) -> list[int]:
     """Return the first `count` positions of an element, searching `maxlen` elements from one end. For both, 0
     means no limit.
@@ -223,7 +233,7 @@ def _find(
     length = min(maxlen or size, size)
     if ctx.format < WITH_ENTRY_FORMATS:
         ctx.charge_visits(size)
-        found = _all_positions_before_format_8(tree, element, backwards)
+        found = _all_positions_before_format_8(ctx, tree, element, backwards)
         return [at for at in found if (size - at if backwards else at + 1) <= length][: count or None]
     ctx.charge_visits(0)
     if count == 1 and length == size and tree.root.counts is None:  # One match in a short list.
@@ -236,24 +246,26 @@ def _find(
         _charge_comparisons(ctx, skipped + 1)
         return [size - 1 - skipped if backwards else skipped]
     # Earlier formats checked the number of matches before each leaf, and so accepted one more leaf of them.
-    slack = ctx.limits.node_entries
-    limit = MAX_ELEMENTS + slack + 1
+    slack = 0 if ctx.format >= WITH_LARGE_COLLECTIONS else ctx.limits.node_entries
+    limit = size if removes and not slack else ctx.max_elements + slack + 1
     found = list(islice(_matches(tree, element, backwards, length), min(count or limit, limit)))
     if count and len(found) == count:
         length = size - found[-1] if backwards else found[-1] + 1
     _charge_comparisons(ctx, length)
-    check_count(len(found) - slack)
+    (check_removal if removes else check_count)(ctx, len(found) - slack)
     return found
 
 
-def _all_positions_before_format_8(tree: Tree, element: bytes, backwards: bool) -> list[int]:
+def _all_positions_before_format_8(
+    ctx: CommandContext, tree: Tree, element: bytes, backwards: bool
+) -> list[int]:
     """Return all positions of an element. Raise `CommandError` for too many matches, under the rule for log
     entries before format 8.
     """
     found: list[int] = []
     position = 0
     for _, values in tree.spans():
-        check_count(len(found))
+        check_count(ctx, len(found))
         if element in values:
             found += [position + at for at, each in enumerate(values) if each == element]
         position += len(values)
@@ -266,7 +278,7 @@ def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     value = ctx.value(args[1], LIST)
     if value is None:
         return ZERO
-    found = _find(ctx, value.trees[0], args[3], abs(count), backwards=count < 0)
+    found = _find(ctx, value.trees[0], args[3], abs(count), backwards=count < 0, removes=True)
     if found:
         value = value.writable()
         for place in found if count < 0 else reversed(found):  # Later positions go first.

@@ -23,8 +23,10 @@ from comity.store.compat.replies import ONE, ZERO, bulk
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,
+    MIN_BULK_FRAMING_BYTES,
+    charge_removal,
     charge_returned_elements,
-    check_count,
+    check_removal,
     member_key,
     member_keys,
     members_of,
@@ -146,9 +148,9 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     if tree is None or not count:
         return ctx.null if len(args) == 2 else strings_reply(ctx, 0, (), _set_reply_marker(ctx))
     places = (
-        range(check_count(len(tree)))
+        range(check_removal(ctx, len(tree)))
         if count >= len(tree)
-        else sorted(random_positions(ctx, tree, check_count(count)))
+        else sorted(random_positions(ctx, tree, check_removal(ctx, count)))
     )
     if len(places) > REBUILD_THRESHOLD_MEMBERS:
         return _pop_by_rebuilding(ctx, args[1], tree, places)
@@ -166,9 +168,9 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
     """Pop many members by rebuilding the set from the rest, which is faster than removing each."""
-    ctx.charge_visits(len(tree))
+    charge_removal(ctx, len(tree))
     members, gone = tree.span_keys(), set(places)
-    charge_returned_elements(ctx, [members[place] for place in places])
+    charge_returned_elements(ctx, [members[place] for place in places], MIN_BULK_FRAMING_BYTES)
     found = [members[place][HASH_BYTES:] for place in places]
     kept = [member for place, member in enumerate(members) if place not in gone]
     cell = ctx.cell(key)
@@ -217,7 +219,7 @@ def _combine(operation: Operation, ctx: CommandContext, args: list[bytes]) -> by
 def _store(operation: Operation, ctx: CommandContext, args: list[bytes]) -> bytes:
     """SUNIONSTORE, SINTERSTORE and SDIFFSTORE: store a combination of sets."""
     found = operation(ctx, _trees(ctx, args[2:]))
-    ctx.charge_bytes(sum(map(len, found)) + ENTRY_BYTES * len(found))
+    ctx.charge_bytes(sum(map(len, found)), ENTRY_BYTES * len(found))
     ctx.delete(args[1])
     if found:
         ctx.put(args[1], new_value(SET, ctx.rows).fill((found, [])))

@@ -31,9 +31,9 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     yield from (b"".join(map(string, members_of(places))) for places, _ in value.trees[0].spans())
 
 
-def sortable(value: Value) -> tuple[list[bytes], bool, bool]:
+def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:
     """See `DataType.sortable`."""
-    return members_of(check_bytes(value.trees[0].span_keys())), False, False
+    return members_of(check_bytes(ctx, value.trees[0].span_keys())), False, False
 
 
 def _build(ctx: CommandContext, found: list[bytes]) -> Value:

@@ -15,8 +15,9 @@ from comity.store.script_forms import NO_FORM, REMOVAL
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
+    charge_removal,
     charge_returned_elements,
-    check_count,
+    check_removal,
     member_key,
     parse_score,
     split_numkeys,
@@ -32,13 +33,13 @@ from comity.store.types.sorted_sets.order import (
     decode_scored_members,
     find_ranks,
     members_reply,
+    places_to_remove,
     pop_one,
     put,
     remove,
     remove_between,
     restore_zero,
     score_reply,
-    scored_members_in_rank_range,
     sorted_set,
 )
 from comity.store.values.value import SORTED_SET
@@ -147,7 +148,7 @@ def _remove_range(by: bytes, ctx: CommandContext, args: list[bytes]) -> bytes:
     _, start, stop = find_ranks(ctx, by, *args[1:])
     if start >= stop:
         return ZERO
-    ctx.charge_visits(check_count(stop - start))
+    charge_removal(ctx, check_removal(ctx, stop - start))
     return number(len(remove_between(ctx, args[1], ctx.for_update(args[1], SORTED_SET), start, stop)))
 
 
@@ -159,10 +160,9 @@ def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Score
     size = len(value.trees[1])
     count = min(count, size)
     start, stop = (0, count) if lowest else (size - count, size)
-    charge_returned_elements(
-        ctx, [member for member, _ in scored_members_in_rank_range(value.trees[1], start, stop)]
-    )
-    found = decode_scored_members(remove_between(ctx, key, value, start, stop))
+    found = decode_scored_members(ctx, places_to_remove(ctx, value.trees[1], start, stop))
+    charge_returned_elements(ctx, [member for member, _ in found])
+    remove_between(ctx, key, value, start, stop)
     return found if lowest else found[::-1]
 
 

@@ -59,20 +59,20 @@ def _score(tree: Tree, place: bytes, weight: float) -> float:
     return _weighted(tree.get(place) if tree.has_values else None, weight)
 
 
-def _check_bytes(trees: Inputs) -> None:
+def _check_bytes(ctx: CommandContext, trees: Inputs) -> None:
     for tree in trees:
-        check_bytes([] if tree is None else tree.span_keys())
+        check_bytes(ctx, [] if tree is None else tree.span_keys())
 
 
 def _check_bytes_before_format_8(ctx: CommandContext, trees: Inputs) -> None:
     """Apply the limit on the bytes of each input to an entry that was logged before format 8."""
     if ctx.format < WITH_ENTRY_FORMATS:
-        _check_bytes(trees)
+        _check_bytes(ctx, trees)
 
 
 def _union(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     charge_full_scan(ctx, trees)
-    _check_bytes(trees)
+    _check_bytes(ctx, trees)
     found: Scores = {}
     for tree, weight in zip(trees, weights, strict=True):
         for places, scores in () if tree is None else tree.spans():
@@ -90,10 +90,12 @@ def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggr
     _check_bytes_before_format_8(ctx, trees)
     inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
     if aggregate is _count:
-        return dict.fromkeys([place[HASH_BYTES:] for place in check_bytes(places)], reduce(_sum, weights))
+        return dict.fromkeys(
+            [place[HASH_BYTES:] for place in check_bytes(ctx, places)], reduce(_sum, weights)
+        )
     return {
         place[HASH_BYTES:]: reduce(aggregate, [_score(tree, place, weight) for tree, weight in inputs])
-        for place in check_bytes(places)
+        for place in check_bytes(ctx, places)
     }
 
 
@@ -103,7 +105,7 @@ def _difference(ctx: CommandContext, trees: Inputs, weights: list[float], aggreg
     return (
         {}
         if first is None
-        else {place[HASH_BYTES:]: _score(first, place, 1.0) for place in check_bytes(places)}
+        else {place[HASH_BYTES:]: _score(first, place, 1.0) for place in check_bytes(ctx, places)}
     )
 
 

@@ -259,7 +259,7 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
     ]
     visits = sum(max(0, stop - start) for start, stop in cells)
     if area.polygon is not None:
-        visits += check_count(visits * len(area.polygon.edges) // EDGES_PER_VISIT)
+        visits += check_count(ctx, visits * len(area.polygon.edges) // EDGES_PER_VISIT)
     ctx.charge_visits(visits)
     for start, stop in cells:
         for keys, _ in order.spans(start, stop) if start < stop else ():

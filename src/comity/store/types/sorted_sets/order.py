@@ -7,14 +7,13 @@ from operator import itemgetter
 from struct import Struct
 
 from comity.formats.resp import array
-from comity.formats.versions import WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
 from comity.store.compat.arguments import recurring_integer
 from comity.store.compat.replies import bulk
-from comity.store.errors import CommandError, LimitError
+from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
-    MAX_TOTAL_ELEMENT_BYTES,
-    TOO_LONG,
+    FORMAT_9_ELEMENT_BYTES,
     array_reply,
     charge_returned_element,
     check_bytes,
@@ -139,15 +138,15 @@ def pop_one(ctx: CommandContext, key: bytes, value: Value, lowest: bool) -> Scor
 
 
 def _charge_popped(ctx: CommandContext, place: bytes) -> None:
-    if len(place) > MAX_TOTAL_ELEMENT_BYTES:
-        raise LimitError(TOO_LONG % MAX_TOTAL_ELEMENT_BYTES)
+    if len(place) > FORMAT_9_ELEMENT_BYTES:
+        check_bytes(ctx, [place])
     charge_returned_element(ctx, place[SCORE_BYTES:])
 
 
 def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[bytes]:
     """Remove the members with ranks [start, stop), save the set, and return their score-ordered keys."""
     members, order = value.trees
-    found = places_in_rank_range(order, start, stop)
+    found = places_to_remove(ctx, order, start, stop)
     if len(found) == len(order):
         ctx.delete(key)
         return found
@@ -158,20 +157,22 @@ def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, st
     return found
 
 
-def places_in_rank_range(order: Tree, start: int, stop: int) -> list[bytes]:
+def places_in_rank_range(ctx: CommandContext, order: Tree, start: int, stop: int) -> list[bytes]:
     """Return the keys of the score-ordered tree with ranks [start, stop)."""
-    check_count(stop - start)
-    return check_bytes(order.span_keys(start, stop))
+    check_count(ctx, stop - start)
+    return check_bytes(ctx, order.span_keys(start, stop))
 
 
-def scored_members_in_rank_range(order: Tree, start: int, stop: int) -> list[Scored]:
-    """Return the members with ranks [start, stop) and their scores."""
-    return decode_scored_members(places_in_rank_range(order, start, stop))
+def places_to_remove(ctx: CommandContext, order: Tree, start: int, stop: int) -> list[bytes]:
+    """Call `places_in_rank_range`, but from format 10 on without its limits."""
+    if ctx.format < WITH_LARGE_COLLECTIONS:
+        return places_in_rank_range(ctx, order, start, stop)
+    return order.span_keys(start, stop)
 
 
-def decode_scored_members(places: list[bytes]) -> list[Scored]:
+def decode_scored_members(ctx: CommandContext, places: list[bytes]) -> list[Scored]:
     """Decode keys of the score-ordered tree into (member, score) pairs."""
-    return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(places)]
+    return [(place[SCORE_BYTES:], score_of(place)) for place in check_bytes(ctx, places)]
 
 
 def parse_score_bounds(ctx: CommandContext, low: bytes, high: bytes) -> tuple[bytes, bytes]:
@@ -237,7 +238,7 @@ def places_reply(ctx: CommandContext, places: list[bytes], with_scores: bool) ->
     if not places:
         return b"*0\r\n"
     if with_scores:
-        return members_reply(ctx, decode_scored_members(places), with_scores)
+        return members_reply(ctx, decode_scored_members(ctx, places), with_scores)
     if len(places) <= _CHUNK_MEMBERS:
         return strings_reply(ctx, len(places), [list(map(_member_of, places))])
     chunks = (

@@ -148,7 +148,7 @@ def query_range(
         )
     if stop <= start:
         return [], with_scores
-    places = places_in_rank_range(order, start, stop)
+    places = places_in_rank_range(ctx, order, start, stop)
     return places[::-1] if reverse else places, with_scores
 
 
@@ -163,14 +163,14 @@ def _range(base: _RangeOptions, allowed: frozenset[bytes], ctx: CommandContext, 
 def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZRANGESTORE: store a range of members."""
     places, _ = query_range(ctx, args, 2, _RangeOptions(), _ZRANGESTORE_OPTIONS)
-    found = decode_scored_members(places)
+    found = decode_scored_members(ctx, places)
     return store(ctx, args[1], found)
 
 
 def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
     """Replace `key` with a sorted set of these members, and return their number as the reply."""
     ctx.charge_visits(len(found))
-    ctx.charge_bytes(2 * sum(len(member) + ENTRY_BYTES for member, _ in found))
+    ctx.charge_bytes(2 * sum(len(member) for member, _ in found), 2 * ENTRY_BYTES * len(found))
     ctx.delete(key)
     if found:
         ctx.put(key, new_value(SORTED_SET, ctx.rows).fill(*tree_contents(found)))
@@ -187,7 +187,7 @@ def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     if trees is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     order = trees[1]
-    found = decode_scored_members([order.at(place)[0] for place in random_positions(ctx, order, count)])
+    found = decode_scored_members(ctx, [order.at(place)[0] for place in random_positions(ctx, order, count)])
     return bulk(found[0][0]) if len(args) == 2 else members_reply(ctx, found, with_scores)
 
 

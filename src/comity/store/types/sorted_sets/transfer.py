@@ -30,9 +30,9 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
         yield b"".join(string(place[HASH_BYTES:]) + _double.pack(score) for place, score in items)
 
 
-def sortable(value: Value) -> tuple[list[bytes], bool, bool]:
+def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:
     """See `DataType.sortable`."""
-    return [place[SCORE_BYTES:] for place in check_bytes(value.trees[1].span_keys())], True, True
+    return [place[SCORE_BYTES:] for place in check_bytes(ctx, value.trees[1].span_keys())], True, True
 
 
 def _read_member_and_text_score(reader: Reader) -> list[bytes]:

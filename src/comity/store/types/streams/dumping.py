@@ -10,9 +10,10 @@ from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
-from comity.store.types.elements import MAX_ELEMENTS
+from comity.store.types.elements import check_count
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import (
+    LAST_ID,
     UNKNOWN_READ_COUNT,
     ZERO_ID,
     Consumer,
@@ -65,11 +66,15 @@ def _signed(number: int) -> int:
     return (number + INT64_LIMIT) % (2 * INT64_LIMIT) - INT64_LIMIT
 
 
+def check_pending_counts(ctx: CommandContext, value: Value) -> None:
+    """Raise `CommandError` if a group has more pending entries than one command may list."""
+    for group in metadata_of(value).groups.values():
+        check_count(ctx, len(PendingEntries(value, group)))
+
+
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
     tree, metadata = value.trees[0], metadata_of(value)
-    for group in metadata.groups.values() if len(value.trees[1]) > MAX_ELEMENTS else ():
-        PendingEntries(value, group).ids_of_group()  # Fails now if the group has too many pending entries.
     starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
     yield from (bytes((RDB_STREAM_V3,)), length(len(starts)))
     for start in starts:
@@ -80,7 +85,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     yield length(metadata.added) + length(len(metadata.groups))
     for name, group in metadata.groups.items():
         pel = PendingEntries(value, group)
-        places = pel.ids_of_group()
+        places = list(pel.scan(None, ZERO_ID, LAST_ID))
         yield string(name) + _encode_id(group.last) + length(group.read % (2 * INT64_LIMIT))
         yield length(len(places))
         for place in places:
@@ -88,7 +93,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
             yield place + _encode_time(at_ms) + length(times)
         yield length(len(group.consumers))
         for consumer_name, consumer in group.consumers.items():
-            own = pel.ids_of_consumer(consumer)
+            own = list(pel.scan(consumer, ZERO_ID, LAST_ID))
             yield string(consumer_name) + _encode_time(consumer.seen_ms) + _encode_time(consumer.active_ms)
             yield length(len(own))
             yield from own

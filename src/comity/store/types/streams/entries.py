@@ -324,7 +324,7 @@ def _range(ctx: CommandContext, args: list[bytes], reverse: bool = False) -> byt
     if found is None:
         return b"*0\r\n"
     return (
-        entries_reply(entries_between(found[0], first, last, count, reverse), ctx)
+        entries_reply(entries_between(ctx, found[0], first, last, count, reverse), ctx)
         if count
         else ctx.null_array
     )
@@ -409,9 +409,9 @@ def xread(ctx: CommandContext, args: list[bytes]) -> bytes:
         if held is None or place in (b"$", LAST_ID):
             continue
         if place == b"+":
-            news = entries_between(held[0], ZERO_ID, LAST_ID, 1, reverse=True)
+            news = entries_between(ctx, held[0], ZERO_ID, LAST_ID, 1, reverse=True)
         else:
-            news = entries_between(held[0], next_id(place), LAST_ID, wanted.limit)
+            news = entries_between(ctx, held[0], next_id(place), LAST_ID, wanted.limit)
         if news:
             found.append((key, entries_reply(news, ctx)))
             room -= len(found[-1][1])

@@ -11,7 +11,7 @@ from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
-from comity.store.types.elements import charge_returned_elements
+from comity.store.types.elements import charge_returned_elements, check_removal
 from comity.store.types.streams.entries import ReadArguments, parse_read_arguments, streams_reply
 from comity.store.types.streams.idle_claims import claim, entry_with_history, idle_ids
 from comity.store.types.streams.pel import PendingEntries
@@ -155,7 +155,9 @@ def _delete_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
     consumer = group.consumers.get(args[4])
     if consumer is None:
         return ZERO
-    gone = PendingEntries(value, group).remove_consumer(consumer)
+    pel = PendingEntries(value, group)
+    check_removal(ctx, pel.count_of(consumer))
+    gone = pel.remove_consumer(consumer)
     consumers = {name: held for name, held in group.consumers.items() if name != args[4]}
     value.metadata = with_group(metadata, args[3], group._replace(consumers=consumers))
     ctx.save(args[2], value)
@@ -246,14 +248,18 @@ def _fields_to_deliver(
     assert value is not None
     tree, group = value.trees[0], metadata_of(value).groups[name]
     if after is None:
-        news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
+        news = (
+            entries_between(ctx, tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
+        )
         return [fields for _, fields in news]
     consumer = group.consumers.get(consumer_name)
     if consumer is None or after == LAST_ID:
         return []
     return [
         tree.get(place) or b""
-        for place in PendingEntries(value, group).ids_of_consumer(consumer, next_id(after), LAST_ID, count)
+        for place in PendingEntries(value, group).ids_of_consumer(
+            ctx, consumer, next_id(after), LAST_ID, count
+        )
     ]
 
 
@@ -265,7 +271,7 @@ def _deliver_new(
     """
     tree, metadata = value.trees[0], metadata_of(value)
     group = metadata.groups[name]
-    news = entries_between(tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
+    news = entries_between(ctx, tree, next_id(group.last), LAST_ID, count) if group.last != LAST_ID else []
     is_active = bool(news) and not (no_ack and ctx.format >= WITH_CORRECTED_REPLIES)
     value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, is_active)
     if not news:
@@ -292,7 +298,9 @@ def _deliver_pending(
     metadata = metadata_of(value)
     value.metadata, consumer = with_consumer(metadata, name, consumer_name, ctx.now_ms, active=False)
     pel, tree = PendingEntries(value, metadata.groups[name]), value.trees[0]
-    places = pel.ids_of_consumer(consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count)
+    places = pel.ids_of_consumer(
+        ctx, consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count
+    )
     for place in places:
         if place in tree or ctx.format < WITH_CORRECTED_REPLIES:  # A deleted entry is not delivered.
             pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)

@@ -14,7 +14,9 @@ from comity.store.values.value import Value
 def idle_ids(ctx: CommandContext, value: Value, group: Group, min_idle_ms: int, count: int) -> list[bytes]:
     """Return up to `count` (-1 for all) pending IDs that are idle and not deleted, the longest idle first."""
     pel = PendingEntries(value, group)
-    places = pel.ids_of_group()
+    places = pel.ids_of_group(
+        ctx,
+    )
     ctx.charge_visits(len(places))
     deliveries = ((pel.get(place)[1], place) for place in places)
     idle = sorted(

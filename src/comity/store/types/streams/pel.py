@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import msgspec
 
+from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, Consumer, Group
 from comity.store.values.value import Value
@@ -33,11 +34,13 @@ class PendingEntries:
         """
         return b"\1" + consumer.to_bytes(8, "big")
 
-    def _ids_between(self, prefix: bytes, first: bytes, last: bytes, count: int) -> list[bytes]:
+    def _ids_between(
+        self, ctx: CommandContext, prefix: bytes, first: bytes, last: bytes, count: int
+    ) -> list[bytes]:
         start, stop = self.tree.rank(prefix + first), self.tree.rank(prefix + last + b"\0")
         if count >= 0:
             stop = min(stop, start + count)
-        check_count(stop - start)
+        check_count(ctx, stop - start)
         return [key[len(prefix) :] for key in self.tree.span_keys(start, stop)] if start < stop else []
 
     def __len__(self) -> int:
@@ -60,15 +63,22 @@ class PendingEntries:
         prefix = self._prefix_of(consumer.number)
         return self.tree.rank(prefix + LAST_ID + b"\0") - self.tree.rank(prefix)
 
-    def ids_of_group(self, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1) -> list[bytes]:
+    def ids_of_group(
+        self, ctx: CommandContext, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1
+    ) -> list[bytes]:
         """Return up to `count` (-1 for all) of the group's pending IDs from `first` to `last`, inclusive."""
-        return self._ids_between(self.prefix, first, last, count)
+        return self._ids_between(ctx, self.prefix, first, last, count)
 
     def ids_of_consumer(
-        self, consumer: Consumer, first: bytes = ZERO_ID, last: bytes = LAST_ID, count: int = -1
+        self,
+        ctx: CommandContext,
+        consumer: Consumer,
+        first: bytes = ZERO_ID,
+        last: bytes = LAST_ID,
+        count: int = -1,
     ) -> list[bytes]:
         """Return up to `count` (-1 for all) of a consumer's pending IDs from `first` to `last`, inclusive."""
-        return self._ids_between(self._prefix_of(consumer.number), first, last, count)
+        return self._ids_between(ctx, self._prefix_of(consumer.number), first, last, count)
 
     def get(self, place: bytes) -> DeliveryRecord:
         """Return the delivery record of the ID `place`, which must be pending."""
@@ -95,7 +105,7 @@ class PendingEntries:
 
     def remove_consumer(self, consumer: Consumer) -> int:
         """Remove all of a consumer's pending entries, and return their number."""
-        places = self.ids_of_consumer(consumer)
+        places = list(self.scan(consumer, ZERO_ID, LAST_ID))
         for place in places:
             self.acknowledge(place)
         return len(places)

@@ -91,15 +91,15 @@ def xpending(ctx: CommandContext, args: list[bytes]) -> bytes:
     if idle_ms and ctx.format >= WITH_ENTRY_FORMATS:
         places = pel.scan(consumer, first, last)
     elif consumer is None:
-        places = pel.ids_of_group(first, last, -1 if idle_ms else count)
+        places = pel.ids_of_group(ctx, first, last, -1 if idle_ms else count)
     else:
-        places = pel.ids_of_consumer(consumer, first, last, -1 if idle_ms else count)
+        places = pel.ids_of_consumer(ctx, consumer, first, last, -1 if idle_ms else count)
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     replies: list[bytes] = []
     for scanned, place in enumerate(places, start=1):
         if len(replies) == count:
             break
-        check_count(scanned)
+        check_count(ctx, scanned)
         owner, at_ms, times = pel.get(place)
         if _idle_ms(ctx, at_ms) >= idle_ms:
             idle = number(max(0, ctx.now_ms - at_ms))
@@ -114,7 +114,7 @@ def _pending_summary(ctx: CommandContext, args: list[bytes]) -> bytes:
     if not len(pel):
         return array([ZERO, ctx.null, ctx.null, ctx.null_array])
     if ctx.format < WITH_ENTRY_FORMATS:
-        check_count(len(pel))  # CLIENT ONCE stores the reply, so an older entry must get the same error.
+        check_count(ctx, len(pel))  # CLIENT ONCE stores the reply, so an older entry must get the same error.
     first, last = pel.bounds()
     counts = [
         (consumer_name, pel.count_of(consumer)) for consumer_name, consumer in sorted(group.consumers.items())
@@ -233,7 +233,7 @@ def _claimable(
     """Return up to `count` pending IDs that are idle or deleted, and the cursor for the next XAUTOCLAIM."""
     pel, tree = PendingEntries(value, group), value.trees[0]
     found: list[bytes] = []
-    candidates = pel.ids_of_group(first, LAST_ID, SCAN_FACTOR * count + 1)
+    candidates = pel.ids_of_group(ctx, first, LAST_ID, SCAN_FACTOR * count + 1)
     ctx.charge_visits(len(candidates))
     for seen, place in enumerate(candidates):
         if seen == SCAN_FACTOR * count or len(found) == count:

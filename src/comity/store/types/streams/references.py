@@ -13,7 +13,7 @@ from comity.store.command import ONE_KEY, command
 from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
-from comity.store.types.elements import LOOKUPS_PER_VISIT, check_count
+from comity.store.types.elements import LOOKUPS_PER_VISIT, charge_removal, check_removal
 from comity.store.types.streams.pel import PendingEntries
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, metadata_of, parse_id, stream
 from comity.store.values.value import STREAM, Value
@@ -103,7 +103,7 @@ def _delete(ctx: CommandContext, args: list[bytes], group_name: bytes | None) ->
     if found is None or (group_name is not None and group_name not in found[1].groups):
         return array([number(NOT_FOUND)] * len(ids))
     places, metadata = [parse_id(text) for text in ids], found[1]
-    ctx.charge_visits(check_count(len(places) * len(metadata.groups) // LOOKUPS_PER_VISIT))
+    charge_removal(ctx, check_removal(ctx, len(places) * len(metadata.groups) // LOOKUPS_PER_VISIT))
     value = ctx.for_update(args[1], STREAM)
     references = References(value)
     own = None if group_name is None else PendingEntries(value, metadata.groups[group_name])

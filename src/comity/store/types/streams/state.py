@@ -188,12 +188,14 @@ unpack = msgspec.msgpack.Decoder(list[bytes]).decode
 """Decodes an entry's stored fields and values."""
 
 
-def entries_between(tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = False) -> list[Entry]:
+def entries_between(
+    ctx: CommandContext, tree: Tree, first: bytes, last: bytes, count: int, reverse: bool = False
+) -> list[Entry]:
     """Return up to `count` (-1 for all) entries from `first` to `last`, starting at the end if `reverse`."""
     start, stop = tree.rank(first), tree.rank(last + b"\0")
     if count >= 0:
         start, stop = (max(start, stop - count), stop) if reverse else (start, min(stop, start + count))
-    check_count(stop - start)
+    check_count(ctx, stop - start)
     found = (
         [pair for span in tree.spans(start, stop) for pair in zip(*span, strict=True)] if start < stop else []
     )

@@ -74,8 +74,8 @@ def _stream_reply(ctx: CommandContext, args: list[bytes]) -> bytes:
         "recorded-first-entry-id": bulk(format_id(tree.at(0)[0] if len(tree) else ZERO_ID)),
     }
     if len(args) == 3:
-        first = entries_between(tree, ZERO_ID, LAST_ID, 1)
-        last = entries_between(tree, ZERO_ID, LAST_ID, 1, reverse=True)
+        first = entries_between(ctx, tree, ZERO_ID, LAST_ID, 1)
+        last = entries_between(ctx, tree, ZERO_ID, LAST_ID, 1, reverse=True)
         ends = [entry_reply(*found[0], ctx) if found else ctx.null for found in (first, last)]
         fields = {
             **common,
@@ -92,7 +92,7 @@ def _stream_reply(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise syntax_error()
     count = max(0, integer(args[5])) if len(args) == 6 else 10
     count = count or -1
-    shown = array([entry_reply(*each, ctx) for each in entries_between(tree, ZERO_ID, LAST_ID, count)])
+    shown = array([entry_reply(*each, ctx) for each in entries_between(ctx, tree, ZERO_ID, LAST_ID, count)])
     groups = array(
         [_full_group_reply(ctx, value, name, group, count) for name, group in sorted(metadata.groups.items())]
     )
@@ -103,12 +103,12 @@ def _full_group_reply(ctx: CommandContext, value: Value, name: bytes, group: Gro
     pel = PendingEntries(value, group)
     names = {consumer.number: consumer_name for consumer_name, consumer in group.consumers.items()}
     pending = []
-    for place in pel.ids_of_group(count=count):
+    for place in pel.ids_of_group(ctx, count=count):
         owner, at_ms, times = pel.get(place)
         pending.append(array([bulk(format_id(place)), bulk(names[owner]), number(at_ms), number(times)]))
     consumers = []
     for consumer_name, consumer in sorted(group.consumers.items()):
-        held = [(place, pel.get(place)) for place in pel.ids_of_consumer(consumer, count=count)]
+        held = [(place, pel.get(place)) for place in pel.ids_of_consumer(ctx, consumer, count=count)]
         fields = {
             "name": bulk(consumer_name),
             "seen-time": number(consumer.seen_ms),

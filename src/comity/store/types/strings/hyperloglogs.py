@@ -224,7 +224,7 @@ def _save(ctx: CommandContext, key: bytes, data: bytes) -> None:
 
 def _merged_registers(ctx: CommandContext, keys: list[bytes]) -> bytearray:
     keys = list(dict.fromkeys(keys))
-    ctx.charge_visits(check_count(len(keys) * REGISTERS // REGISTERS_PER_VISIT))
+    ctx.charge_visits(check_count(ctx, len(keys) * REGISTERS // REGISTERS_PER_VISIT))
     found = [_registers(data) for key in keys if (data := _get_hll(ctx, key)) is not None]
     return bytearray(map(max, *found)) if len(found) > 1 else found[0] if found else bytearray(REGISTERS)
 
