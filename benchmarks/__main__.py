@@ -35,7 +35,6 @@ from benchmarks import (
     replication_modes,
     report,
     scalability,
-    security,
     startup,
     targets,
     transactions,
@@ -47,10 +46,9 @@ from benchmarks.rows import GROUPS, MAIN_ROWS, ROWS, select
 from benchmarks.systems import Before
 from benchmarks.throughput import SYSTEMS, Throughput
 
-TITLES = {row.name: row.title for row in ROWS} | replication_modes.TITLES | security.TITLES
+TITLES = {row.name: row.title for row in ROWS} | replication_modes.TITLES
 PARTS = (
     "dial",
-    "secured",
     "large",
     "failover",
     "idle",
@@ -133,12 +131,6 @@ def measure(chosen: argparse.Namespace, console: Console) -> dict[str, Any]:
         document.setdefault("throughput", {}).update(
             replication_modes.run(chosen.rounds, chosen.seconds, log)
         )
-    if "secured" in wanted:
-        log("security overhead")
-        beside = {"before": SYSTEMS["before"]} if chosen.before else {}
-        versions, cells = security.run(chosen.rounds, chosen.seconds, log, beside)
-        document["versions"] = versions | document.get("versions", {})
-        document.setdefault("throughput", {}).update(cells)
     if "byzantine" in wanted:
         log("Byzantine fault tolerance on four replicas")
         document["byzantine"] = byzantine.run(chosen.rounds, chosen.seconds, log)

@@ -8,7 +8,7 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -48,12 +48,9 @@ def redis_benchmark(
     operations: int,
     clients: int = 64,
     pipeline: int = 1,
-    login: Sequence[str] = (),
 ) -> Load:
-    """Run `redis-benchmark -t TEST` with 256-byte values over 10,000 keys. `login` holds authentication
-    options.
-    """
-    options = [*login, "-t", test, "-r", str(KEYS)]
+    """Run `redis-benchmark -t TEST` with 256-byte values over 10,000 keys."""
+    options = ["-t", test, "-r", str(KEYS)]
     return _redis_benchmark(address, options, [], operations, clients, pipeline)
 
 

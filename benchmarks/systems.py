@@ -92,9 +92,6 @@ class System(abc.ABC):
 class RespSystem(System):
     """A system that speaks the Redis protocol."""
 
-    login: Sequence[str] = ()
-    """The authentication options for redis-benchmark."""
-
     @abc.abstractmethod
     def address(self, row: str = "") -> Address:
         """Return the address that receives a row's load."""
@@ -117,7 +114,7 @@ class RespSystem(System):
 
     def run(self, row: str, operations: int) -> Load | None:
         workload = row if row in workloads.MODE_ROWS else row.partition("-")[0]
-        return workloads.run(self.address(row), workload, operations, self.login, next(self.seeds))
+        return workloads.run(self.address(row), workload, operations, next(self.seeds))
 
 
 class Comity(RespSystem):
@@ -131,7 +128,6 @@ class Comity(RespSystem):
         keyspaces: Sequence[str] = (),
         network: Network | None = None,
         *,
-        secure: bool = False,
         options: Sequence[str] = (),
     ) -> None:
         super().__init__()
@@ -141,7 +137,6 @@ class Comity(RespSystem):
             directory=self.directory,
             keyspaces=keyspaces,
             network=network,
-            secure=secure,
             options=options,
         )
         self.processes = list(self.cluster.nodes)

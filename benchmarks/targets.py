@@ -164,24 +164,6 @@ TARGETS = (
         lambda x: x <= 1.5,
         "x",
     ),
-    *(
-        Target(
-            f"{command} with {what} / {command} without",
-            f"at least {least}x",
-            ratio(
-                f"{command.lower()}64-{row}", "per_second", "comity", f"{command.lower()}64-secured", system
-            ),
-            partial(operator.le, least),
-            "x",
-        )
-        for command, row, system, what, least in (
-            ("SET", "users", "comity", "users", 0.97),
-            ("GET", "users", "comity", "users", 0.97),
-            ("SET", "secured", "tls", "TLS everywhere", 0.8),
-            ("GET", "secured", "tls", "TLS everywhere", 0.65),
-            ("SET", "secured", "encrypted", "encryption at rest", 0.85),
-        )
-    ),
     Target(
         "another client's longest wait while 1,000,000 elements are deleted",
         "under 10 ms",

@@ -108,11 +108,11 @@ def prepare(client: redis.Redis, row: str, operations: int) -> None:
         client.script_load(LIMITER)
 
 
-def run(address: Address, row: str, operations: int, login: Sequence[str] = (), seed: int = 0) -> Load | None:
+def run(address: Address, row: str, operations: int, seed: int = 0) -> Load | None:
     """Run a row's workload, or return None if there is no such row. `seed` selects YCSB's operations."""
     if row in REDIS_ROWS:
         test, clients, pipeline = REDIS_ROWS[row]
-        return redis_benchmark(address, test, operations, clients, pipeline, login)
+        return redis_benchmark(address, test, operations, clients, pipeline)
     if row in CUSTOM_ROWS:
         words, numbers = CUSTOM_ROWS[row]
         return redis_benchmark_command(address, words, operations, numbers=numbers)

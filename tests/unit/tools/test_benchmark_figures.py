@@ -14,7 +14,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 sys.path.insert(0, str(ROOT))
 
-from benchmarks import chart, clients, machine, observability, security, targets  # noqa: E402
+from benchmarks import chart, clients, machine, observability, targets  # noqa: E402
 from benchmarks.load import Load, go_duration_ms  # noqa: E402
 from benchmarks.rows import ROWS  # noqa: E402
 from benchmarks.throughput import SYSTEMS, Cell  # noqa: E402
@@ -73,7 +73,7 @@ def test_unmeasured_target_is_neither_met_nor_missed() -> None:
 
 
 def test_every_target_reads_an_existing_measurement() -> None:
-    rows = {row.name: row for row in (*ROWS, *security.ROWS)}
+    rows = {row.name: row for row in ROWS}
     full = {
         "throughput": {
             name: {

@@ -1,0 +1,1 @@
+"""CPU time per operation in the configurations that applications use: `python -m benchmarks.cliffs`."""
