@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from tests.support.paged_strings import shrink_pages
 from tests.support.reference_server import ComityMachine, Redis, parsed, running
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
@@ -73,6 +74,15 @@ def comparable(args: list[bytes], reply: bytes) -> Any:
 @pytest.mark.parametrize("entries", [8, 128])
 def test_random_commands_on_each_type_match_valkey(port: int, kind: str, protocol: int, entries: int) -> None:
     compare(port, kind, protocol, entries, batches=60)
+
+
+@pytest.mark.parametrize("kind", ["string", "bitmap", "hyperloglog"])
+@pytest.mark.parametrize(("page_bytes", "max_whole_bytes"), [(2, 0), (7, 10)])
+def test_random_commands_on_paged_strings_match_valkey(
+    monkeypatch: pytest.MonkeyPatch, port: int, kind: str, page_bytes: int, max_whole_bytes: int
+) -> None:
+    shrink_pages(monkeypatch, page_bytes, max_whole_bytes)
+    compare(port, kind, 2, 8, batches=60, seed=page_bytes)
 
 
 READING = {

@@ -10,6 +10,7 @@ import msgspec
 
 from comity.backup.image import Image
 from comity.store.values.field_ttl import deadline_of
+from comity.store.values.paged_string import as_string
 
 
 def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes, object]]:
@@ -17,8 +18,8 @@ def _contents(image: Image, keyspace: str, now_ms: int) -> Iterator[tuple[bytes,
     for _, key, (value, _, expires_ms) in image.cells(keyspace):
         if 0 < expires_ms <= now_ms:
             continue
-        if value.__class__ is bytes:
-            yield key, (expires_ms, value)
+        if (string := as_string(value)) is not None:
+            yield key, (expires_ms, bytes(string))
             continue
         if not value.kind.has_field_ttls:
             yield key, (value.kind.number, msgspec.msgpack.encode(value.metadata))

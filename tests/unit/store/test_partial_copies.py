@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import msgspec
 import pytest
+from tests.support.paged_strings import shrink_pages
 from tests.support.state_machines import SMALL, Log, Replica, words
 from tests.support.type_commands import fill_template, templates
 
@@ -14,6 +15,7 @@ from comity.store.commands import excerpts, patches
 from comity.store.scripts.fetched_keys import FetchedKeys, OutcomeRecorder
 from comity.store.values import journal
 from comity.store.values.journal import Action, Edit
+from comity.store.values.paged_string import as_string
 from comity.store.values.value import LIST, SET
 
 KEYS = [b"k1", b"k2", b"k3", b"k4"]
@@ -24,6 +26,8 @@ GROWTH = {
     "hash": ["HSET K M M M M M M M M M M M M M M M M"],
     "fields that expire": ["HSET K M M M M M M M M M M M M M M M M", "HPEXPIRE K 40 FIELDS 3 M M M"],
     "stream": ["XADD K 9-* M M"] * 3,
+    "string": ["APPEND K abcdefghijklmnopqrstuvwxyz", "SETRANGE K B abcdefghijklmnopqrstuvwxyz"],
+    "bitmap": ["SETRANGE K B abcdefghijklmnopqrstuvwxyz"],
 }
 
 
@@ -32,6 +36,7 @@ def tiny_pieces(monkeypatch):
     monkeypatch.setattr(patches, "LARGE_BYTES", 0)
     monkeypatch.setattr(patches, "PART_BYTES", 250)
     monkeypatch.setattr(journal, "SPARE_EDITS", 8)
+    shrink_pages(monkeypatch)
 
 
 def random_commands(kind, chooser):
@@ -44,6 +49,8 @@ def content(replica, key):
     cell = replica.machine.context.cell(key)
     if cell is None:
         return None
+    if (string := as_string(cell[0])) is not None:
+        return bytes(string), cell[2]
     trees = [(tree.span_keys(), tree.span_values()) for tree in cell[0].trees if len(tree)]
     return cell[0].kind, trees, msgspec.msgpack.encode(cell[0].metadata or None), cell[2]
 

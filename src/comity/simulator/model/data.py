@@ -8,6 +8,7 @@ import msgspec
 
 from comity.store.engines.layout import Cell
 from comity.store.state.context import CommandContext
+from comity.store.values.paged_string import as_string
 from comity.store.values.value import KINDS, new_value
 
 Key = tuple[int, bytes]
@@ -41,8 +42,8 @@ Data = dict[Key, Stored]
 def freeze(cell: Cell) -> Stored:
     """Return the value in a store's cell."""
     value, _, expires_ms = cell
-    if isinstance(value, bytes):
-        return Stored(value, STRING, expires_ms)
+    if (string := as_string(value)) is not None:
+        return Stored(bytes(string), STRING, expires_ms)
     trees = []
     for tree in value.trees:
         spans = list(tree.spans())

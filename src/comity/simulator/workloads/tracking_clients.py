@@ -135,7 +135,7 @@ class TrackingClient(RespConnection):
         for key, cached in self.cache.items():
             served = host.router.tables[0].route_key(key.encode())
             found = served.machine.context.get(key.encode()) if isinstance(served, LogReplicaBase) else None
-            now = found.decode("utf-8", "surrogateescape") if found is not None else None
+            now = bytes(found).decode("utf-8", "surrogateescape") if found is not None else None
             if not isinstance(served, LogReplicaBase) or cached != now:
                 raise ViolationFound(
                     "cache", f"{key} is cached as {cached!r} but its value is {now!r}", self.node

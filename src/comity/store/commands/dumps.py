@@ -30,7 +30,8 @@ from comity.store.state.context import TOO_LONG, CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.registry import open_payload, type_of
 from comity.store.types.streams.dumping import check_pending_counts
-from comity.store.values.value import STREAM, Value
+from comity.store.values.paged_string import as_string
+from comity.store.values.value import STREAM
 
 FLAVOR = Flavor.VALKEY
 """The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both Redis and
@@ -55,14 +56,16 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     cell = ctx.cell(args[1])
     if cell is None:
         return ctx.null
-    may_be_large = cell[0].__class__ is bytes or ctx.format >= WITH_LARGE_COLLECTIONS
+    string = as_string(cell[0])
+    may_be_large = string is not None or ctx.format >= WITH_LARGE_COLLECTIONS
     limit = _max_dump_bytes(ctx) if may_be_large else MAX_DUMP_BYTES
     # The cached size of a collection depends on when this replica loaded it, so the payload's is counted.
-    counts_payload = cell[0].__class__ is Value and ctx.format >= WITH_WHOLE_REQUESTS
-    if (cell[0].recompute_sizes() if counts_payload else len(cell[0])) > limit:
+    counts_payload = string is None and ctx.format >= WITH_WHOLE_REQUESTS
+    size = cell[0].recompute_sizes() if counts_payload else len(cell[0] if string is None else string)
+    if size > limit:
         raise LimitError(b"ERR the value is too large for DUMP; read it with its own commands")
-    ctx.charge_visits(0 if counts_payload else len(cell[0]) // CHECKSUM_BYTES_PER_VISIT)
-    if cell[0].__class__ is Value:
+    ctx.charge_visits(0 if counts_payload else size // CHECKSUM_BYTES_PER_VISIT)
+    if string is None:
         if may_be_large:
             check_count(ctx, len(cell[0].trees[0]))
         if cell[0].kind is STREAM:

@@ -22,6 +22,7 @@ from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
 from comity.store.values.balance import MAX_LEAF_BYTES
 from comity.store.values.node import Node
+from comity.store.values.paged_string import PagedString, as_string
 from comity.store.values.rows import LAST_ROW, Packed, Rows, pack_node
 from comity.store.values.value import Value
 
@@ -123,12 +124,14 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
         cell, excerpt = ctx.cell(key), None
         if cell is not None and is_large(cell[0]):
             excerpt, weight = _excerpt(cell[0], cell[2], _ALL_ROWS if rows is None else rows, room)
+        elif cell is not None and isinstance(as_string(cell[0]), PagedString):
+            weight = weight_of(key, b"") + cell[0].rows.content_bytes  # Its zeros are not sent.
         else:
             weight = 0 if cell is None else weight_of(key, cell[0])
         room -= len(key) + weight
         if room < 0:
             raise CommandError(TOO_LARGE % (key, integer(args[1])))
-        commands = copy_commands(key, cell) if cell is not None and excerpt is None else []
+        commands = copy_commands(key, cell, keeps_pages=True) if cell is not None and excerpt is None else []
         found.append(Fetched(*ctx.version(key), commands, excerpt))
     return bulk(_encode(found))
 

@@ -6,12 +6,13 @@ from functools import partial
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import FIRST
-from comity.store.command import ONE_KEY, READ_ACCESS, SLOW_ON_LARGE_VALUE, UPDATE_ACCESS, command
+from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, expiry_error, integer
 from comity.store.compat.expiry_times import CONDITIONS, TIME_FORMS, TimeForm, condition_met
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
+from comity.store.types.strings.editing import set_expiry
 
 NO_KEY = b":-2\r\n"
 
@@ -44,7 +45,7 @@ def _expire(form: TimeForm, ctx: CommandContext, args: list[bytes]) -> bytes:
     if time <= ctx.now_ms:
         ctx.delete(key)
     else:
-        ctx.put(key, cell[0], time)
+        set_expiry(ctx, key, cell, time)
     return ONE
 
 
@@ -59,7 +60,7 @@ def persist(ctx: CommandContext, args: list[bytes]) -> bytes:
     cell = ctx.cell(args[1])
     if cell is None or not cell[2]:
         return ZERO
-    ctx.put(args[1], cell[0])
+    set_expiry(ctx, args[1], cell, 0)
     return ONE
 
 
@@ -68,7 +69,7 @@ COMMANDS = (
     *(command(
         f"{form.setter} key {form.argument} [NX|XX|GT|LT]", -3, "write fast removes", partial(_expire, form),
         "generic", since, f"Set a key's {form.noun}, in {form.unit}", key=ONE_KEY, access=UPDATE_ACCESS,
-        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST, event="expire",
+        min_format=FIRST, event="expire",
     ) for form, since in zip(TIME_FORMS, ("1.0.0", "2.6.0", "1.2.0", "2.6.0"), strict=True)),
     *(command(
         f"{form.getter} key", 2, "readonly fast timed", partial(_ttl, form), "generic", since,
@@ -81,7 +82,7 @@ COMMANDS = (
     ) for form in TIME_FORMS[2:]),
     command(
         "PERSIST key", 2, "write fast", persist, "generic", "2.2.0", "Remove a key's expiration time",
-        key=ONE_KEY, access=UPDATE_ACCESS, slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
+        key=ONE_KEY, access=UPDATE_ACCESS, min_format=FIRST,
     ),
 )
 # fmt: on

@@ -36,6 +36,7 @@ from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import count_probe_keys, without_probe_keys
 from comity.store.types.elements import check_count
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.paged_string import as_string
 from comity.store.values.value import KINDS
 
 SCAN_COUNT = 10
@@ -116,9 +117,9 @@ def copy(ctx: CommandContext, args: list[bytes]) -> bytes:
     if cell is None or (not replaces and ctx.cell(target) is not None):
         return ZERO
     data = cell[0]
-    if data.__class__ is bytes:
-        ctx.charge_bytes(len(data))
-        ctx.put(target, data, cell[2])
+    if (string := as_string(data)) is not None:
+        ctx.charge_bytes(len(string))
+        ctx.put(target, data if string is data else data.duplicate(), cell[2])
         return ONE
     if ctx.format >= WITH_LARGE_COLLECTIONS:
         check_count(ctx, len(data.trees[0]))

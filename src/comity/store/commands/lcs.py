@@ -10,7 +10,7 @@ from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
-from comity.store.values.value import Value
+from comity.store.values.paged_string import String, as_string
 
 MAX_BYTE_PAIRS = 128 << 20
 """The limit on the product of the two lengths, as in Redis with its default settings."""
@@ -66,7 +66,7 @@ def _matching_runs(left: bytes, right: bytes) -> list[Match]:
     return [*found, (at + size - 1, other + size - 1, size)] if size else found
 
 
-def _charge(ctx: CommandContext, left: bytes, right: bytes) -> None:
+def _charge(ctx: CommandContext, left: String, right: String) -> None:
     """Count the work of comparing two strings, or raise `LimitError` if they are too long."""
     pairs, size = (len(left) + 1) * (len(right) + 1), len(left) + len(right)
     is_old = ctx.format < WITH_CORRECTED_REPLIES
@@ -79,7 +79,7 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
     """LCS: find the longest common subsequence of two strings."""
     if ctx.format >= WITH_CORRECTED_REPLIES:
         cells = [ctx.cell(key) for key in args[1:3]]
-        if any(cell is not None and cell[0].__class__ is Value for cell in cells):
+        if any(cell is not None and as_string(cell[0]) is None for cell in cells):
             raise CommandError(b"ERR The specified keys must contain string values")
     wants_length = wants_places = with_length = False
     min_length = 0
@@ -96,10 +96,11 @@ def lcs(ctx: CommandContext, args: list[bytes]) -> bytes:
             min_length = max(0, integer(given))
         else:
             raise syntax_error()
-    left, right = (ctx.get(key) or b"" for key in args[1:3])
+    strings = [ctx.get(key) or b"" for key in args[1:3]]
     if wants_length and wants_places:
         raise CommandError(b"ERR If you want both the length and indexes, please just use IDX.")
-    _charge(ctx, left, right)
+    _charge(ctx, *strings)
+    left, right = map(bytes, strings)
     matches = _matching_runs(left, right)
     length = sum([size for _, _, size in matches])
     if wants_length:

@@ -15,10 +15,12 @@ from comity.store.compat.replies import bulk
 from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError
 from comity.store.sessions.client_sessions import ClientRecord
+from comity.store.state.change_feed import SET_EVENT, KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
 from comity.store.types.registry import TYPE_BY_KIND
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.paged_string import as_string
 from comity.store.values.value import KINDS, Value, new_value
 
 FREEZE = b"COMITY.SEAL"
@@ -61,17 +63,25 @@ _decode_traces = msgspec.msgpack.Decoder(list[bytes]).decode
 """Decodes the tombstones of evicted client sessions."""
 
 
-def copy_commands(key: bytes, cell: Cell | None) -> list[list[bytes]]:
+def copy_commands(key: bytes, cell: Cell | None, *, keeps_pages: bool = False) -> list[list[bytes]]:
     """Return the commands that recreate a key in another group from its (value, log index, expiry time)
     record `cell`, or that delete it there if `cell` is None.
+
+    A paged string is sent whole, which suits every group. `keeps_pages` sends only its stored pages, for a
+    group that has a log.
     """
     if cell is None:
         return [[b"DEL", key]]
     data, _, expires_ms = cell
-    if data.__class__ is bytes:
-        return [[b"SET", key, data, b"PXAT", b"%d" % expires_ms] if expires_ms else [b"SET", key, data]]
-    expires = b"%d" % expires_ms
-    return [[IMPORT_PART, key, expires, _encode(part)] for part in split_into_parts(data)]
+    string, expires = as_string(data), b"%d" % expires_ms
+    if string is None or (keeps_pages and string is not data):
+        return [[IMPORT_PART, key, expires, _encode(part)] for part in split_into_parts(data)]
+    return [[b"SET", key, bytes(string), *((b"PXAT", expires) if expires_ms else ())]]
+
+
+def copy_events(change: KeyChange) -> list[str]:
+    """The `Command.event` of a command that stores a copy. That of a string is "set", paged or not."""
+    return change.events("restore" if as_string(change.now[0] or change.before[0]) is None else SET_EVENT)
 
 
 def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
@@ -99,12 +109,12 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
 
 
 def split_into_parts(value: Value) -> Iterator[Part]:
-    """Split a collection into parts of about `PART_BYTES`."""
+    """Split a collection into parts of about `PART_BYTES`. A string is always one command."""
     part = Part(value.kind.number, value.metadata, True, [])
     size = 0
     for number, tree in enumerate(value.trees):
         for keys, values in tree.spans():
-            if size > PART_BYTES:
+            if size > PART_BYTES and not value.kind.is_string:
                 yield part
                 part, size = Part(value.kind.number, value.metadata, False, []), 0
             part.trees.append((number, keys, values))
@@ -210,7 +220,7 @@ COMMANDS = (
     ),
     command(
         "COMITY.TAKE key expires part", 4, "write internal", import_part, "comity", "7.0.0",
-        "Store a part of a migrated collection", key=(1, 1, 1), min_format=FIRST, event="restore",
+        "Store a part of a migrated collection", key=(1, 1, 1), min_format=FIRST, event=copy_events,
     ),
     command(
         "COMITY.GIVE key", 2, "readonly internal", export_key, "comity", "7.0.0",

@@ -14,7 +14,7 @@ import msgspec
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST
 from comity.store.command import command
-from comity.store.commands.migration import MALFORMED, PART_BYTES
+from comity.store.commands.migration import MALFORMED, PART_BYTES, copy_events
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
@@ -269,7 +269,7 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.PATCH key expires patch", 4, "write internal", apply_patch, "comity", "7.0.0",
-        "Apply edits that were made to a copy of a value", key=(1, 1, 1), min_format=FIRST, event="restore",
+        "Apply edits that were made to a copy of a value", key=(1, 1, 1), min_format=FIRST, event=copy_events,
     ),
 )
 # fmt: on

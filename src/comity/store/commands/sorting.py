@@ -18,6 +18,7 @@ from comity.store.types.hashes.transfer import field_of
 from comity.store.types.lists.transfer import new_list
 from comity.store.types.registry import type_of
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.paged_string import PagedString, as_string
 
 SCORE_BYTES = 8
 """The length of the prefix of a member's tree key: its score in a sorted set's score order, or its hash in a
@@ -71,8 +72,12 @@ def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]
     return sortable(ctx, value)
 
 
-def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> bytes | None:
-    """Resolve a BY or GET pattern, such as `weight_*` or `user_*->name`, for one element."""
+def _resolve_pattern(
+    ctx: CommandContext, pattern: bytes, element: bytes, joined: dict[bytes, bytes]
+) -> bytes | None:
+    """Resolve a BY or GET pattern, such as `weight_*` or `user_*->name`, for one element. `joined` holds the
+    paged strings read so far, by key, so that repeated elements share one copy.
+    """
     if pattern == b"#":
         return element
     before, star, behind = pattern.partition(b"*")
@@ -81,16 +86,23 @@ def _resolve_pattern(ctx: CommandContext, pattern: bytes, element: bytes) -> byt
     behind, arrow, field = behind.partition(b"->")
     if not field:
         behind += arrow
-    cell = ctx.cell(before + element + behind)
+    key = before + element + behind
+    cell = ctx.cell(key)
     if cell is None:
         return None
     if field:
         return field_of(cell[0], field, ctx.now_ms)
-    return cell[0] if cell[0].__class__ is bytes else None
+    data = as_string(cell[0])
+    if not isinstance(data, PagedString):
+        return data
+    if key not in joined:
+        joined[key] = bytes(data)
+    return joined[key]
 
 
 def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
-    weights = [_resolve_pattern(ctx, options.by_pattern, element) for element in found]
+    joined: dict[bytes, bytes] = {}
+    weights = [_resolve_pattern(ctx, options.by_pattern, element, joined) for element in found]
     if options.alphabetic:
         order = [
             (weight is not None, weight or b"", element)
@@ -117,8 +129,9 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     start = max(0, options.start)
     found = found[start : start + options.count] if options.count >= 0 else found[start:]
     ctx.charge_visits(check_count(ctx, len(found) * max(1, len(options.get_patterns))))
+    joined: dict[bytes, bytes] = {}
     shown = [
-        _resolve_pattern(ctx, pattern, element)
+        _resolve_pattern(ctx, pattern, element, joined)
         for element in found
         for pattern in options.get_patterns or (b"#",)
     ]

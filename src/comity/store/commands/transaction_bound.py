@@ -7,6 +7,7 @@ tries the commands on an overlay, unless the sizes of their keys show that they 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import Any
 
 from comity.store.commands.ranges import MAX_REPLY_BYTES
 from comity.store.compat import replies
@@ -14,6 +15,7 @@ from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
 from comity.store.scripts.hard_limits import REPLIES_TOO_LARGE
 from comity.store.state.context import CommandContext
 from comity.store.values.node import ENTRY_BYTES
+from comity.store.values.paged_string import as_string
 
 _COST_OF_ARGUMENTS = frozenset(
     b"DECR DECRBY DEL EXISTS EXPIRE EXPIREAT HDEL HEXISTS HINCRBY HLEN HMSET HSET HSETNX INCR INCRBY LLEN "
@@ -85,8 +87,8 @@ def _may_exceed_limits(ctx: CommandContext, commands: list[list[bytes]], size: i
 def _measure(ctx: CommandContext, key: bytes) -> tuple[int, int]:
     """Return the bytes and the number of elements of a key."""
     cell = ctx.cell(key)
-    data = b"" if cell is None else cell[0]
-    if isinstance(data, bytes):
-        return len(data), 0
+    data: Any = b"" if cell is None else cell[0]
+    if (string := as_string(data)) is not None:
+        return len(string), 0
     count = data.element_count
     return data.rows.content_bytes + ENTRY_BYTES * count, count

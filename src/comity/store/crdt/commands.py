@@ -248,6 +248,8 @@ class CrdtContext:
 
     # -- the `CommandContext` interface
 
+    can_page_strings = False
+
     @property
     def short_cursors(self) -> bool:
         """Whether the SCAN family uses short cursors."""

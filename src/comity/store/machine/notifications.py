@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.store.command_table import INTERNAL, find
-from comity.store.state.change_feed import EXPIRED, KeyChange, Touched
+from comity.store.state.change_feed import EXPIRED, SET_EVENT, KeyChange, Touched
 from comity.store.types.registry import TYPE_BY_GROUP
 
 Event = tuple[str, str, bytes]
 """(event class as in `notify-keyspace-events`, event name, key)."""
 
-_CLASS_BY_EVENT = {"new": "n", "evicted": "e", "del": "g", "expire": "g", "persist": "g"}
+_CLASS_BY_EVENT = {"new": "n", "evicted": "e", "del": "g", "expire": "g", "persist": "g", SET_EVENT: "$"}
 """The events whose class does not depend on the command."""
 
 

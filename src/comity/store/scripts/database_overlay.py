@@ -199,7 +199,7 @@ class DatabaseOverlay(Overlay):
         target = self._overlay_of(transfer.target_database)
         if target.cell(transfer.target_key) is not None and not transfer.replaces:
             return replies.ZERO
-        commands = copy_commands(transfer.target_key, cell)
+        commands = copy_commands(transfer.target_key, cell, keeps_pages=True)
         if self._fetched[self._selected].partial_rows.missing_rows:
             return replies.ONE  # The copy is incomplete. The request runs again with the missing rows.
         for copy_command in commands:

@@ -217,7 +217,7 @@ class OutcomeRecorder:
             elif key in senders and senders[key].is_tracking(cell[0]):
                 commands = senders[key].commands(key, cell[0], cell[2])
             else:
-                commands = copy_commands(key, cell)
+                commands = copy_commands(key, cell, keeps_pages=True)
             event, transferred = self._transfers.get(key, (b"", None))
             if cell is not None and cell is transferred:
                 commands = with_event(commands, event)

@@ -7,6 +7,7 @@ The overlay records the version of each key read, and the write commands execute
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from heapq import merge
 from typing import NamedTuple, cast
 
@@ -70,6 +71,11 @@ class _OverlayRows(Rows):
 
     def load(self, number: int) -> Node:
         return self.dirty.get(number) or self.underlying.load(number)
+
+    @contextmanager
+    def keeping_loaded_rows(self) -> Iterator[None]:
+        with self.underlying.keeping_loaded_rows():
+            yield
 
     def load_for_update(self, number: int) -> Node:
         node = self.dirty.get(number)

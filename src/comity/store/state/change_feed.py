@@ -16,6 +16,8 @@ Touched = dict[bytes, tuple[Cell, Cell]]
 
 EXPIRED = [b"COMITY.EXPIRED"]
 """The pseudo-command reported for deletions caused by expiry."""
+SET_EVENT = "set"
+"""The keyspace notification for a string that replaces a key's value."""
 
 
 class KeyChange(NamedTuple):
@@ -30,9 +32,9 @@ class KeyChange(NamedTuple):
         """Return the event `name` with those that it implies, and `then` if the key still exists."""
         existed = self.before[0] is not None
         if self.now[0] is not None:
-            then = "expire" if name == "set" and self.now[2] else then
+            then = "expire" if name == SET_EVENT and self.now[2] else then
             return [*([] if existed else ["new"]), *filter(None, (name, then))]
-        only_deletes = name in ("set", "del", "expire") or name.endswith("store")
+        only_deletes = name in (SET_EVENT, "del", "expire") or name.endswith("store")
         return [*([] if only_deletes else [name]), *(["del"] if existed and name != "rename_from" else [])]
 
 

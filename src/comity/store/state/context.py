@@ -11,6 +11,7 @@ from comity.formats.versions import (
     SUPPORTED,
     WITH_HIDDEN_PROBE_KEYS,
     WITH_LARGE_COLLECTIONS,
+    WITH_PAGED_STRINGS,
     WITH_SHORT_CURSORS,
     WITH_WHOLE_REQUESTS,
 )
@@ -32,6 +33,7 @@ from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.txn_table import TxnTable
 from comity.store.state.write_back_cache import WriteBackCache
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms
+from comity.store.values.paged_string import MAX_WHOLE_BYTES, PagedString, String, new_paged_string
 from comity.store.values.value import Kind, Value, new_value
 
 WATCH_BUCKETS = 1024
@@ -197,6 +199,11 @@ class CommandContext(WriteBackCache):
         """
         return self.format >= WITH_SHORT_CURSORS or (self.has_fixed_format and not self.inside_client_once)
 
+    @property
+    def can_page_strings(self) -> bool:
+        """Whether large strings become paged. A leaderless keyspace stores each value in one piece."""
+        return self.format >= WITH_PAGED_STRINGS and self.rows.max_inline_entries > 0
+
     def set_protocol(self, protocol: int) -> None:
         """Set the RESP version of subsequent replies."""
         if protocol != self.protocol:
@@ -216,24 +223,24 @@ class CommandContext(WriteBackCache):
         return cell
 
     def string(self, key: bytes) -> Cell | None:
-        """Return a string key's (value, log index of the last write, expiry time), or None if it is missing.
-        Raise WRONGTYPE for other types.
+        """Return a string key's (`String`, log index of the last write, expiry time), or None if it is
+        missing. Raise WRONGTYPE for other types.
         """
         cell = self.dirty.get(key) or self.load(key)
         if cell[0] is None or (cell[2] and cell[2] <= self.now_ms):
             return None
         if cell[0].__class__ is not bytes:
-            raise CommandError(WRONG_TYPE)
+            return _as_paged_string(cell[0]), cell[1], cell[2]
         return cell
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, key: bytes) -> String | None:
         """Return the string at a key, or None if it is missing. Raise WRONGTYPE for other types."""
         cell = self.dirty.get(key) or self.load(key)
         if 0 < cell[2] <= self.now_ms:
             return None
         data: bytes | None = cell[0]
         if data is not None and data.__class__ is not bytes:
-            raise CommandError(WRONG_TYPE)
+            return _as_paged_string(cell[0])
         return data
 
     def value(self, key: bytes, kind: Kind) -> Value | None:
@@ -352,6 +359,8 @@ class CommandContext(WriteBackCache):
                 self.discard(data)
             self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
             return
+        if len(data) > MAX_WHOLE_BYTES and data.__class__ is bytes and self.can_page_strings:
+            data = new_paged_string(data, self.rows)
         before, _, old_expires_ms = self.store(key, (data, self.index, expires_ms))
         if self.ordered_index is not None and (before is None or old_expires_ms != expires_ms):
             self.ordered_index.put(key, expires_ms)
@@ -431,7 +440,8 @@ class CommandContext(WriteBackCache):
         elif index == self.index:
             if self.changes.enabled:
                 self.changes.touch(key, old, old)
-            return  # Already saved by this entry. A later entry updates its weight.
+            if not value.kind.is_string:  # A short command can multiply the weight of a string.
+                return  # Already saved by this entry. A later entry updates its weight.
         elif key in self.dirty and not self.changes.enabled:
             self.dirty[key] = (value, self.index, expires_ms)
         else:
@@ -601,6 +611,12 @@ class CommandContext(WriteBackCache):
             cell = self.dirty.get(key) or self.load(key)
             return bool(cell[1] == version and cell[0] is not None and not 0 < cell[2] <= self.now_ms)
         return self.version(key) == (0, deleted)
+
+
+def _as_paged_string(value: Value) -> PagedString:
+    if not value.kind.is_string:
+        raise CommandError(WRONG_TYPE)
+    return PagedString(value)
 
 
 def check_length(size: int, limit: int = MAX_STRING_BYTES) -> None:

@@ -121,7 +121,7 @@ class Preview(NamedTuple):
 class DataType:
     """One type of value. No field has a default, so that a new type cannot leave one out.
 
-    An argument of type `Any` is the stored value: `bytes` for a string, and otherwise a `Value`.
+    An argument of type `Any` is the stored value: `bytes` for a string that is not paged, or a `Value`.
     """
 
     kind: Kind | None

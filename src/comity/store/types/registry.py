@@ -16,12 +16,14 @@ from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
 from comity.store.types import bloom_filters, hashes, lists, sets, sorted_sets, streams, strings
 from comity.store.types.data_type import DataType, RdbCodec, RdbType
+from comity.store.values.value import KINDS
 
 TYPES = tuple(
     package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams, bloom_filters)
 )
 
 TYPE_BY_KIND: dict[Any, DataType] = {each.kind: each for each in TYPES}
+TYPE_BY_KIND |= {kind: strings.DATA_TYPE for kind in KINDS.values() if kind.is_string}
 TYPE_BY_NAME: dict[str, DataType] = {each.name: each for each in TYPES}
 TYPE_BY_GROUP: dict[str, DataType] = {group.name: each for each in TYPES for group in each.groups}
 

@@ -9,6 +9,7 @@ from xxhash import xxh3_64_hexdigest
 
 from comity.store.compat.arguments import syntax_error
 from comity.store.errors import CommandError
+from comity.store.values.paged_string import String
 
 EXPIRY_OPTIONS = frozenset({b"EX", b"PX", b"EXAT", b"PXAT"})
 EXPIRY_SYNTAX = "EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds"
@@ -56,12 +57,12 @@ def string_digest(data: bytes) -> bytes:
     return xxh3_64_hexdigest(data).encode()
 
 
-def comparison_holds(name: bytes, argument: bytes, data: bytes | None) -> bool:
+def comparison_holds(name: bytes, argument: bytes, data: String | None) -> bool:
     """Evaluate one of `COMPARISONS` on a string. A missing key (None) differs from everything."""
     if data is None or name in (b"IFEQ", b"IFNE"):
         equal = data == argument
     elif len(argument) == DIGEST_LENGTH:
-        equal = string_digest(data) == argument.lower()
+        equal = string_digest(bytes(data)) == argument.lower()
     else:
         raise CommandError(b"ERR must be exactly %d hexadecimal characters" % DIGEST_LENGTH)
     return equal != (name in MISMATCH_COMPARISONS)

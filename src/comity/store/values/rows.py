@@ -7,6 +7,7 @@ a collection are contiguous, so one range deletion removes it whatever its size.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import msgspec
@@ -56,6 +57,7 @@ class Rows:
         "hot_bytes",
         "inner_entries",
         "journals",
+        "keepers",
         "last_collection_id",
         "leaf_entries",
         "max_inline_entries",
@@ -79,6 +81,8 @@ class Rows:
         """The journals that record the edits of collections being copied to another group, by
         collection ID.
         """
+        self.keepers = 0
+        """The number of open `keeping_loaded_rows` blocks."""
         self.misses = 0
         """The number of rows that had to be read from the engine."""
         self.deleted_collections: list[int] = []
@@ -115,11 +119,24 @@ class Rows:
                 data = self.engine.get(layout.row_key(self.family, number))
                 assert data is not None, f"row {number} is missing"
                 node = unpack_node(decode(data), number >> ROW_BITS)
-            if 2 * self.hot_bytes > self.cache_bytes:
+            if 2 * self.hot_bytes > self.cache_bytes and not self.keepers:
                 self.rotate()
             self.hot[number] = node
             self.hot_bytes += node.weight
         return node
+
+    @contextmanager
+    def keeping_loaded_rows(self) -> Iterator[None]:
+        """Cache the rows that a block loads as one item, which may exceed the size of the cache. The caller
+        holds them all anyway, and otherwise the last would evict the first before the next read needs them.
+        """
+        if 2 * self.hot_bytes > self.cache_bytes:
+            self.rotate()
+        self.keepers += 1
+        try:
+            yield
+        finally:
+            self.keepers -= 1
 
     def load_for_update(self, number: int) -> Node:
         """Return the node in row `number` and mark it dirty. It is copied if a flush may be writing it."""

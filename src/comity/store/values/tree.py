@@ -75,6 +75,18 @@ class Tree:
             node = load(node.values[at])
         return below + bisect_left(node.keys, key)
 
+    def leaves_between(self, low: bytes, high: bytes, node: Node | None = None) -> Iterator[Node]:
+        """Yield the leaves below `node`, by default the root, that may have keys in [low, high)."""
+        node, load = node or self.root, self.nodes.rows.load
+        if node.counts is None:
+            yield node
+            return
+        for child in map(load, node.values[bisect_right(node.keys, low) - 1 : bisect_left(node.keys, high)]):
+            if child.counts is None:
+                yield child
+            else:
+                yield from self.leaves_between(low, high, child)
+
     def put(self, key: bytes, value: Any = None) -> Any:
         """Insert or update a key. Return None if it is new, and otherwise its old value (True in a set)."""
         path: Path = []

@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_COLLECTIONS
+from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_COLLECTIONS, WITH_PAGED_STRINGS
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
 from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, pack_node, unpack_node
 from comity.store.values.tree import Tree
@@ -35,6 +35,8 @@ class Kind(NamedTuple):
     """Whether its one tree has no keys, so that entries are addressed by position."""
     has_field_ttls: bool = False
     """Whether entries can expire. `field_ttl` then owns the metadata, and all trees but the first."""
+    is_string: bool = False
+    """Whether it is only another way to store a string; see `paged_string`."""
 
 
 HASH = Kind(2, b"hash", (True, True, False), 1, WITH_COLLECTIONS, has_field_ttls=True)
@@ -43,8 +45,9 @@ SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS)
 SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS)
 STREAM = Kind(6, b"stream", (True, True), 2, WITH_COLLECTIONS, may_be_empty=True)
 BLOOM_FILTER = Kind(7, b"MBbloom--", (True,), 1, WITH_BLOOM_FILTERS, may_be_empty=True)
+PAGED_STRING = Kind(8, b"string", (True,), 1, WITH_PAGED_STRINGS, may_be_empty=True, is_string=True)
 
-KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM, BLOOM_FILTER)}
+KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM, BLOOM_FILTER, PAGED_STRING)}
 
 
 class _Record(msgspec.Struct, array_like=True):
@@ -67,8 +70,8 @@ _root_of = attrgetter("root")
 
 
 class Value:
-    """A value of any type but string. Its `len` is the approximate bytes of its key's record, which holds
-    only the tree roots, and is never 0.
+    """Any value but a string that is stored whole. Its `len` is the approximate bytes of its key's record,
+    which holds only the tree roots, and is never 0.
     """
 
     __slots__ = ("charged_weight", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
@@ -110,7 +113,8 @@ class Value:
             own_bytes = ENTRY_BYTES * len(root.keys or root.values)
             size += root.size + own_bytes
             weight += own_bytes if root.counts is None else ENTRY_BYTES * root.subtree_entry_count
-        self.weight = weight + self.rows.content_bytes
+        # A string weighs its length, however it is stored.
+        self.weight = (self.metadata or 0) if self.kind.is_string else weight + self.rows.content_bytes
         return size
 
     def writable(self) -> Value:

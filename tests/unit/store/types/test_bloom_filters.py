@@ -17,8 +17,8 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.rdb.payloads import FOOTER_BYTES, with_footer
 from comity.store.types.bloom_filters import DATA_TYPE, scalable
 from comity.store.types.bloom_filters.commands import MAX_ITEM_BYTES, MAX_ITEMS
-from comity.store.types.bloom_filters.header import MAX_FILTER_BYTES, SCALING, Header, new_layer
-from comity.store.types.bloom_filters.pages import PAGE_BYTES, Pages, read_bytes
+from comity.store.types.bloom_filters.header import MAX_FILTER_BYTES, PAGE_BYTES, SCALING, Header, new_layer
+from comity.store.values.pages import Pages, read_bytes
 from comity.store.values.rows import Rows
 from comity.store.values.value import BLOOM_FILTER, new_value
 
@@ -183,14 +183,14 @@ def test_pages_hold_the_same_bytes_as_a_plain_array(edits):
     tree = new_value(BLOOM_FILTER, Rows(MemoryEngine(), b"", 1 << 20)).trees[0]
     model = bytearray(6 * PAGE_BYTES)
     for start, size, byte in edits:
-        pages = Pages(tree)
+        pages = Pages(tree, PAGE_BYTES)
         pages.overwrite(start, bytes([byte]) * size)
         model[start : start + size] = bytes([byte]) * size
         if byte == 2:
             pages.set_bit(size * 37)
             model[size * 37 // 8] |= 1 << size * 37 % 8
         pages.write_to(tree)
-    assert read_bytes(tree, 3, len(model) - 3) == model[3:]
+    assert read_bytes(tree, PAGE_BYTES, 3, len(model)) == model[3:]
     assert all(page[-1] for page in tree.span_values())
 
 

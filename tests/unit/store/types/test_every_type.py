@@ -7,6 +7,7 @@ from functools import partial
 
 import pytest
 from tests.support.backup_setup import start_backup
+from tests.support.paged_strings import shrink_pages
 
 from comity.backup.restore_online import restore_commands
 from comity.ops.export.rdb_file import RdbFile as ExportedFile
@@ -24,7 +25,7 @@ NUMBERS = " ".join(map(str, range(600)))
 """Enough elements for a tree with rows, and for a second page of a live import."""
 
 SAMPLES = {
-    "string": ("SET @ value", "GET @"),
+    "string": ("SET @ value; SETRANGE @ 99 end", "GET @"),
     "hash": (
         f"HSET @ {NUMBERS}; HPEXPIREAT @ {LATER_MS - 1} FIELDS 1 2",
         "HGETALL @; HPEXPIRETIME @ FIELDS 2 0 2",
@@ -90,8 +91,10 @@ class Samples:
         return self.backup.wall_ms()
 
 
-@pytest.fixture
-def samples():
+@pytest.fixture(params=["whole strings", "paged strings"])
+def samples(request, monkeypatch):
+    if request.param == "paged strings":
+        shrink_pages(monkeypatch)
     return Samples()
 
 

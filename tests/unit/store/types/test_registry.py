@@ -22,6 +22,7 @@ PACKAGES = {path.parent for path in SOURCE.glob("store/types/*/transfer.py")}
 EXEMPT = {
     *PACKAGES,
     SOURCE / "store/values/value.py",  # Declares the kinds.
+    SOURCE / "store/values/paged_string.py",  # Stores strings, below the context that the packages use.
     SOURCE / "store/crdt",  # Implements the types of gossip keyspaces, which reject all others.
     *(SOURCE / "simulator" / name for name in ("generated", "rounds", "workloads")),  # Test inputs.
 }

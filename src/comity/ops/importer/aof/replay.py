@@ -189,11 +189,11 @@ class Replay:
         sha = args[1].lower() if args[0] == b"EVALSHA" else sha_of(args[1])
         if args[0] == b"EVAL":
             self._scripts.execute([b"SETNX", sha, args[1]])
-        if (cell := self._scripts.cell(sha)) is None:
+        if (source := self._scripts.machine.context.get(sha)) is None:
             return b"-NOSCRIPT the AOF does not contain the script\r\n"
         end, selected = 3 + int(args[2]), self._selected_database
         reply = self._lua.run(
-            Program(sha, cell[0]),
+            Program(sha, bytes(source)),
             args[3:end],
             args[end:],
             self._call_from_script,

@@ -21,6 +21,7 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.writing import length
 from comity.store.scripts.libraries import LibraryError, name_of
 from comity.store.types.registry import key_pieces
+from comity.store.values.paged_string import as_string
 
 REPLAY_CLOCK_MS = 1
 """The time in the store, except while a stream command runs.
@@ -116,9 +117,10 @@ class ScratchStore:
 
     def rejection(self, cell: Cell | None) -> str:
         """Return why a key cannot be imported, or ""."""
-        if cell is None or cell[0].__class__ is not bytes or not cell[0].startswith(self._marker):
+        data = None if cell is None else as_string(cell[0])
+        if data is None or data[: len(self._marker)] != self._marker:
             return ""
-        return str(cell[0][len(self._marker) :].partition(b"\0")[0].decode(errors="replace"))
+        return str(data[len(self._marker) :].partition(b"\0")[0].decode(errors="replace"))
 
     def copy_key(self, source: int, key: bytes, destination: int, new_key: bytes) -> None:
         """Copy an existing key to another database."""

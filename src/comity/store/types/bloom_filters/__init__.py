@@ -1,6 +1,6 @@
 """Scalable Bloom filters, with the same bits as RedisBloom's.
 
-`header` has the parameters and limits, `pages` stores the bits, and `scalable` adds and tests items.
+`header` has the parameters and limits, and `scalable` adds and tests items.
 """
 
 from __future__ import annotations

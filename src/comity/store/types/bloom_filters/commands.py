@@ -18,15 +18,16 @@ from comity.store.state.context import CommandContext
 from comity.store.types.bloom_filters.header import (
     MAX_EXPANSION,
     NON_SCALING,
+    PAGE_BYTES,
     SCALING,
     TIGHTENING_RATIO,
     Header,
     decode_header,
     parse_header,
 )
-from comity.store.types.bloom_filters.pages import read_bytes
 from comity.store.types.bloom_filters.scalable import BloomFilter
 from comity.store.types.elements import parse_double
+from comity.store.values.pages import read_bytes
 from comity.store.values.value import BLOOM_FILTER, Value
 
 MAX_CAPACITY = 1 << 30
@@ -267,7 +268,9 @@ def next_chunk(value: Value, cursor: int) -> tuple[int, bytes]:
     if cursor == 0:
         return 1, value.metadata
     size = min(CHUNK_BYTES, _rest_of_layer(decode_header(value.metadata), cursor - 1))
-    return (cursor + size, read_bytes(value.trees[0], cursor - 1, size)) if size else (0, b"")
+    if not size:
+        return 0, b""
+    return cursor + size, read_bytes(value.trees[0], PAGE_BYTES, cursor - 1, cursor - 1 + size)
 
 
 def _rest_of_layer(header: Header, offset: int) -> int:

@@ -21,6 +21,8 @@ MIN_ERROR_RATE = 1e-38
 meet too.
 """
 MAX_HASHES = 128
+PAGE_BYTES = 4096
+"""The size of the pages that hold the bits. Adding an item rewrites a page for each of its hashes."""
 MAX_LAYERS = 128
 MAX_EXPANSION = 32768
 TIGHTENING_RATIO = 0.5

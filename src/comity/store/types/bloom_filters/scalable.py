@@ -2,7 +2,7 @@
 
 See Almeida et al., "Scalable Bloom Filters", 2007. An item's bits come from two hashes, as in Kirsch and
 Mitzenmacher, "Less Hashing, Same Performance", 2006. The value's metadata is its encoded `Header`, and its
-tree holds the bits of all layers, one after the other.
+tree holds the bits of all layers, one after the other, as `values.pages`.
 """
 
 from __future__ import annotations
@@ -15,13 +15,14 @@ from comity.store.types.bloom_filters.header import (
     MAX_LAYERS,
     MIN_ERROR_RATE,
     NON_SCALING,
+    PAGE_BYTES,
     TIGHTENING_RATIO,
     Header,
     decode_header,
     new_layer,
 )
-from comity.store.types.bloom_filters.pages import PAGE_BITS, PAGE_BYTES, Pages
 from comity.store.types.strings.hyperloglogs import murmur
+from comity.store.values.pages import Pages
 from comity.store.values.value import BLOOM_FILTER, Value
 
 MAX_LEADERLESS_BYTES = 8 << 20
@@ -33,6 +34,7 @@ MAX_PROBES = 1_500_000
 HASHED_BYTES_PER_VISIT = 8
 """Hashing this many bytes counts as scanning one key, towards a log entry's work limit. So does a probe."""
 
+_PAGE_BITS = 8 * PAGE_BYTES
 _SEED = 0xC6A4A7935BD1E995
 _WORD = (1 << 64) - 1
 
@@ -47,7 +49,7 @@ class BloomFilter:
     def __init__(self, ctx: CommandContext, header: Header, value: Value | None = None) -> None:
         self._ctx = ctx
         self.header = header
-        self.pages = Pages(None if value is None else value.trees[0])
+        self.pages = Pages(None if value is None else value.trees[0], PAGE_BYTES)
         self._is_new = value is None
         self._end_bit = 8 * header.size_bytes
         self._probes = self._hashed_bytes = 0
@@ -113,7 +115,7 @@ class BloomFilter:
             found = True
             for number in range(hashes):
                 position = start + (first + number * step & _WORD) % bits
-                page, offset = pages[position // PAGE_BITS], (position >> 3) % PAGE_BYTES
+                page, offset = pages[position // _PAGE_BITS], (position >> 3) % PAGE_BYTES
                 if offset >= len(page) or not page[offset] >> (position & 7) & 1:
                     found = False
                     # In a cross-shard request, an empty page may be one that has not been fetched yet. Going

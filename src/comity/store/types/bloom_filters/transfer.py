@@ -21,15 +21,16 @@ from comity.store.types.bloom_filters.header import (
     MAX_FILTER_BYTES,
     MAX_LAYERS,
     OLD_FILTER,
+    PAGE_BYTES,
     TOO_LARGE,
     Header,
     Layer,
     decode_header,
 )
-from comity.store.types.bloom_filters.pages import read_bytes
 from comity.store.types.bloom_filters.scalable import BloomFilter
 from comity.store.types.data_type import Call, Page, RdbValue, Source, UnsupportedValueError, Words
 from comity.store.types.previews import pairs
+from comity.store.values.pages import read_bytes
 from comity.store.values.value import BLOOM_FILTER, Value, new_value
 
 MODULE_ID = 0x3016E5A289BEF804
@@ -64,7 +65,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
         yield length(STRING) + length(layer.size_bytes)
         stop = start + layer.size_bytes
         for offset in range(start, stop, CHUNK_BYTES):
-            yield read_bytes(value.trees[0], offset, min(CHUNK_BYTES, stop - offset))
+            yield read_bytes(value.trees[0], PAGE_BYTES, offset, min(offset + CHUNK_BYTES, stop))
         yield _unsigned(layer.items)
         start = stop
     yield length(END)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from functools import reduce
+from itertools import zip_longest
 from typing import NamedTuple
 
 from comity.formats.resp import array
@@ -14,13 +15,13 @@ from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
 from comity.store.limits import COPY_COST_DIVISOR
-from comity.store.state.context import CommandContext, check_length
+from comity.store.state.context import CommandContext
+from comity.store.types.strings.editing import NO_STRING, Write, edit
+from comity.store.values.paged_string import PagedString, String, all_pieces, pieces
 
 INVALID_OFFSET = b"ERR bit offset is not an integer or out of range"
 NOT_A_BIT = b"ERR bit is not an integer or out of range"
 NOT_FOUND = b":-1\r\n"
-BITCOUNT_CHUNK_BYTES = 64 << 10
-"""BITCOUNT converts the string to integers in chunks of this size."""
 
 
 def _parse_bit_offset(ctx: CommandContext, text: bytes, width: int = 0) -> int:
@@ -37,29 +38,29 @@ def _parse_bit_offset(ctx: CommandContext, text: bytes, width: int = 0) -> int:
     return place
 
 
+def _byte_at(data: String, at: int) -> int:
+    """Return a byte of a string, or 0 past its end."""
+    return int.from_bytes(data[at : at + 1])
+
+
 def setbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SETBIT: set or clear a bit."""
     place = _parse_bit_offset(ctx, args[2])
     if args[3] not in (b"0", b"1"):
         raise CommandError(NOT_A_BIT)
-    cell = ctx.string(args[1])
-    data: bytes = cell[0] if cell else b""
-    at, mask = place >> 3, 0x80 >> (place & 7)
-    check_length(at + 1, ctx.limits.string_bytes)
-    ctx.charge_bytes(max(at + 1 - len(data), len(data) // COPY_COST_DIVISOR))
-    byte = data[at] if at < len(data) else 0
+    cell = ctx.string(args[1]) or NO_STRING
+    at, mask, size = place >> 3, 0x80 >> (place & 7), len(cell[0])
+    byte = _byte_at(cell[0], at)
     changed = byte | mask if args[3] == b"1" else byte & ~mask
-    if changed != byte or at >= len(data):
-        data = b"".join((data[:at], bytes(max(0, at - len(data))), bytes((changed,)), data[at + 1 :]))
-        ctx.put(args[1], data, cell[2] if cell else 0)
+    writes = [(at, changed.to_bytes())] if changed != byte or at >= size else []
+    edit(ctx, args[1], cell, writes, at + 1, at + 1 - size)
     return ONE if byte & mask else ZERO
 
 
 def getbit(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETBIT: return a bit."""
     place = _parse_bit_offset(ctx, args[2])
-    data = ctx.get(args[1]) or b""
-    return ONE if place >> 3 < len(data) and data[place >> 3] & 0x80 >> (place & 7) else ZERO
+    return ONE if _byte_at(ctx.get(args[1]) or b"", place >> 3) & 0x80 >> (place & 7) else ZERO
 
 
 def _parse_bit_range(args: list[bytes], at: int, size: int) -> tuple[int, int]:
@@ -79,16 +80,32 @@ def _parse_bit_range(args: list[bytes], at: int, size: int) -> tuple[int, int]:
     return (start * unit, (end + 1) * unit) if start <= end else (0, 0)
 
 
-def _masked(data: bytes, start: int, stop: int, fill: int) -> bytes:
-    """Return the bytes that cover the bits [start, stop), with all other bits taken from `fill` (0
-    or 255).
-    """
-    part = bytearray(data[start >> 3 : (stop + 7) >> 3])
-    if part:
-        before, after = 0xFF >> (start & 7), 0xFF << (-stop & 7) & 0xFF
-        part[0] = part[0] & before | fill & ~before
-        part[-1] = part[-1] & after | fill & ~after
-    return bytes(part)
+def _count_bits(data: String, start: int, stop: int) -> int:
+    """Count the set bits among the bits [start, stop)."""
+    first, end = start >> 3, (stop + 7) >> 3
+    parts = all_pieces(data, first, end) if isinstance(data, PagedString) else pieces(data, first, end)
+    found = sum([int.from_bytes(part).bit_count() for part in parts])
+    if start & 7:
+        found -= (_byte_at(data, first) >> (-start & 7)).bit_count()
+    if stop & 7:
+        found -= (_byte_at(data, end - 1) & 0xFF >> (stop & 7)).bit_count()
+    return found
+
+
+def _find_bit(data: String, start: int, stop: int, wanted: bool) -> int | None:
+    """Return the offset of the first of the bits [start, stop) that is set, or clear if not `wanted`."""
+    fill, at = b"\0" if wanted else b"\xff", start >> 3
+    for part in pieces(data, at, (stop + 7) >> 3):
+        at += len(part)
+        if part == fill * len(part):
+            continue
+        bits = int.from_bytes(part)
+        # The mask ends at `start`, if that is in this part.
+        bits = (bits if wanted else ~bits) & (1 << min(8 * len(part), 8 * at - start)) - 1
+        if bits:
+            place = 8 * at - bits.bit_length()
+            return place if place < stop else None
+    return None
 
 
 def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -96,14 +113,10 @@ def bitcount(ctx: CommandContext, args: list[bytes]) -> bytes:
     if len(args) > 2:
         _parse_bit_range(args, 2, 0)  # Report argument errors before type errors.
     data = ctx.get(args[1]) or b""
-    if len(args) > 2:
-        span = _parse_bit_range(args, 2, len(data))
-        backwards = len(args) > 3 and 0 > integer(args[2]) > integer(args[3])
-        data = b"" if backwards else _masked(data, *span, 0)
-    found = 0
-    for at in range(0, len(data), BITCOUNT_CHUNK_BYTES):
-        found += int.from_bytes(data[at : at + BITCOUNT_CHUNK_BYTES], "big").bit_count()
-    return number(found)
+    if len(args) > 3 and 0 > integer(args[2]) > integer(args[3]):
+        return ZERO
+    start, stop = _parse_bit_range(args, 2, len(data)) if len(args) > 2 else (0, 8 * len(data))
+    return number(_count_bits(data, start, stop))
 
 
 def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -122,12 +135,8 @@ def bitpos(ctx: CommandContext, args: list[bytes]) -> bytes:
     start, stop = _parse_bit_range(args, 3, len(data)) if len(args) > 3 else (0, 8 * len(data))
     if start == stop:
         return NOT_FOUND
-    fill = 0 if wanted else 0xFF
-    part = _masked(data, start, stop, fill)
-    rest = part.lstrip(bytes((fill,)))
-    if rest:
-        byte = rest[0] if wanted else rest[0] ^ 0xFF
-        return number(8 * ((start >> 3) + len(part) - len(rest)) + 8 - byte.bit_length())
+    if (place := _find_bit(data, start, stop, wanted)) is not None:
+        return number(place)
     # Bits past the end count as clear, unless an explicit end was given.
     return NOT_FOUND if wanted or len(args) > 4 else number(8 * len(data))
 
@@ -177,9 +186,12 @@ def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
     if not size:
         ctx.delete(args[2])
         return ZERO
-    # Pad shorter strings with zeros, so that the operands align at their first byte.
-    result = _combine(name, (int.from_bytes(source.ljust(size, b"\0"), "big") for source in sources), size)
-    ctx.put(args[2], result.to_bytes(size, "big"))
+    result = []
+    for parts in zip_longest(*[pieces(source, 0, len(source)) for source in sources], fillvalue=b""):
+        # In little-endian order, operands of different lengths align at their first byte.
+        operands, width = (int.from_bytes(part, "little") for part in parts), max(map(len, parts))
+        result.append(_combine(name, operands, width).to_bytes(width, "little"))
+    ctx.put(args[2], b"".join(result))
     return number(size)
 
 
@@ -245,18 +257,14 @@ def _apply_overflow_policy(field: _Field, total: int) -> int | None:
 def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
     """BITFIELD: get, set and increment integer fields in a string."""
     fields = _parse_bitfield_operations(ctx, args[2:])
-    cell = ctx.string(args[1])
-    data = bytearray(cell[0] if cell else b"")
-    writes = [field for field in fields if field.name != b"GET"]
-    if writes:
-        size = max((field.place + field.width + 7) >> 3 for field in writes)
-        check_length(size, ctx.limits.string_bytes)
-        ctx.charge_bytes(max(size - len(data), len(data) // COPY_COST_DIVISOR))
-        data.extend(bytes(max(0, size - len(data))))
+    cell = ctx.string(args[1]) or NO_STRING
+    writes: list[Write] = []
+    written: dict[int, int] = {}
     replies = []
     for field in fields:
         first, last = field.place >> 3, (field.place + field.width + 7) >> 3
-        bits = int.from_bytes(bytes(data[first:last]).ljust(last - first, b"\0"), "big")
+        stored = cell[0][first:last].ljust(last - first, b"\0")
+        bits = int.from_bytes(map(written.get, range(first, last), stored))
         shift, mask = -(field.place + field.width) & 7, (1 << field.width) - 1
         old = bits >> shift & mask
         if field.signed and old >> field.width - 1:
@@ -269,13 +277,15 @@ def bitfield(ctx: CommandContext, args: list[bytes]) -> bytes:
             amount += 1 << 64  # Convert to unsigned as C does.
         new = _apply_overflow_policy(field, old + amount if field.name == b"INCRBY" else amount)
         if new is None:
-            replies.append(ctx.null)
-            continue
-        bits = bits & ~(mask << shift) | (new & mask) << shift
-        data[first:last] = bits.to_bytes(last - first, "big")
-        replies.append(number(new if field.name == b"INCRBY" else old))
+            replies.append(ctx.null)  # The string still grows to hold the field.
+        else:
+            bits = bits & ~(mask << shift) | (new & mask) << shift
+            replies.append(number(new if field.name == b"INCRBY" else old))
+        writes.append((first, bits.to_bytes(last - first)))
+        written.update(enumerate(writes[-1][1], first))
     if writes:
-        ctx.put(args[1], bytes(data), cell[2] if cell else 0)
+        end = max(written) + 1
+        edit(ctx, args[1], cell, writes, end, end - len(cell[0]))
     return array(replies)
 
 
@@ -291,8 +301,7 @@ _SLOW_ON_LONG_STRING = "the string is long"
 COMMANDS = (
     command(
         "SETBIT key offset value", 4, "write denyoom unpredictable", setbit, "bitmap", "2.2.0",
-        "Set or clear a bit", key=ONE_KEY, access=READ_UPDATE_ACCESS,
-        slow_on="the string is long, because it is copied", min_format=WITH_COLLECTIONS,
+        "Set or clear a bit", key=ONE_KEY, access=READ_UPDATE_ACCESS, min_format=WITH_COLLECTIONS,
     ),
     command(
         "GETBIT key offset", 3, "readonly fast", getbit, "bitmap", "2.2.0", "Return a bit", key=ONE_KEY,

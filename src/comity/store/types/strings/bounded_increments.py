@@ -19,7 +19,7 @@ from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
-from comity.store.types.strings.commands import expiry_time
+from comity.store.types.strings.commands import NUMBER_PART, expiry_time
 from comity.store.types.write_options import EXPIRY_OPTIONS
 
 _FLAGS = frozenset({b"SATURATE", b"PERSIST", b"ENX"})
@@ -145,7 +145,7 @@ def increx(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR ENX flag requires an expiration")
     wanted_ms = expiry_time(ctx, args[0], expiry, options[expiry]) if expiry else 0
     data, _, expires_ms = ctx.string(args[1]) or (b"0", 0, 0)
-    total, reply = increment.apply(ctx, data, b"SATURATE" in options)
+    total, reply = increment.apply(ctx, data[NUMBER_PART], b"SATURATE" in options)
     if b"PERSIST" in options or (expiry and not (b"ENX" in options and expires_ms)):
         expires_ms = wanted_ms
     if total is not None:

@@ -18,7 +18,6 @@ from comity.store.command import (
     OVERWRITE_ACCESS,
     READ_ACCESS,
     READ_UPDATE_ACCESS,
-    SLOW_ON_LARGE_VALUE,
     UPDATE_ACCESS,
     command,
 )
@@ -37,18 +36,33 @@ from comity.store.compat.replies import EMPTY, ONE, ZERO, bulk
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.state.change_feed import KeyChange
-from comity.store.state.context import CommandContext, check_length
+from comity.store.state.context import CommandContext
 from comity.store.types.strings import drafts
+from comity.store.types.strings.editing import NO_STRING, edit, set_expiry
 from comity.store.types.write_options import COMPARISONS, EXPIRY_OPTIONS, comparison_holds, parse_options
+from comity.store.values.paged_string import PagedString, String, all_pieces, as_string
 
 ANSWER_TOO_LONG = b"ERR the answer would have more than %d bytes; ask for fewer keys at a time"
 OVERFLOW = b"ERR increment or decrement would overflow"
+NUMBER_PART = slice(long_double.MAX_TEXT_BYTES + 1)
+"""The part of a string that is parsed as a number. If there is more, this part is too long for one."""
+
+
+def string_reply(data: String) -> bytes:
+    """Encode a string as a reply, and copy it only once."""
+    return bulk(data) if isinstance(data, bytes) else b"".join(_reply_parts(data))
+
+
+def _reply_parts(data: PagedString) -> list[bytes]:
+    return [b"$%d\r\n" % len(data), *all_pieces(data, 0, len(data)), b"\r\n"]
 
 
 def get(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GET: return the value of a key."""
     data = ctx.get(args[1])
-    return ctx.null if data is None else bulk(data)
+    if data.__class__ is bytes:
+        return bulk(data)
+    return ctx.null if data is None else string_reply(data)
 
 
 def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -95,12 +109,7 @@ def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.put(key, args[2], expires_ms)
         return OK
     cell = ctx.cell(key)
-    if wants_old:
-        ctx.string(key)
-    old = None if cell is None or not wants_old else cell[0]
-    if old is not None:
-        ctx.charge_bytes(len(old))
-    reply = (ctx.null if old is None else bulk(old)) if wants_old else OK
+    reply = _old_value_reply(ctx, key) if wants_old else OK
     if (condition == b"NX" and cell is not None) or (condition == b"XX" and cell is None):
         return reply if wants_old else ctx.null
     if condition in COMPARISONS and not compare(ctx, condition, compared, ctx.get(key)):
@@ -111,7 +120,7 @@ def _set_with_options(ctx: CommandContext, args: list[bytes]) -> bytes:
     return reply
 
 
-def compare(ctx: CommandContext, name: bytes, argument: bytes, data: bytes | None) -> bool:
+def compare(ctx: CommandContext, name: bytes, argument: bytes, data: String | None) -> bool:
     """Evaluate a condition such as IFEQ, and count the work of reading the string."""
     ctx.charge_bytes(len(data or b"") // COPY_COST_DIVISOR)
     return comparison_holds(name, argument, data)
@@ -162,7 +171,7 @@ def _old_value_reply(ctx: CommandContext, key: bytes) -> bytes:
     if data is None:
         return ctx.null
     ctx.charge_bytes(len(data))
-    return bulk(data)
+    return string_reply(data)
 
 
 def getdel(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -176,16 +185,15 @@ def getex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """GETEX: return the value of a key and change its expiration time."""
     (expiry,) = parse_options(iter(args[2:]), (EXPIRY_OPTIONS | {b"PERSIST"},))
     key = args[1]
-    cell = ctx.string(key)
+    cell = ctx.cell(key)
     if cell is None:
         return ctx.null
-    data = cell[0] or b""
-    ctx.charge_bytes(len(data))
+    reply = _old_value_reply(ctx, key)
     if expiry.name in EXPIRY_OPTIONS:
-        ctx.put(key, data, expiry_time(ctx, b"getex", *expiry))
+        set_expiry(ctx, key, cell, expiry_time(ctx, b"getex", *expiry))
     elif expiry.name and cell[2]:
-        ctx.put(key, data)
-    return bulk(data)
+        set_expiry(ctx, key, cell, 0)
+    return reply
 
 
 def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -196,13 +204,16 @@ def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
     for key in args[1:]:
         cell = ctx.cell(key)
         data = None if cell is None else cell[0]
-        if data.__class__ is not bytes:
+        if data.__class__ is not bytes and (data is None or (data := as_string(data)) is None):
             parts.append(ctx.null)
             continue
         room -= len(data)
         if room < 0:
             raise LimitError(ANSWER_TOO_LONG % ctx.limits.answer_bytes)
-        parts += (b"$%d\r\n" % len(data), data, b"\r\n")
+        if isinstance(data, bytes):
+            parts += (b"$%d\r\n" % len(data), data, b"\r\n")
+        else:
+            parts += _reply_parts(data)
     return b"".join(parts)
 
 
@@ -234,12 +245,8 @@ def append(ctx: CommandContext, args: list[bytes]) -> bytes:
     if cell is None:
         ctx.put(args[1], args[2])
         return number(len(args[2]))
-    data = cell[0] or b""
-    check_length(len(data) + len(args[2]), ctx.limits.string_bytes)
-    ctx.charge_bytes(len(data) // COPY_COST_DIVISOR)
-    data += args[2]
-    ctx.put(args[1], data, cell[2])
-    return number(len(data))
+    size = len(cell[0])
+    return number(edit(ctx, args[1], cell, [(size, args[2])], size + len(args[2]), 0))
 
 
 def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -266,16 +273,11 @@ def setrange(ctx: CommandContext, args: list[bytes]) -> bytes:
     offset, part = integer(args[2]), args[3]
     if offset < 0:
         raise CommandError(b"ERR offset is out of range")
-    cell = ctx.string(args[1])
-    data = b"" if cell is None else cell[0] or b""
+    cell = ctx.string(args[1]) or NO_STRING
+    size = len(cell[0])
     if not part:
-        return number(len(data))
-    check_length(offset + len(part), ctx.limits.string_bytes)
-    ctx.charge_bytes(max(offset - len(data), len(data) // COPY_COST_DIVISOR))
-    # One join, with zeros that are only read, so that a long value is allocated once.
-    data = b"".join((data[:offset], bytes(max(0, offset - len(data))), part, data[offset + len(part) :]))
-    ctx.put(args[1], data, 0 if cell is None else cell[2])
-    return number(len(data))
+        return number(size)
+    return number(edit(ctx, args[1], cell, [(offset, part)], offset + len(part), offset - size))
 
 
 def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
@@ -285,7 +287,7 @@ def _add(ctx: CommandContext, key: bytes, amount: int) -> bytes:
         text = b"%d" % amount
         ctx.put(key, text)
     else:
-        total = integer(cell[0]) + amount
+        total = integer(cell[0][NUMBER_PART]) + amount
         if not INTEGER_MIN <= total <= INTEGER_MAX:
             raise CommandError(OVERFLOW)
         text = b"%d" % total
@@ -319,7 +321,7 @@ def decrby(ctx: CommandContext, args: list[bytes]) -> bytes:
 def incrbyfloat(ctx: CommandContext, args: list[bytes]) -> bytes:
     """INCRBYFLOAT: increment a floating-point number."""
     cell = ctx.string(args[1])
-    text = add_decimals(cell[0] if cell else b"0", args[2], NOT_A_FLOAT)
+    text = add_decimals(cell[0][NUMBER_PART] if cell else b"0", args[2], NOT_A_FLOAT)
     ctx.put(args[1], text, cell[2] if cell else 0)
     return bulk(text)
 
@@ -403,8 +405,7 @@ COMMANDS = (
         "GETEX key [EX seconds|PX milliseconds|EXAT unix-time-seconds|PXAT unix-time-milliseconds|PERSIST]",
         -2, "write fast", getex, "string", "6.2.0",
         "Return the value of a key and change its expiration time", key=ONE_KEY, access=READ_UPDATE_ACCESS,
-        slow_on=SLOW_ON_LARGE_VALUE + ", when the time to live changes", min_format=FIRST,
-        event=_getex_events,
+        min_format=FIRST, event=_getex_events,
     ),
     command(
         "MGET key...", -2, "readonly fast per_key", mget, "string", "1.0.0",
@@ -425,8 +426,7 @@ COMMANDS = (
     ),
     command(
         "APPEND key value", 3, "write denyoom fast", append, "string", "2.0.0", "Append to a string",
-        key=ONE_KEY, access=("RW insert",), complexity="O(N) in the length of the whole value",
-        slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
+        key=ONE_KEY, access=("RW insert",), complexity="O(N) in the length of the part", min_format=FIRST,
     ),
     command(
         "STRLEN key", 2, "readonly fast", strlen, "string", "2.2.0", "Return the length of a value in bytes",
@@ -443,7 +443,7 @@ COMMANDS = (
     command(
         "SETRANGE key offset value", 4, "write denyoom unpredictable", setrange, "string", "2.2.0",
         "Overwrite part of a string", key=ONE_KEY, access=UPDATE_ACCESS,
-        complexity="O(N) in the length of the whole value", slow_on=SLOW_ON_LARGE_VALUE, min_format=FIRST,
+        complexity="O(N) in the length of the part", min_format=FIRST,
     ),
     command(
         "INCR key", 2, "write denyoom fast", incr, "string", "1.0.0", "Increment an integer by one",

@@ -26,6 +26,7 @@ from comity.store.types.write_options import (
     parse_options,
     string_digest,
 )
+from comity.store.values.paged_string import as_string
 
 
 def digest(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -34,7 +35,7 @@ def digest(ctx: CommandContext, args: list[bytes]) -> bytes:
     if data is None:
         return ctx.null
     ctx.charge_bytes(len(data) // COPY_COST_DIVISOR)
-    return bulk(string_digest(data))
+    return bulk(string_digest(bytes(data)))
 
 
 def delifeq(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -50,11 +51,11 @@ def delex(ctx: CommandContext, args: list[bytes]) -> bytes:
     if cell is None:
         return ZERO
     if len(args) == 4:
-        if cell[0].__class__ is not bytes:
+        if (data := as_string(cell[0])) is None:
             raise CommandError(b"ERR Key should be of string type if conditions are specified")
         if args[2].upper() not in COMPARISONS:
             raise CommandError(b"ERR Invalid condition. Use IFEQ, IFNE, IFDEQ, or IFDNE")
-        if not compare(ctx, args[2].upper(), args[3], cell[0]):
+        if not compare(ctx, args[2].upper(), args[3], data):
             return ZERO
     ctx.delete(args[1])
     return ONE

@@ -74,11 +74,12 @@ def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
     data = ctx.get(key)
     if data is None:
         return None
-    if data[:4] != b"HYLL" or len(data) < HEADER_BYTES or data[4] not in (DENSE, SPARSE):
+    header = data[:HEADER_BYTES]
+    if header[:4] != b"HYLL" or len(header) < HEADER_BYTES or header[4] not in (DENSE, SPARSE):
         raise CommandError(NOT_A_HYPERLOGLOG)
-    if data[4] == DENSE and len(data) != DENSE_BYTES:
+    if header[4] == DENSE and len(data) != DENSE_BYTES:
         raise CommandError(NOT_A_HYPERLOGLOG)
-    return data
+    return bytes(data)
 
 
 def _registers(data: bytes) -> bytearray:

@@ -13,6 +13,8 @@ from comity.store.rdb.writing import length
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import Call, Page, Preview, RdbType, RdbValue, Words
 from comity.store.types.previews import character_start, position, shown
+from comity.store.values.paged_string import PagedString, String, pieces
+from comity.store.values.value import Value
 
 MAX_EMBSTR_BYTES = 44
 """The length of the longest string that Redis reports as `embstr`."""
@@ -21,14 +23,21 @@ MAX_PIECE_BYTES = 15 << 20
 PAGE_STRING_BYTES = 16 << 10
 
 
-def encoding_name(data: bytes, limits: Mapping[str, int]) -> bytes:
+def _readable(stored: bytes | Value) -> String:
+    return stored if isinstance(stored, bytes) else PagedString(stored)
+
+
+def encoding_name(stored: bytes | Value, limits: Mapping[str, int]) -> bytes:
     """See `DataType.encoding_name`."""
-    return b"int" if is_integer(data) else b"embstr" if len(data) <= MAX_EMBSTR_BYTES else b"raw"
+    data = _readable(stored)
+    return b"raw" if len(data) > MAX_EMBSTR_BYTES else b"int" if is_integer(bytes(data)) else b"embstr"
 
 
-def to_rdb(data: bytes, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
+def to_rdb(stored: bytes | Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
-    yield from (b"\0", length(len(data)), data)
+    data = _readable(stored)
+    yield from (b"\0", length(len(data)))
+    yield from pieces(data, 0, len(data))
 
 
 class _Codec:
@@ -47,10 +56,11 @@ class _Codec:
         return reader.string()
 
 
-def rebuild(key: bytes, data: bytes) -> Iterator[Words]:
+def rebuild(key: bytes, stored: bytes | Value) -> Iterator[Words]:
     """See `DataType.rebuild`."""
+    data = _readable(stored)
     if len(data) <= MAX_PIECE_BYTES:
-        return iter([(b"SET", key, data)])
+        return iter([(b"SET", key, bytes(data))])
     return ((b"APPEND", key, data[at : at + MAX_PIECE_BYTES]) for at in range(0, len(data), MAX_PIECE_BYTES))
 
 
