@@ -36,7 +36,15 @@ from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.migration_cursor import MigrationCursor
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
-from comity.store.payloads.batches import FROZEN, LOCKED, Answer, Batch, decode_batch, decode_proposal
+from comity.store.payloads.batches import (
+    FROZEN,
+    LOCKED,
+    MIN_COMPACT_COMMANDS,
+    Answer,
+    Batch,
+    decode_batch,
+    decode_proposal,
+)
 from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.meta import EMPTY
 from comity.store.persistence.snapshots import SnapshotChunkData
@@ -44,6 +52,7 @@ from comity.store.scripts.overlay import speculate
 from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import count_probe_keys
+from comity.store.types.strings.expiring_sets import set_all_expiring
 
 PREFETCH_THRESHOLD_MISSES = 8
 """After a batch with more cache misses than this, the next batch prefetches its keys."""
@@ -243,7 +252,9 @@ class StateMachine:
                 if batch.protocol != context.protocol:
                     context.set_protocol(batch.protocol)
                 context.reply_budget = self._answer_bytes if wanted else 0
-                if PREPARE in map(_name_of, filter(None, commands)):
+                if count >= MIN_COMPACT_COMMANDS and set_all_expiring(context, commands):
+                    replies += [OK] * len(commands)
+                elif PREPARE in map(_name_of, filter(None, commands)):
                     self._execute_with_prepares(context, commands, replies)
                 else:
                     execute_batch(context, commands, replies, self._on_command_failure)

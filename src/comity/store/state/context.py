@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import repeat
 from typing import Any
 
 from xxhash import xxh3_64_intdigest
@@ -61,6 +62,9 @@ TOO_MANY_VISITED = (
 NOT_ALLOWED_IN_ONCE = (
     b"ERR what may differ between nodes is not remembered by CLIENT ONCE: send this by itself"
 )
+
+_NEVER = repeat(0)
+"""The expiry times of any number of keys that do not expire."""
 
 Counters = tuple[int, int, int]
 """The work counters of a `CommandContext`: (random numbers drawn, bytes generated, keys and elements
@@ -390,11 +394,13 @@ class CommandContext(WriteBackCache):
         if value.rows.collection_id:
             self.rows.delete_value(value.rows.collection_id)
 
-    def put_all(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
-        """Execute `SET key value` for each pair, in order."""
+    def put_all(
+        self, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int] = _NEVER
+    ) -> None:
+        """Execute a SET for each key, with its value and its expiry time (0 for never), in order."""
         put, is_watched = self.put, self.changes.enabled
-        for key, data in zip(keys, values, strict=True):
-            put(key, data)
+        for key, data, expires_ms in zip(keys, values, expiry_times, strict=False):
+            put(key, data, expires_ms)
             if is_watched:
                 self.changes.end_command([b"SET", key, data])
 

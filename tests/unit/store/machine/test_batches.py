@@ -231,3 +231,31 @@ def test_memory_error_in_command_propagates(monkeypatch: pytest.MonkeyPatch) -> 
     replace_incr(monkeypatch, starved)
     with pytest.raises(MemoryError):
         propose(replica_with(), batch(1, "INCR n"))
+
+
+@pytest.mark.parametrize(
+    "last",
+    [
+        "SET d 4 EX 10",
+        "set a 4 EX 30",
+        "SET list 4 EX 10",
+        "SET d 4 PX 10",
+        "SET d 4 EX 0",
+        "SET d 4 EX ten",
+        "SET d 4 EX 9223372036854775807",
+        "SET d 4 NX GET",
+        "SET d 4 EX 10 NX",
+        "RPUSH list 4 EX 10",
+    ],
+)
+@pytest.mark.parametrize("option", ["EX", "px", "PXAT", "NX"])
+def test_batch_of_expiring_sets_does_what_its_commands_do_one_by_one(option: str, last: str) -> None:
+    texts = [f"SET a 1 {option} 10", f"SET b 2 {option} 20", f"SET c 3 {option} 10"]
+    texts.append(last.replace("EX", option))
+    together, apart = replica_with(), replica_with()
+    for replica in (together, apart):
+        propose(replica, batch(1, "RPUSH list x", origin=2), batch(2, "SET b old", origin=2))
+    (answer,) = propose(together, encode_batch(1, 1, 4, 0, 2, [words(text) for text in texts]))
+    answers = propose(apart, *(batch(number, text) for number, text in enumerate(texts, 1)))
+    assert answer.replies == [reply for each in answers for reply in each.replies or ()]
+    assert together.machine.digest() == apart.machine.digest()
