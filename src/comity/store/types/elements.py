@@ -266,12 +266,23 @@ def parse_score(ctx: CommandContext, text: bytes, error_text: bytes = NOT_A_DOUB
 
 MAX_INTEGRAL_DOUBLE = 1 << 62
 """Integral doubles up to this magnitude are formatted as integers."""
+PLAIN_FRACTIONS = (1e-3, 1e4)
+"""The range of magnitudes in which Redis writes a fraction without an exponent, and so as `repr` does."""
+
+
+def format_doubles(numbers: list[float]) -> list[bytes]:
+    """Format each double as `format_double` does. Whole numbers, such as times, are formatted together."""
+    if all(map(float.is_integer, numbers)) and max(map(abs, numbers), default=0) <= MAX_INTEGRAL_DOUBLE:
+        return (b"%d " * len(numbers) % tuple(map(float.__trunc__, numbers))).split()
+    return [*map(format_double, numbers)]
 
 
 def format_double(number: float) -> bytes:
     """Format a double as Redis does, with the fewest digits that round-trip."""
     if abs(number) <= MAX_INTEGRAL_DOUBLE and number == int(number):
         return b"%d" % number
+    if PLAIN_FRACTIONS[0] <= abs(number) < PLAIN_FRACTIONS[1]:
+        return b"%a" % number
     if isinf(number):
         return b"inf" if number > 0 else b"-inf"
     sign, text = ("-", repr(-number)) if number < 0 else ("", repr(number))

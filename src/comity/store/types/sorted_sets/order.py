@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from operator import itemgetter
-from struct import Struct
+from collections.abc import Iterable
+from itertools import starmap
+from operator import itemgetter, neg
+from struct import Struct, unpack
+from typing import TypeVar
 
-from comity.formats.resp import array
 from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
 from comity.store.compat.arguments import recurring_integer
 from comity.store.compat.replies import bulk
@@ -19,6 +21,7 @@ from comity.store.types.elements import (
     check_bytes,
     check_count,
     format_double,
+    format_doubles,
     member_key,
     parse_double,
     strings_reply,
@@ -35,6 +38,9 @@ Scored = tuple[bytes, float]
 _CHUNK_MEMBERS = 256
 """A reply is built from this many members at a time, so that their copies reuse the same memory."""
 _member_of = itemgetter(slice(SCORE_BYTES, None))
+_score_bytes_of = itemgetter(slice(SCORE_BYTES))
+_first, _second = itemgetter(0), itemgetter(1)
+_Item = TypeVar("_Item")
 _double = Struct(">d")
 _word = Struct(">Q")
 _SIGN = 1 << 63
@@ -71,6 +77,14 @@ def score_of(place: bytes) -> float:
     else:
         (score,) = _double.unpack(_word.pack(_word.unpack_from(place)[0] ^ _ALL_BITS))
     return score
+
+
+def scores_of(places: list[bytes]) -> list[float]:
+    """Decode the scores from keys of the score-ordered tree."""
+    packed = b"".join(map(_score_bytes_of, places))
+    if min(packed[::SCORE_BYTES], default=0) < 128:  # A score is negative.
+        return [*map(score_of, places)]
+    return [*map(neg, unpack(f">{len(places)}d", packed))]
 
 
 def sorted_set(ctx: CommandContext, key: bytes) -> tuple[Tree, Tree] | None:
@@ -238,14 +252,15 @@ def places_reply(ctx: CommandContext, places: list[bytes], with_scores: bool) ->
     if not places:
         return b"*0\r\n"
     if with_scores:
-        return members_reply(ctx, decode_scored_members(ctx, places), with_scores)
-    if len(places) <= _CHUNK_MEMBERS:
-        return strings_reply(ctx, len(places), [list(map(_member_of, places))])
-    chunks = (
-        list(map(_member_of, places[at : at + _CHUNK_MEMBERS]))
-        for at in range(0, len(places), _CHUNK_MEMBERS)
-    )
-    return strings_reply(ctx, len(places), chunks)
+        chunks = (([*map(_member_of, part)], scores_of(part)) for part in _chunks(check_bytes(ctx, places)))
+        return _scored_reply(ctx, len(places), chunks, in_pairs=False)
+    return strings_reply(ctx, len(places), ([*map(_member_of, part)] for part in _chunks(places)))
+
+
+def _chunks(items: list[_Item]) -> Iterable[list[_Item]]:
+    if len(items) <= _CHUNK_MEMBERS:
+        return (items,) if items else ()
+    return (items[at : at + _CHUNK_MEMBERS] for at in range(0, len(items), _CHUNK_MEMBERS))
 
 
 def members_reply(
@@ -256,7 +271,31 @@ def members_reply(
     """
     if not with_scores:
         return strings_reply(ctx, len(found), [[member for member, _ in found]])
+    chunks = (([*map(_first, part)], [*map(float, map(_second, part))]) for part in _chunks(found))
+    return _scored_reply(ctx, len(found), chunks, in_pairs)
+
+
+def _scored_reply(
+    ctx: CommandContext, count: int, chunks: Iterable[tuple[list[bytes], list[float]]], in_pairs: bool
+) -> bytes:
+    """Encode `count` members with their scores, which are given in chunks."""
+    texts = ((members, format_doubles(scores)) for members, scores in chunks)
     if in_pairs or ctx.protocol == 3:
-        pairs = (array([bulk(member), score_reply(ctx, score)]) for member, score in found)
-        return array_reply(ctx, len(found), pairs)
-    return strings_reply(ctx, 2 * len(found), ((member, format_double(score)) for member, score in found))
+        return array_reply(ctx, count, (_pairs(ctx.protocol, *each) for each in texts))
+    return strings_reply(ctx, 2 * count, starmap(_interleaved, texts))
+
+
+def _interleaved(members: list[bytes], scores: list[bytes]) -> list[bytes]:
+    words = members * 2
+    words[::2], words[1::2] = members, scores
+    return words
+
+
+def _pairs(protocol: int, members: list[bytes], scores: list[bytes]) -> bytes:
+    """Encode consecutive arrays of a member and its formatted score."""
+    if protocol == 3:
+        form, fields = b"*2\r\n$%d\r\n%b\r\n,%b\r\n", [map(len, members), members, scores]
+    else:
+        form = b"*2\r\n$%d\r\n%b\r\n$%d\r\n%b\r\n"
+        fields = [map(len, members), members, map(len, scores), scores]
+    return b"".join(map(form.__mod__, zip(*fields, strict=True)))
