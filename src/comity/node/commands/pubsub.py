@@ -1,4 +1,4 @@
-"""Pub/Sub (SUBSCRIBE, PUBLISH and related commands) and keyspace notifications.
+"""Pub/Sub (SUBSCRIBE, PUBLISH and related commands).
 
 The publisher's node broadcasts each message, and every node delivers it to its current subscribers: at most
 once, and in order for each publisher. Messages are not stored, so a disconnected client or node misses them.
@@ -14,6 +14,7 @@ from dataclasses import dataclass, field
 from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.commands.keyspace_events import KeyspaceEvents
 from comity.node.commands.remote_subscribers import (
     CHANNEL,
     PATTERN,
@@ -32,10 +33,8 @@ from comity.node.dispatch.local import (
 )
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
-from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
 from comity.node.runtime.timers import TimerId
 from comity.store.compat.glob import matcher
-from comity.store.machine.notifications import events_of
 
 Subscribers = dict[bytes, dict[int, Connection]]
 """The subscribers of each channel or pattern, by connection number."""
@@ -116,7 +115,7 @@ class PubSub(Commands):
                 "Count the subscribers of shard channels"),
             subcommand("PUBSUB HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
         )  # fmt: skip
-        self.context.settings.watch(self._configure)
+        self.events = KeyspaceEvents(self.context, self.router, self.deliver, self._has_subscribers)
 
     def submit(self, request: ClientRequest) -> None:
         """Handle a command from a subscribed RESP2 client.
@@ -150,6 +149,8 @@ class PubSub(Commands):
             count, confirmations = self._subscription_count(connection, subscribers), []
             for channel in args[1:]:
                 count += (kind, channel) not in connection.subscriptions
+                if channel not in subscribers:
+                    self.events.count_subscription(kind, channel, 1)
                 subscribers.setdefault(channel, {})[connection.number] = connection
                 connection.subscriptions[kind, channel] = subscribers
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
@@ -202,6 +203,7 @@ class PubSub(Commands):
         del subscribers[channel][connection.number]
         if not subscribers[channel]:
             del subscribers[channel]
+            self.events.count_subscription(kind, channel, -1)
             if subscribers is self.patterns:
                 del self._matchers[channel]
         return True
@@ -281,22 +283,9 @@ class PubSub(Commands):
                 self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
 
-    def _send_keyspace_notifications(self) -> None:
-        """Send keyspace notifications for the locally applied writes to this node's subscribers."""
-        chosen = self.context.settings.text("notify-keyspace-events")
-        wanted = set(chosen) | set(ALL_EVENT_CLASSES if "A" in chosen else "")
-        database = self.router.database_of(self.context.changes.group)
-        for args, touched in self.context.changes.changes_by_command:
-            for kind, event, key in events_of(args, touched):
-                if kind in wanted:
-                    if "K" in wanted:
-                        self.deliver(b"__keyspace@%d__:%b" % (database, key), event.encode(), sharded=False)
-                    if "E" in wanted:
-                        self.deliver(b"__keyevent@%d__:%b" % (database, event.encode()), key, sharded=False)
-
-    def _configure(self) -> None:
-        chosen = set(self.context.settings.text("notify-keyspace-events"))
-        self.context.changes.listen(self._send_keyspace_notifications, wanted=bool(chosen & {"K", "E"}))
+    def _has_subscribers(self, channel: bytes) -> bool:
+        """Return whether a client of this node would receive a message on a channel."""
+        return channel in self.channels or any(matches(each, channel) for each in self._matchers.values())
 
     # -- PUBSUB
 

@@ -31,6 +31,12 @@ def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
     return _compiled(pattern)
 
 
+def may_match_prefix(pattern: bytes, prefix: bytes) -> bool:
+    """Return False if the literal start of `pattern` rules out every key that starts with `prefix`."""
+    literal, *rest = re.split(rb"[*?\[\\]", pattern, maxsplit=1)
+    return literal.startswith(prefix) or (bool(rest) and prefix.startswith(literal))
+
+
 @lru_cache(maxsize=256)
 def _compiled(pattern: bytes) -> Callable[[bytes], object | None]:
     stretches = _segments(pattern)

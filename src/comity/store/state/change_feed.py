@@ -88,9 +88,14 @@ class ChangeFeed:
 
     def listen(self, listener: Callable[[], None], wanted: bool) -> None:
         """Add `listener` if `wanted` is true, and otherwise remove it."""
-        if wanted != (listener in self.listeners):
-            (self.listeners.append if wanted else self.listeners.remove)(listener)
+        if wanted == (listener in self.listeners):
+            return
+        # A listener may leave during `publish`, so the list is replaced and not changed.
+        others = [each for each in self.listeners if each != listener]
+        self.listeners = [*others, listener] if wanted else others
         self.enabled = bool(self.listeners)
+        if not self.enabled:  # The last one may also leave before it, and a later one must not see the entry.
+            self.changes_by_command, self.locked_keys, self.entry_command_count = [], [], 0
 
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
         """Record a write to `key`: its new record, and the one it had before the command's first

@@ -136,3 +136,41 @@ def test_cross_shard_write_notifies_without_internal_command_names() -> None:
     cluster.run(200)
     messages = cluster.received(1, client).split(b"__keyevent@0__:")[1:]
     assert sorted(message.partition(b"\r\n")[0] for message in messages) == [b"del", b"restore"]
+
+
+@pytest.mark.parametrize(
+    ("command", "name", "count"),
+    [
+        ("SUBSCRIBE", "__keyspace@0__:watched", 1),
+        ("SUBSCRIBE", "__keyevent@0__:set", 1),
+        ("PSUBSCRIBE", "__keyevent@0__:set", 1),
+        ("PSUBSCRIBE", "__keyspace@*", 1),
+        ("PSUBSCRIBE", "*", 2),
+        ("PSUBSCRIBE", "?_key*", 2),
+        ("PSUBSCRIBE", "__key[es]*", 2),
+        ("PSUBSCRIBE", "_\\_keyevent*", 1),
+        ("PSUBSCRIBE", "__key", 0),
+        ("PSUBSCRIBE", "news.*", 0),
+        ("SUBSCRIBE", "news", 0),
+        ("SSUBSCRIBE", "__keyevent@0__:set", 0),
+    ],
+)
+def test_node_collects_changes_only_while_a_subscription_could_match_a_notification(
+    cluster: Cluster, command: str, name: str, count: int
+) -> None:
+    for node, host in cluster.hosts.items():
+        for number in [number for number, each in host.clients.connections.items() if each.subscriptions]:
+            host.client_input.on_disconnect(number)
+        cluster.turn(node)
+    cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "KEA"))
+    cluster.call(1, ("SET", "watched", "before"))
+    cluster.run(20)
+    leaver, client = subscribe(cluster, 2, command, name), subscribe(cluster, 2, command, name)
+    cluster.hosts[2].client_input.on_disconnect(leaver)
+    assert [host.context.changes.enabled for host in cluster.hosts.values()] == [False, count > 0, False]
+    cluster.call(1, ("SET", "watched", "after"))
+    cluster.run(20)
+    assert cluster.received(2, client).count(b"message\r\n") == count
+    cluster.hosts[2].client_input.on_disconnect(client)
+    assert not cluster.hosts[2].context.changes.enabled
+    cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", ""))
