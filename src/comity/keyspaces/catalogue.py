@@ -477,7 +477,9 @@ def with_format(catalogue: Catalogue, number: int) -> Catalogue:
 
 
 def with_libraries(catalogue: Catalogue, libraries: dict[str, bytes]) -> Catalogue:
-    """Return the catalogue with these function libraries."""
+    """Return the catalogue with these function libraries: the same object, if it has them already."""
+    if libraries == catalogue.libraries:
+        return catalogue
     return msgspec.structs.replace(catalogue, libraries=libraries)
 
 

@@ -18,6 +18,12 @@ def slot_of(key: bytes) -> int:
     return crc_hqx(key, 0) % SLOTS
 
 
+def slot_of_prefix(prefix: bytes) -> int | None:
+    """Return the slot of all keys that begin with `prefix`, or None unless it includes their hash tag."""
+    tag, is_closed, _ = prefix.partition(b"{")[2].partition(b"}")
+    return slot_of(prefix) if tag and is_closed else None
+
+
 def slots_of(keys: Collection[bytes]) -> list[int]:
     """Return `slot_of` each key, faster if none has a hash tag."""
     if b"{" in b"".join(keys):

@@ -44,6 +44,7 @@ class CatalogueUpdates:
         refused: Callable[[Catalogue], str] = lambda _: "",
         url: str = "",
         removes: bool = False,
+        on_success: Callable[[], None] = lambda: None,
     ) -> bytes | None:
         """Apply `edit` to the catalogue, and send `answer` to the client once the predicate `holds` is true
         of the catalogue.
@@ -52,11 +53,12 @@ class CatalogueUpdates:
         messages. `since` is the cluster format version that the change needs; older nodes would drop the new
         fields. For a slow change, `begun` reports that it has durably started and `refused` returns why it
         failed. `url` is an external backend that must be reachable first. `removes` means that the change
-        only removes data, so a full disk does not prevent it.
+        only removes data, so a full disk does not prevent it. `on_success` is called once the change holds.
         """
         if self.context.format < since:
             return FORMAT_TOO_OLD
         if begun is None and holds(self.control.catalogue):
+            on_success()
             return answer
         # After a long wait for the lease, the change still needs time to take effect.
         waited_ns = min(self.lease.waited_ns, PATIENCE_NS)
@@ -66,6 +68,7 @@ class CatalogueUpdates:
 
             def on_result(reply: bytes) -> None:
                 if reply == resp.OK:
+                    on_success()
                     self.lease.after_expiry(self.context.now_ns, partial(done, answer))
                 else:
                     done(reply)

@@ -112,20 +112,29 @@ class FunctionCommands(Commands):
         answer: bytes = resp.OK,
     ) -> bytes | None:
         """Add libraries to the catalogue. `replaces` allows overwriting, and `flushes` deletes all others."""
-        retained = {} if flushes else dict(self.scripts.functions.libraries)
+        codes = {library.name: library.code for library in libraries}
+        current, changes = self.scripts.functions.libraries, self.updates.control.library_changes
+        # A cluster client may have sent these to another node too, earlier or at the same time.
+        shared = {
+            name for name in codes if connection.on_cluster_port and (name in changes or name not in current)
+        }
+
+        def is_duplicate(name: str, stored: bytes) -> bool:
+            return not replaces and not (name in shared and stored == codes[name])
+
+        retained = {} if flushes else dict(current)
         for library in libraries:
-            if library.name in retained and not replaces:
+            if library.name in retained and is_duplicate(library.name, retained[library.name].code):
                 return resp.error(f"ERR Library '{library.name}' already exists")
             retained.pop(library.name, None)
         taken = {name.lower(): name for stored in retained.values() for name in stored.functions}
         for name in [name for library in libraries for name in library.functions]:
             if name.lower() in taken:
                 return resp.error(f"ERR Function {name} already exists")
-        codes = {library.name: library.code for library in libraries}
 
         def edit(catalogue: Catalogue) -> Catalogue:
             before = {} if flushes else catalogue.libraries
-            if not replaces and (duplicates := before.keys() & codes.keys()):
+            if duplicates := [name for name in codes if name in before and is_duplicate(name, before[name])]:
                 raise KeyspaceError(f"Library '{min(duplicates)}' already exists")
             stored = {**before, **codes}
             if len(stored) > MAX_LIBRARIES or sum(map(len, stored.values())) > MAX_TOTAL_CODE_BYTES:
@@ -138,12 +147,21 @@ class FunctionCommands(Commands):
                 flushes and catalogue.libraries.keys() - codes.keys()
             )
 
-        what = "the library change"
-        return self.updates.change(connection, edit, what, holds, answer, since=WITH_COLLECTIONS)
+        return self.updates.change(
+            connection,
+            edit,
+            "the library change",
+            holds,
+            answer,
+            since=WITH_COLLECTIONS,
+            on_success=lambda: changes.acknowledge([*codes, *(changes if flushes else ())]),
+        )
 
     def _delete(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        name = printable(args[2])
-        if name not in self.scripts.functions.libraries:
+        name, changes = printable(args[2]), self.updates.control.library_changes
+        if name not in self.scripts.functions.libraries and not (
+            connection.on_cluster_port and name in changes
+        ):
             return resp.error("ERR Library not found")
 
         def edit(catalogue: Catalogue) -> Catalogue:
@@ -156,6 +174,7 @@ class FunctionCommands(Commands):
             f"the deletion of library '{name}'",
             lambda catalogue: name not in catalogue.libraries,
             since=WITH_COLLECTIONS,
+            on_success=lambda: changes.acknowledge([name]),
         )
 
     def _flush(self, connection: Connection, args: list[bytes]) -> bytes | None:

@@ -62,8 +62,7 @@ class SentinelCommands(Commands):
                 complexity=PER_SUBCOMMAND),
             subcommand("SENTINEL GET-MASTER-ADDR-BY-NAME name", 3, "loading stale", self._address, "2.8.4",
                 "Return the host and port of a keyspace's leader"),
-            subcommand("SENTINEL MASTER name", 3, "loading stale",
-                lambda connection, args: self._master(self._master_name(args[2]), connection), "2.8.4",
+            subcommand("SENTINEL MASTER name", 3, "loading stale", self._named_master, "2.8.4",
                 "Describe a keyspace's leader", tips=NONDETERMINISTIC_TIP),
             subcommand("SENTINEL MASTERS", 2, "loading stale", self._masters, "2.8.4",
                 "Describe the leaders of all keyspaces", tips=NONDETERMINISTIC_TIP),
@@ -78,6 +77,12 @@ class SentinelCommands(Commands):
             subcommand("SENTINEL MYID", 2, "loading stale",
                 ignoring_arguments(lambda: resp.bulk(self.slots.redis_node_id(self.context.node))), "6.2.0",
                 "Return the Sentinel ID of this node"),
+            subcommand("SENTINEL GET-PRIMARY-ADDR-BY-NAME name", 3, "loading stale", self._address, "8.0.0",
+                "Alias of SENTINEL GET-MASTER-ADDR-BY-NAME"),
+            subcommand("SENTINEL PRIMARY name", 3, "loading stale", self._named_master, "8.0.0",
+                "Alias of SENTINEL MASTER", tips=NONDETERMINISTIC_TIP),
+            subcommand("SENTINEL PRIMARIES", 2, "loading stale", self._masters, "8.0.0",
+                "Alias of SENTINEL MASTERS", tips=NONDETERMINISTIC_TIP),
             subcommand("SENTINEL HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
         )  # fmt: skip
 
@@ -141,6 +146,9 @@ class SentinelCommands(Commands):
         if not self._is_master_name(name):
             return resp.null_array(connection.protocol)
         return resp.array([resp.bulk(part.encode()) for part in self._master_address(name)])
+
+    def _named_master(self, connection: Connection, args: list[bytes]) -> bytes:
+        return self._master(self._master_name(args[2]), connection)
 
     def _masters(self, connection: Connection, args: list[bytes]) -> bytes:
         return resp.array([self._master(name, connection) for name in self.master_names()])

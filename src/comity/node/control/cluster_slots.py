@@ -6,6 +6,7 @@ Clients on the ordinary port are never redirected, because any node accepts any 
 from __future__ import annotations
 
 from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from hashlib import blake2b
 from typing import NamedTuple
@@ -20,8 +21,12 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.placement import UNLABELLED, slot_of
+from comity.placement.slots import slot_of_prefix
 from comity.security.rights import Denial
 from comity.store.command_table import find, keys_of, nested_command
+from comity.store.commands.keys import scan_options
+from comity.store.compat.glob import literal_prefix
+from comity.store.errors import CommandError
 
 CROSS_SLOT = Denial(SLOT, b"", "CROSSSLOT Keys in request don't hash to the same slot")
 
@@ -33,7 +38,7 @@ EMPTY_REPLIES = {
     "scan": b"*2\r\n$1\r\n0\r\n*0\r\n",
 }
 """Empty replies to commands on all keys. Cluster clients send these to every slot owner and combine the
-results, so the owner of slot 0 answers for the whole cluster and the other nodes give these replies.
+results, so one node answers for the whole cluster and the other nodes give these replies.
 """
 
 
@@ -148,10 +153,13 @@ class SlotMap:
     def _empty_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
         """Return the empty reply to a command on all keys, or None if this node must run the command.
 
-        The owner of slot 0 runs it. So does any node inside MULTI, or for a SCAN that has already started.
+        The owner of `_answering_slot` runs it. So does any node inside MULTI, or for a SCAN that has already
+        started.
         """
         started = info.name == "scan" and args[1] != b"0"
-        if started or connection.multi_commands is not None or self.owners(0)[0] == self.context.node:
+        if started or connection.multi_commands is not None:
+            return None
+        if self.owners(_answering_slot(info, args))[0] == self.context.node:
             return None
         return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 
@@ -159,6 +167,17 @@ class SlotMap:
 def hex_id(text: str) -> bytes:
     """Return a hash of `text` as 40 hexadecimal digits, the format of a Redis Cluster ID."""
     return blake2b(text.encode(), digest_size=20).hexdigest().encode()
+
+
+def _answering_slot(info: CommandInfo, args: list[bytes]) -> int:
+    """Return the slot whose owner answers a command on all keys. If its pattern is confined to one hash tag,
+    that is the tag's slot, because some clients ask no other node. Otherwise it is 0.
+    """
+    pattern = args[1] if info.name == "keys" else b"*"
+    if info.name == "scan":
+        with suppress(CommandError):  # The node that runs the command reports it.
+            pattern = scan_options(args).pattern
+    return slot_of_prefix(literal_prefix(pattern)) or 0
 
 
 def _command_slots(info: CommandInfo, args: list[bytes]) -> set[int]:

@@ -14,6 +14,7 @@ from comity.formats import resp
 from comity.keyspaces import catalogue
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
+from comity.node.control.library_changes import LibraryChanges
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -90,6 +91,7 @@ class MetadataGroup:
         """Whether this node's copy of the catalogue includes everything that was committed before the node
         started.
         """
+        self.library_changes = LibraryChanges()
         self.pending_changes: list[PendingChange] = []
         """The requested changes whose callers have not been answered yet."""
 

@@ -290,6 +290,7 @@ class CatalogueReconciler:
         self._adopted_ns = self.context.now_ns
         if (before.libraries, before.settings) != (catalogue.libraries, catalogue.settings):
             self.context.definitions_changed_ns = self.context.now_ns
+            self.metadata.library_changes.record(before.libraries, catalogue.libraries)
         self.acl_lease.on_catalogue_changed()
         self.identities.load_from_catalogue()
         self.peers.set_locations(self.metadata.catalogue.machines)

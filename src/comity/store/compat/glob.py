@@ -21,6 +21,16 @@ MAX_COMPARISONS = 1 << 24
 of a second.
 """
 
+_LITERALS = re.compile(rb"(?:[^*?[\\]|\\.)*", re.DOTALL)
+_ESCAPE = re.compile(rb"\\(.)", re.DOTALL)
+
+
+def literal_prefix(pattern: bytes) -> bytes:
+    """Return the bytes before a pattern's first wildcard, with which every matching key begins."""
+    literals = _LITERALS.match(pattern, 0, MAX_PATTERN_BYTES)
+    assert literals is not None
+    return _ESCAPE.sub(rb"\1", literals[0])
+
 
 def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
     """Return a predicate for the keys that match `pattern`. Raise `CommandError` if the pattern is too long.

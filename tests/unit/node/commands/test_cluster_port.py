@@ -28,16 +28,19 @@ class Client:
         return self.all(args)[0]
 
     def all(self, *commands: Args) -> list[Any]:
-        reader, found = hiredis.Reader(), list[Any]()
         self.cluster.send(self.node, self.connection, *commands)
+        return self.replies(len(commands))
+
+    def replies(self, count: int) -> list[Any]:
+        reader, found = hiredis.Reader(), list[Any]()
         for _ in range(4000):
             reader.feed(self.cluster.received(self.node, self.connection))
             while (reply := reader.gets()) is not False:
                 found.append(str(reply) if isinstance(reply, hiredis.ReplyError) else reply)
-            if len(found) == len(commands):
+            if len(found) == count:
                 return found
             self.cluster.run(1)
-        raise AssertionError(f"{commands} were answered with {found}")
+        raise AssertionError(f"{count} commands were answered with {found}")
 
 
 @pytest.fixture(scope="module")
@@ -239,3 +242,78 @@ def test_blocked_client_is_redirected_when_its_slot_moves() -> None:
     key = next(key for key in clients if key not in changed)
     assert Client(cluster, before[key])("RPUSH", key, "x") == 1
     assert cluster.received(before[key], clients[key].connection).endswith(b"$1\r\nx\r\n")
+
+
+@pytest.mark.parametrize("tag", "abcdef")
+@pytest.mark.parametrize(
+    ("pattern", "is_confined"),
+    [
+        ("tagged:{T}:*", True),
+        ("tagged:{T}:1", True),
+        ("tagged:{T}?[0-9]", True),
+        (r"tagged:\{\T\}*", True),
+        ("tagged*{T}:1", False),
+        ("tagged:{[T]}:1", False),
+        ("tagged:{T*}:1", False),
+        ("tagged:{T?:1", False),
+    ],
+)
+def test_pattern_confined_to_a_hash_tag_is_answered_by_its_owner_alone(
+    cluster: Cluster, tag: str, pattern: str, is_confined: bool
+) -> None:
+    key, pattern = f"tagged:{{{tag}}}:1", pattern.replace("T", tag)
+    assert Client(cluster, owner(cluster, key))("SET", key, 1) == b"OK"
+    answering = owner(cluster, key if is_confined else "")  # The empty key is in slot 0.
+    for node in (1, 2, 3):
+        client, cursor, found = Client(cluster, node), None, []
+        while cursor != b"0":
+            cursor, page = client("SCAN", cursor or 0, "MATCH", "{x}*", "COUNT", 1000, "match", pattern)
+            found += page
+        assert found == client("KEYS", pattern) == [key.encode()] * (node == answering)
+
+
+@pytest.mark.parametrize("key", ["{}{a}", "{}b", "untagged", "}c{"])
+def test_pattern_without_a_hash_tag_is_answered_by_the_owner_of_slot_0(cluster: Cluster, key: str) -> None:
+    assert Client(cluster, owner(cluster, key))("SET", key, 1) == b"OK"
+    assert Client(cluster, owner(cluster, ""))("KEYS", f"{key}*") == [key.encode()]
+    assert Client(cluster, owner(cluster, ""))("SCAN", 0, "MATCH", "{a}*", "COUNT") == "ERR syntax error"
+
+
+def library(result: int) -> str:
+    return f"#!lua name=shared\nredis.register_function('shared', function() return {result} end)"
+
+
+@pytest.mark.parametrize("at_once", [False, True])
+def test_each_primary_accepts_a_change_of_libraries_once(cluster: Cluster, at_once: bool) -> None:
+    clients = [Client(cluster, node) for node in (2, 3, 1)]
+
+    def on_all(*args: bytes | str) -> set[Any]:
+        if not at_once:
+            return {client("FUNCTION", *args) for client in clients}
+        for client in clients:
+            cluster.send(client.node, client.connection, ("FUNCTION", *args))
+        return {client.replies(1)[0] for client in clients}
+
+    assert on_all("DELETE", "shared") == {"ERR Library not found"}
+    assert on_all("LOAD", library(1)) == {b"shared"}
+    assert on_all("LOAD", library(1)) == {"ERR Library 'shared' already exists"}
+    assert on_all("LOAD", "REPLACE", library(2)) == {b"shared"}
+    dump = clients[0]("FUNCTION", "DUMP")
+    assert on_all("DELETE", "shared") == {b"OK"}
+    assert on_all("DELETE", "shared") == {"ERR Library not found"}
+    assert on_all("RESTORE", dump) == {b"OK"}
+    assert on_all("RESTORE", dump) == {"ERR Library shared already exists"}
+    assert on_all("RESTORE", dump, "REPLACE") == on_all("RESTORE", dump, "FLUSH") == {b"OK"}
+    assert [client("FCALL", "shared", 0) for client in clients] == [2, 2, 2]
+    assert on_all("FLUSH") == {b"OK"}
+    assert on_all("DELETE", "shared") == {"ERR Library not found"}
+
+
+def test_library_loaded_at_one_primary_is_protected_from_other_code_and_other_ports(cluster: Cluster) -> None:
+    assert Client(cluster, 3)("FUNCTION", "LOAD", library(1)) == b"shared"
+    assert Client(cluster, 2)("FUNCTION", "LOAD", library(2)) == "ERR Library 'shared' already exists"
+    assert cluster.call(2, ("FUNCTION", "LOAD", library(1))) == b"-ERR Library 'shared' already exists\r\n"
+    assert Client(cluster, 2)("FCALL", "shared", 0) == 1
+    assert Client(cluster, 3)("FUNCTION", "DELETE", "shared") == b"OK"
+    assert cluster.call(2, ("FUNCTION", "DELETE", "shared")) == b"-ERR Library not found\r\n"
+    assert [Client(cluster, node)("FUNCTION", "FLUSH") for node in (1, 2, 3)] == [b"OK"] * 3

@@ -53,3 +53,16 @@ def test_dead_node_is_reported_as_down_and_not_as_master(cluster: Cluster) -> No
     assert {each["runid"] for each in map(fields, replicas) if "s_down" in each["flags"]} == {gone}
     assert str(call(cluster, other, "SENTINEL", "CKQUORUM", "default")).startswith("OK 2 usable")
     assert "No such master" in str(call(cluster, other, "SENTINEL", "MASTER", "nothing"))
+
+
+def test_valkeys_names_of_subcommands_give_the_same_replies() -> None:
+    cluster = Cluster(3)
+    cluster.elect()
+    for new, old, *args in (
+        ("get-primary-addr-by-name", "GET-MASTER-ADDR-BY-NAME", "default"),
+        ("PRIMARY", "MASTER", "mymaster"),
+        ("PRIMARIES", "MASTERS"),
+    ):
+        reply = call(cluster, 1, "SENTINEL", new, *args)
+        assert isinstance(reply, list)
+        assert reply == call(cluster, 1, "SENTINEL", old, *args)
