@@ -13,7 +13,7 @@ from operator import itemgetter
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, SUPPORTED, WITH_RUN_FORMATS
+from comity.formats.versions import FIRST, SUPPORTED, WITH_LARGE_COLLECTIONS, WITH_RUN_FORMATS
 from comity.store.command_table import names_with_flag
 from comity.store.commands.two_phase import PREPARE
 from comity.store.engines import Engine, layout
@@ -161,6 +161,7 @@ class StateMachine:
         if proposal.rewind_ttl_ms is not None:
             self._rewind(index, proposal.stamp_ms, proposal.rewind_ttl_ms)
         apply_batches = self._apply_format_1 if index <= self.format_1_until else self._apply_batches
+        context.rows.allows_batches = proposal.format >= WITH_LARGE_COLLECTIONS
         context.logged_max_elements = proposal.max_elements or MAX_ELEMENTS
         answers = apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
         context.logged_max_elements = 0

@@ -85,8 +85,12 @@ def charge_removal(ctx: CommandContext, visits: int) -> None:
     """Count the work of a removal. It can end its log entry, but however large it is, it uses only one
     entry's budget of the hard limit on a transaction.
     """
-    is_unlimited = ctx.format >= WITH_LARGE_COLLECTIONS
-    ctx.charge_visits(min(visits, ctx.limits.visited_per_entry) if is_unlimited else visits)
+    ctx.charge_visits(removal_visits(ctx, visits))
+
+
+def removal_visits(ctx: CommandContext, visits: int) -> int:
+    """Return what `charge_removal` counts."""
+    return min(visits, ctx.limits.visited_per_entry) if ctx.format >= WITH_LARGE_COLLECTIONS else visits
 
 
 def charge_combination(sizes: list[int], ctx: CommandContext) -> None:

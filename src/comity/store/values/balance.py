@@ -76,9 +76,31 @@ def rebalance(rows: Rows, path: Path, leaf: Node) -> Node:
         if not _merge_or_remove_child(rows, node, place):
             return root
         few = rows.inner_entries // 4
+    return shortened(rows, root)
+
+
+def rebalance_children(rows: Rows, parent: Node, start: int, stop: int) -> None:
+    """Remove the empty ones among the children [start, stop) of a writable node, and merge the small ones."""
+    counts = parent.counts
+    assert counts is not None
+    for place in reversed(range(start, stop)):
+        if not counts[place]:
+            _merge_or_remove_child(rows, parent, place)
+            stop -= 1
+    for place in reversed(range(start, stop)):
+        if counts[place] < rows.min_leaf_entries or (
+            counts[place] > rows.leaf_entries
+            and (child := rows.load(parent.values[place])).counts is not None
+            and len(child.values) < rows.inner_entries // 4
+        ):
+            _merge_or_remove_child(rows, parent, place)
+
+
+def shortened(rows: Rows, root: Node) -> Node:
+    """Return the root of a tree without the top levels that have fewer than two children."""
     while root.counts is not None and len(root.counts) < 2:
         if not root.counts:
-            return leaf  # The tree is now empty.
+            return Node([], [], None, rows.epoch, 0)
         number = root.values[0]
         root = rows.load_for_update(number)
         rows.drop(number)

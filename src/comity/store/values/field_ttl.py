@@ -85,9 +85,8 @@ def drop_expired(value: Value, now_ms: int, limit: int) -> int:
     if found:
         fields, times, order = value.trees
         order.cut(0, len(found))
-        for place in found:
-            times.remove(place)
-            fields.remove(place)
+        times.remove_all(found)
+        fields.remove_all(found)
     return len(found)
 
 

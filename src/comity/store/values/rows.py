@@ -41,6 +41,7 @@ class Rows:
     """A write-back cache of the B-tree nodes (rows) of one group's large collections."""
 
     __slots__ = (
+        "allows_batches",
         "cache_bytes",
         "cold",
         "deleted_collections",
@@ -75,6 +76,10 @@ class Rows:
         self.set_inline_limit(128)
         self.epoch = 0
         """The number of flushes begun. Nodes from earlier epochs are copied on write."""
+        self.allows_batches = True
+        """Whether many entries may be edited at once, as from cluster format 10 on. That gives a tree another
+        shape than single edits do, and digests depend on the shape.
+        """
         self.format = FIRST
         """The oldest cluster format version that can represent the values created so far."""
         self.journals: dict[int, Journal] = {}

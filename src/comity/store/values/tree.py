@@ -16,15 +16,37 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
-from itertools import accumulate, chain
+from itertools import accumulate, chain, compress, zip_longest
+from operator import add
 from typing import Any, TypeVar
 
-from comity.store.values.balance import MAX_LEAF_BYTES, Path, build, rebalance, split, split_off
+from comity.store.values.balance import (
+    MAX_LEAF_BYTES,
+    Path,
+    build,
+    rebalance,
+    rebalance_children,
+    shortened,
+    split,
+    split_off,
+)
 from comity.store.values.journal import Action
-from comity.store.values.node import ENTRY_BYTES, Node
+from comity.store.values.node import ENTRY_BYTES, Node, size_of
 from comity.store.values.rows import ValueRows
 
 Context = TypeVar("Context")
+Filter = Callable[[int, list[bytes], list[Any]], Sequence[int]]
+"""Given the position, the keys and the values of a leaf, returns for each entry whether to keep it."""
+
+MIN_BATCH_ENTRIES = 8
+"""Fewer entries than this are handled one by one."""
+MAX_BATCH_SPREAD = 16
+"""So are entries that lie further apart than this on average, because few of them share a leaf."""
+
+
+def is_dense(count: int, span: int) -> bool:
+    """Return whether `count` of `span` consecutive entries are best handled in a pass over the leaves."""
+    return count >= MIN_BATCH_ENTRIES and span <= MAX_BATCH_SPREAD * count
 
 
 class Tree:
@@ -399,7 +421,7 @@ class Tree:
         return len(siblings) < 2 or siblings[1 if left else -2] < self.nodes.rows.leaf_entries // 2
 
     def cut(self, start: int, stop: int) -> None:
-        """Remove the entries at positions [start, stop), one leaf at a time."""
+        """Remove the entries at positions [start, stop), dropping the subtrees among them whole."""
         if self.root.counts is None and start < stop:
             self._delete([], self._writable_root(), start, stop)
             return
@@ -407,7 +429,43 @@ class Tree:
             path, leaf, at = self._writable_leaf_at(start)
             end = min(leaf.own_entry_count, at + stop - start)
             stop -= end - at
+            if start < stop and self.nodes.rows.allows_batches:
+                stop -= self._drop_following(path, start + end - at, stop - start)
             self._delete(path, leaf, at, end)
+
+    def _drop_following(self, path: Path, position: int, limit: int) -> int:
+        """Drop the subtrees that directly follow the leaf at the end of `path`, and so begin at `position`,
+        up to `limit` entries in total. Return the number of entries dropped.
+        """
+        dropped = 0
+        for depth, (node, place) in reversed(list(enumerate(path))):
+            assert node.counts is not None
+            totals = [0, *accumulate(node.counts[place + 1 :])]
+            count = bisect_right(totals, limit - dropped) - 1
+            gone = slice(place + 1, place + 1 + count)
+            for number in node.values[gone]:
+                self._drop_subtree(number, position)
+            node.size -= 8 * count + sum(map(len, node.keys[gone]))
+            del node.keys[gone], node.values[gone], node.counts[gone]
+            node.subtree_entry_count -= totals[count]
+            self._adjust_counts(path[:depth], -totals[count])
+            dropped += totals[count]
+            if count < len(totals) - 1:
+                break
+        return dropped
+
+    def _drop_subtree(self, number: int, position: int) -> None:
+        """Delete the rows of a subtree at `position`. Its leaves are read only to learn their sizes."""
+        rows = self.nodes.rows
+        node = rows.load(number)
+        if node.counts is None:
+            self.nodes.content_bytes -= node.size
+            if rows.journals:
+                self._journal_removal(node.keys, position, len(node.values))
+        else:
+            for child in node.values:
+                self._drop_subtree(child, position)
+        rows.drop(number)
 
     def spans(self, start: int = 0, stop: int | None = None) -> Iterator[tuple[list[bytes], list[Any]]]:
         """Yield (keys, values) for positions [start, stop), one leaf at a time. Do not modify the tree
@@ -448,6 +506,159 @@ class Tree:
         if self.root.counts is None:
             return self.root.values[start:stop]
         return list(chain.from_iterable([values for _, values in self.spans(start, stop)]))
+
+    # -- many entries at once
+
+    def is_batch(self, count: int) -> bool:
+        """Return whether this many entries are edited at once, not one by one in the caller's order."""
+        return count >= MIN_BATCH_ENTRIES and self.nodes.rows.allows_batches
+
+    def lookup(self, keys: list[bytes]) -> dict[bytes, Any]:
+        """Return a dictionary that has those of the sorted `keys` that exist, and possibly others. The values
+        of a set are None.
+        """
+        if span := self._dense_span(keys):
+            return dict(chain.from_iterable([zip_longest(*leaf) for leaf in self.spans(*span)]))
+        if self.has_values:
+            return {key: value for key in keys if (value := self.get(key)) is not None}
+        return dict.fromkeys(filter(self.__contains__, keys))
+
+    def _dense_span(self, keys: list[bytes]) -> tuple[int, int] | None:
+        """Return the positions [start, stop) that cover the sorted `keys`, if these are dense."""
+        if len(keys) < MIN_BATCH_ENTRIES:
+            return None
+        start, stop = self.rank(keys[0]), self.rank(keys[-1] + b"\0")
+        return (start, stop) if is_dense(len(keys), stop - start) else None
+
+    def entries_at(self, positions: Sequence[int]) -> Iterator[tuple[bytes, Any]]:
+        """Yield the (key, value) at each of the sorted `positions`, which must be in range and may repeat."""
+        if not positions or not is_dense(len(positions), positions[-1] - positions[0]):
+            yield from map(self.at, positions)
+            return
+        done = 0
+        while done < len(positions):
+            leaf, at = self._leaf_at(positions[done])
+            first = positions[done] - at
+            end = bisect_left(positions, first + leaf.own_entry_count, done)
+            keys, values = leaf.keys, leaf.values
+            for position in positions[done:end]:
+                yield keys[position - first] if keys else b"", values[position - first] if values else None
+            done = end
+
+    def put_sorted(self, keys: list[bytes], values: list[Any]) -> dict[bytes, Any]:
+        """Insert or update sorted, distinct keys, and return the old values of those that existed. For a set,
+        `values` is empty.
+        """
+        if not self.is_batch(len(keys)):
+            olds = map(self.put, keys, values) if values else map(self.put, keys)
+            return {key: old for key, old in zip(keys, olds, strict=True) if old is not None}
+        if journal := self.nodes.rows.journals.get(self.nodes.collection_id):
+            journal.keys_changed(self.number, keys)
+        sizes = [0, *accumulate(map(len, keys))]
+        if values and values[0].__class__ is bytes:
+            sizes = list(map(add, sizes, accumulate(map(len, values), initial=0)))
+        replaced: dict[bytes, Any] = {}
+        start = 0
+        while start < len(keys):
+            path, leaf = self._writable_leaf_for_key(keys[start])
+            stop = max(start + 1, bisect_right(sizes, sizes[start] + MAX_LEAF_BYTES, start) - 1)
+            for node, place in path:
+                if place + 1 < len(node.keys):
+                    stop = bisect_left(keys, node.keys[place + 1], start, stop)
+            replaced |= self._merge_into(path, leaf, keys[start:stop], values[start:stop])
+            start = stop
+        return replaced
+
+    def _merge_into(self, path: Path, leaf: Node, keys: list[bytes], values: list[Any]) -> dict[bytes, Any]:
+        """Put sorted entries that all belong in one writable leaf, and return the values replaced."""
+        count, size = len(leaf.keys), leaf.size
+        at = bisect_left(leaf.keys, keys[0])
+        replaced = {}
+        if at == count or keys[-1] < leaf.keys[at]:
+            leaf.keys[at:at], leaf.values[at:at] = keys, values
+        else:
+            entries: dict[bytes, Any] = dict(zip_longest(leaf.keys, leaf.values, fillvalue=True))
+            replaced = {key: entries[key] for key in keys if key in entries}
+            entries.update(zip_longest(keys, values))
+            leaf.keys = sorted(entries)
+            leaf.values = list(map(entries.get, leaf.keys)) if values else []
+        leaf.size = sum(map(len, leaf.keys)) + size_of(leaf.values)
+        self._count_added(path, len(leaf.keys) - count, leaf.size - size)
+        self.root = split(self.nodes, path, leaf, bisect_left(leaf.keys, keys[-1]))
+        return replaced
+
+    def remove_all(self, keys: list[bytes]) -> None:
+        """Remove those of the `keys` that exist."""
+        span = None
+        if self.is_batch(len(keys)):
+            keys = sorted(keys)
+            span = self._dense_span(keys)
+        if span is None:
+            for key in keys:
+                self.remove(key)
+            return
+
+        def keep(position: int, held: list[bytes], values: list[Any]) -> list[bool]:
+            gone = set(keys[bisect_left(keys, held[0]) : bisect_right(keys, held[-1])]) if held else ()
+            return [key not in gone for key in held]
+
+        self.filter(keep, *span)
+
+    def remove_at(self, positions: Sequence[int]) -> None:
+        """Remove the entries at the sorted, distinct `positions`, which must be in range."""
+        if not (self.is_batch(len(positions)) and is_dense(len(positions), positions[-1] - positions[0])):
+            for position in reversed(positions):
+                self.cut(position, position + 1)
+            return
+
+        def keep(first: int, keys: list[bytes], values: list[Any]) -> list[bool]:
+            kept = [True] * len(keys or values)
+            start = bisect_left(positions, first)
+            for position in positions[start : bisect_left(positions, first + len(kept), start)]:
+                kept[position - first] = False
+            return kept
+
+        self.filter(keep, positions[0], positions[-1] + 1)
+
+    def filter(self, keep: Filter, start: int, stop: int) -> None:
+        """Remove what `keep` rejects from the leaves that overlap the positions [start, stop)."""
+        root = self._writable_root()
+        if root.counts is not None:
+            self._filter_below(root, 0, keep, range(start, stop))
+            self.root = shortened(self.nodes.rows, root)
+        elif not all(kept := keep(0, root.keys, root.values)):
+            self._filter_leaf(root, 0, kept)
+
+    def _filter_below(self, node: Node, first: int, keep: Filter, span: range) -> None:
+        """Filter the children of a writable node at the position `first`. The last one goes first, so that
+        the positions of the others hold.
+        """
+        rows, counts = self.nodes.rows, node.counts
+        assert counts is not None
+        firsts = list(accumulate(counts[:-1], initial=first))
+        start, stop = max(0, bisect_right(firsts, span.start) - 1), bisect_left(firsts, span.stop)
+        for place in reversed(range(start, stop)):
+            number = node.values[place]
+            child = rows.load(number)
+            if child.counts is not None:
+                self._filter_below(child := rows.load_for_update(number), firsts[place], keep, span)
+            elif all(kept := keep(firsts[place], child.keys, child.values)):
+                continue
+            else:
+                self._filter_leaf(child := rows.load_for_update(number), firsts[place], kept)
+            counts[place] = child.entry_count
+        node.subtree_entry_count = sum(counts)
+        rebalance_children(rows, node, start, stop)
+
+    def _filter_leaf(self, leaf: Node, first: int, kept: Sequence[int]) -> None:
+        if self.nodes.rows.journals:
+            for at in reversed(range(len(kept))):
+                if not kept[at]:
+                    self._journal_removal(leaf.keys[at : at + 1], first + at, 1)
+        leaf.keys, leaf.values = list(compress(leaf.keys, kept)), list(compress(leaf.values, kept))
+        size = sum(map(len, leaf.keys)) + size_of(leaf.values)
+        self.nodes.content_bytes += size - leaf.size
+        leaf.size = size
 
     # -- bulk loading
 
@@ -505,6 +716,14 @@ class Tree:
         else:
             before = sum([sum(node.counts[:place]) for node, place in path if node.counts])
             journal.list_changed(action, before + at, value)
+
+    def _journal_removal(self, keys: list[bytes], position: int, count: int) -> None:
+        """Report the removal of `keys`, or from a sequence that of `count` entries at `position`."""
+        if journal := self.nodes.rows.journals.get(self.nodes.collection_id):
+            if keys:
+                journal.keys_changed(self.number, keys)
+            else:
+                journal.list_changed(Action.CUT, position, count)
 
     def _replace(self, path: Path, leaf: Node, at: int, value: Any) -> Any:
         """Replace the value at index `at` of a writable leaf, and return the old value."""

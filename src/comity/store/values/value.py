@@ -16,6 +16,11 @@ from comity.store.values.tree import Tree
 OVERHEAD_BYTES = 64
 """The approximate memory size of a collection without entries."""
 
+REBUILD_RATIO = 4
+"""A collection that loses this many times the entries that it keeps is built anew from those. One range
+deletion then frees all its old rows, which are not even read.
+"""
+
 
 class Kind(NamedTuple):
     """How a collection type is stored. `valued` says, for each tree, whether the entries have values."""
@@ -155,6 +160,32 @@ class Value:
         self.charged_weight = self.weight
         return self
 
+    def is_worth_rebuilding(self, removed: int) -> bool:
+        """Return whether `refill` is the best way to remove this many entries from the trees."""
+        is_large = removed > self.rows.rows.max_inline_entries and self.rows.rows.allows_batches
+        return is_large and removed >= REBUILD_RATIO * (self.element_count - removed)
+
+    def refill(self, *contents: tuple[list[bytes], list[Any]]) -> None:
+        """Replace the entries of each tree of a writable collection."""
+        rows = self.rows
+        if rows.collection_id:
+            rows.rows.delete_value(rows.collection_id)
+        rows.collection_id = rows.last_row = rows.content_bytes = 0
+        for tree, (keys, values) in zip(self.trees, contents, strict=True):
+            tree.fill(keys, values)
+
+    def trim(self, start: int, stop: int) -> None:
+        """Keep only the positions [start, stop) of the first tree of a writable collection."""
+        tree = self.trees[0]
+        length = len(tree)
+        if self.is_worth_rebuilding(length - stop + start):
+            others = [(each.span_keys(), each.span_values()) for each in self.trees[1:]]
+            self.refill((tree.span_keys(start, stop), tree.span_values(start, stop)), *others)
+            return
+        if stop < length:
+            tree.cut(stop, length)
+        tree.cut(0, start)
+
     @property
     def element_count(self) -> int:
         """The total number of entries in all of the value's trees."""
@@ -174,7 +205,7 @@ class Value:
         )
 
     def content(self) -> Iterator[Any]:
-        """Yield the logical content for a digest, independent of the row layout."""
+        """Yield the content for a digest. The keys of each leaf precede its values."""
         yield self.kind.number, self.metadata, [len(tree) for tree in self.trees]
         for tree in self.trees:
             for keys, values in tree.spans():

@@ -85,6 +85,27 @@ class Trees(RuleBasedStateMachine):
         self.sequence.cut(min(start, stop), stop)
         del self.listed[start:stop]
 
+    @rule(batch=st.sets(keys, min_size=1, max_size=80), value=values)
+    def put_sorted(self, batch: set[bytes], value: bytes) -> None:
+        ordered, old = sorted(batch), {key: self.pairs[key] for key in batch & self.pairs.keys()}
+        assert old.items() <= self.map.lookup(ordered).items() <= self.pairs.items()
+        assert self.set.lookup(ordered).keys() & batch == old.keys()
+        assert self.map.put_sorted(ordered, [value] * len(batch)) == old
+        assert self.set.put_sorted(ordered, []).keys() == old.keys()
+        self.pairs |= dict.fromkeys(batch, value)
+
+    @rule(start=places, count=st.integers(0, 200), step=st.integers(1, 3))
+    def remove_many(self, start: int, count: int, step: int) -> None:
+        gone = sorted(self.pairs)[start : start + count : step]
+        self.map.remove_all([*gone, b"\xff" * 4])
+        positions = range(len(self.pairs))[start : start + count : step]
+        assert [key for key, _ in self.set.entries_at(positions)] == gone
+        self.set.remove_at(positions)
+        for key in gone:
+            del self.pairs[key]
+        self.sequence.remove_at(range(len(self.listed))[start : start + count : step])
+        del self.listed[start : start + count : step]
+
     @rule()
     def flush(self) -> None:
         """Alternately begin and complete a flush, so that other rules run while one is pending."""
@@ -108,6 +129,8 @@ class Trees(RuleBasedStateMachine):
         assert self.map.span_keys() == self.set.span_keys() == ordered
         assert self.map.span_values() == [self.pairs[key] for key in ordered]
         assert self.sequence.span_values() == self.listed
+        held = [*ordered, *ordered, *self.pairs.values(), *self.listed]
+        assert self.map.nodes.content_bytes == sum(map(len, held))
         assert (len(self.map), len(self.sequence)) == (len(ordered), len(self.listed))
         for rank in (0, len(ordered) // 2, len(ordered) - 1):
             if ordered:

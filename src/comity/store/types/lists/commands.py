@@ -116,7 +116,7 @@ def pop(ctx: CommandContext, key: bytes, count: int, left: bool) -> list[bytes]:
     start, stop = (0, count) if left else (size - count, size)
     found = tree.span_values(start, stop)
     charge_returned_elements(ctx, found, MIN_BULK_FRAMING_BYTES)
-    tree.cut(start, stop)
+    value.trim(*((stop, size) if left else (0, start)))
     ctx.save(key, value)
     return found if left else found[::-1]
 
@@ -194,8 +194,7 @@ def ltrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     if not stop:
         ctx.delete(args[1])
     elif stop - start < len(tree):
-        tree.cut(stop, len(tree))
-        tree.cut(0, start)
+        value.trim(start, stop)
         ctx.save(args[1], value)
     return OK
 
@@ -281,8 +280,7 @@ def lrem(ctx: CommandContext, args: list[bytes]) -> bytes:
     found = _find(ctx, value.trees[0], args[3], abs(count), backwards=count < 0, removes=True)
     if found:
         value = value.writable()
-        for place in found if count < 0 else reversed(found):  # Later positions go first.
-            value.trees[0].cut(place, place + 1)
+        value.trees[0].remove_at(found[::-1] if count < 0 else found)
         ctx.save(args[1], value)
     return b":%d\r\n" % len(found)
 

@@ -6,7 +6,7 @@ from functools import partial
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_LARGE_COLLECTIONS
 from comity.store.command import ONE_KEY, READ_UPDATE_ACCESS, command, mpop_events
 from comity.store.compat.arguments import arity_error, integer_at_least, syntax_error
 from comity.store.compat.replies import ONE, ZERO, bulk
@@ -15,6 +15,7 @@ from comity.store.script_forms import NO_FORM, REMOVAL
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
+    MIN_BULK_FRAMING_BYTES,
     charge_removal,
     charge_returned_elements,
     check_removal,
@@ -29,7 +30,6 @@ from comity.store.types.sorted_sets.order import (
     BY_RANK,
     BY_SCORE,
     RANGE_TEXTS,
-    Scored,
     decode_scored_members,
     find_ranks,
     members_reply,
@@ -145,25 +145,32 @@ def zrem(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _remove_range(by: bytes, ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZREMRANGEBYRANK, ZREMRANGEBYSCORE and ZREMRANGEBYLEX: remove the members in a range."""
-    _, start, stop = find_ranks(ctx, by, *args[1:])
-    if start >= stop:
+    order, start, stop = find_ranks(ctx, by, *args[1:])
+    if order is None or start >= stop:
         return ZERO
     charge_removal(ctx, check_removal(ctx, stop - start))
-    return number(len(remove_between(ctx, args[1], ctx.for_update(args[1], SORTED_SET), start, stop)))
+    value = ctx.for_update(args[1], SORTED_SET)
+    if ctx.format < WITH_LARGE_COLLECTIONS:
+        places_to_remove(ctx, order, start, stop)  # This limits their bytes.
+    remove_between(ctx, args[1], value, start, stop)
+    return number(stop - start)
 
 
-def pop(ctx: CommandContext, key: bytes, count: int, lowest: bool) -> list[Scored]:
-    """Remove and return up to `count` members with the lowest or the highest scores, outermost first."""
+def _pop(ctx: CommandContext, key: bytes, count: int, lowest: bool, in_pairs: bool) -> bytes:
+    """Remove up to `count` members with the lowest or the highest scores, and return them as a reply,
+    outermost first.
+    """
     value = ctx.for_update(key, SORTED_SET)
     if count == 1:
-        return [pop_one(ctx, key, value, lowest)]
+        return members_reply(ctx, [pop_one(ctx, key, value, lowest)], with_scores=True, in_pairs=in_pairs)
     size = len(value.trees[1])
     count = min(count, size)
     start, stop = (0, count) if lowest else (size - count, size)
     found = decode_scored_members(ctx, places_to_remove(ctx, value.trees[1], start, stop))
-    charge_returned_elements(ctx, [member for member, _ in found])
+    reply = members_reply(ctx, found if lowest else found[::-1], with_scores=True, in_pairs=in_pairs)
+    charge_returned_elements(ctx, [member for member, _ in found], MIN_BULK_FRAMING_BYTES)
     remove_between(ctx, key, value, start, stop)
-    return found if lowest else found[::-1]
+    return reply
 
 
 def _pop_command(lowest: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -179,8 +186,7 @@ def _pop_command(lowest: bool, ctx: CommandContext, args: list[bytes]) -> bytes:
     count = integer_at_least(args[2], NOT_POSITIVE)
     if sorted_set(ctx, args[1]) is None or not count:
         return b"*0\r\n"
-    found = pop(ctx, args[1], count, lowest)
-    return members_reply(ctx, found, with_scores=True)
+    return _pop(ctx, args[1], count, lowest, in_pairs=False)
 
 
 def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -191,8 +197,7 @@ def zmpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     count = parse_pop_count(rest[1:])
     for key in keys:
         if sorted_set(ctx, key) is not None:
-            found = pop(ctx, key, count, lowest=rest[0].upper() == b"MIN")
-            return array([bulk(key), members_reply(ctx, found, with_scores=True, in_pairs=True)])
+            return array([bulk(key), _pop(ctx, key, count, rest[0].upper() == b"MIN", in_pairs=True)])
     return ctx.null_array
 
 

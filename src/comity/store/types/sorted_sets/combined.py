@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial, reduce
-from itertools import zip_longest
+from math import isnan
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import (
     WITH_COLLECTIONS,
     WITH_CORRECTED_REPLIES,
     WITH_ENTRY_FORMATS,
+    WITH_LARGE_COLLECTIONS,
     WITH_REDIS_8_COMMANDS,
 )
 from comity.store.command import READ_ACCESS, command
@@ -18,20 +19,25 @@ from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
 from comity.store.state.context import WRONG_TYPE, CommandContext
 from comity.store.types.elements import HASH_BYTES, check_bytes, parse_score
+from comity.store.types.large_sort import large_sorted
 from comity.store.types.set_algebra import (
+    STEP_MEMBERS,
     Inputs,
+    aligned_spans,
     charge_full_scan,
+    collect,
     difference,
     intersection,
     intersection_size,
 )
 from comity.store.types.sets.commands import parse_limit_option
-from comity.store.types.sorted_sets.order import Scored, members_reply, sortable_score
-from comity.store.types.sorted_sets.reads import store
+from comity.store.types.sorted_sets.order import Contents, places_reply, sortable_score
+from comity.store.types.sorted_sets.reads import store_contents
 from comity.store.values.tree import Tree
 from comity.store.values.value import SET, SORTED_SET, Value
 
-Scores = dict[bytes, float]
+Scores = tuple[list[bytes], list[float]]
+"""The sorted keys of a member tree, and their scores."""
 Aggregate = Callable[[float, float], float]
 Combine = Callable[[CommandContext, Inputs, list[float], Aggregate], Scores]
 
@@ -49,14 +55,19 @@ def _count(left: float, right: float) -> float:
 _AGGREGATES: Mapping[bytes, Aggregate] = {b"SUM": _sum, b"MIN": min, b"MAX": max, b"COUNT": _count}
 
 
-def _weighted(score: float | None, weight: float) -> float:
-    """Return a score times its weight. A member of a plain set has no score, which counts as 1."""
-    weighted = (1.0 if score is None else score) * weight
-    return weighted if weighted == weighted else 0.0  # noqa: PLR0124
+def _weighted(scores: Iterable[float | None], weight: float) -> list[float]:
+    """Return each score times a weight. A member of a plain set has no score, which counts as 1."""
+    weighted = [(1.0 if score is None else score) * weight for score in scores]
+    return [0.0 if isnan(score) else score for score in weighted] if isnan(sum(weighted)) else weighted
 
 
-def _score(tree: Tree, place: bytes, weight: float) -> float:
-    return _weighted(tree.get(place) if tree.has_values else None, weight)
+def _scores(tree: Tree, places: list[bytes], weight: float) -> list[float]:
+    """Return the weighted scores of members of an input, given their sorted tree keys."""
+    scores: list[float] = []
+    for at in range(0, len(places), STEP_MEMBERS):
+        some = places[at : at + STEP_MEMBERS]
+        scores += _weighted(map((tree.lookup(some) if tree.has_values else {}).get, some), weight)
+    return scores
 
 
 def _check_bytes(ctx: CommandContext, trees: Inputs) -> None:
@@ -72,41 +83,40 @@ def _check_bytes_before_format_8(ctx: CommandContext, trees: Inputs) -> None:
 
 def _union(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     charge_full_scan(ctx, trees)
-    _check_bytes(ctx, trees)
-    found: Scores = {}
-    for tree, weight in zip(trees, weights, strict=True):
-        for places, scores in () if tree is None else tree.spans():
-            for place, given in zip_longest(places, scores):
-                member, score = (
-                    place[HASH_BYTES:],
-                    weight if aggregate is _count else _weighted(given, weight),
-                )
-                found[member] = aggregate(found[member], score) if member in found else score
-    return found
+    if ctx.format < WITH_LARGE_COLLECTIONS:
+        _check_bytes(ctx, trees)
+    inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
+    scores: list[float] = []
+
+    def merged(spans: list[tuple[int, int]]) -> list[bytes]:
+        found: dict[bytes, float] = {}
+        for (tree, weight), span in zip(inputs, spans, strict=True):
+            places = tree.span_keys(*span)
+            given = tree.span_values(*span) if tree.has_values else [None] * len(places)
+            weighted = [weight] * len(places) if aggregate is _count else _weighted(given, weight)
+            new = dict(zip(places, weighted, strict=True))
+            found |= new | {place: aggregate(found[place], new[place]) for place in found.keys() & new.keys()}
+        places = sorted(found)
+        scores.extend(map(found.__getitem__, places))
+        return places
+
+    return collect(ctx, map(merged, aligned_spans([tree for tree, _ in inputs]))), scores
 
 
 def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     places = intersection(ctx, trees)
     _check_bytes_before_format_8(ctx, trees)
-    inputs = [(tree, weight) for tree, weight in zip(trees, weights, strict=True) if tree is not None]
-    if aggregate is _count:
-        return dict.fromkeys(
-            [place[HASH_BYTES:] for place in check_bytes(ctx, places)], reduce(_sum, weights)
-        )
-    return {
-        place[HASH_BYTES:]: reduce(aggregate, [_score(tree, place, weight) for tree, weight in inputs])
-        for place in check_bytes(ctx, places)
-    }
+    check_bytes(ctx, places)
+    if aggregate is _count or not places:
+        return places, [reduce(_sum, weights)] * len(places)
+    inputs = (_scores(tree, places, weight) for tree, weight in zip(trees, weights, strict=True) if tree)
+    return places, reduce(lambda left, right: list(map(aggregate, left, right)), inputs)
 
 
 def _difference(ctx: CommandContext, trees: Inputs, weights: list[float], aggregate: Aggregate) -> Scores:
     first, places = trees[0], difference(ctx, trees)
     _check_bytes_before_format_8(ctx, trees)
-    return (
-        {}
-        if first is None
-        else {place[HASH_BYTES:]: _score(first, place, 1.0) for place in check_bytes(ctx, places)}
-    )
+    return places, [] if first is None else _scores(first, check_bytes(ctx, places), 1.0)
 
 
 def _input_tree(ctx: CommandContext, key: bytes) -> Tree | None:
@@ -129,7 +139,7 @@ def _split_numkeys(args: list[bytes], at: int) -> tuple[list[bytes], list[bytes]
     return args[at + 1 : at + 1 + count], args[at + 1 + count :]
 
 
-def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine) -> tuple[list[Scored], bool]:
+def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine) -> tuple[Contents, bool]:
     """Parse a command with numkeys at index `at`, and return (sorted result, whether WITHSCORES was
     given).
     """
@@ -161,18 +171,20 @@ def _combined(ctx: CommandContext, args: list[bytes], at: int, combine: Combine)
         # The order of additions decides the rounding. Redis starts with the smallest input.
         inputs = sorted(zip(sources, weights, strict=True), key=lambda pair: len(pair[0] or ()))
         sources, weights = [tree for tree, _ in inputs], [weight for _, weight in inputs]
-    found = combine(ctx, sources, weights, aggregate)
-    return sorted(found.items(), key=lambda pair: sortable_score(pair[1]) + pair[0]), with_scores
+    places, scores = combine(ctx, sources, weights, aggregate)
+    order = [sortable_score(score) + place[HASH_BYTES:] for place, score in zip(places, scores, strict=True)]
+    return ((places, scores), (large_sorted(order), [])), with_scores
 
 
 def _reply(combine: Combine, ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZUNION, ZINTER and ZDIFF: return a combination of sorted sets."""
-    return members_reply(ctx, *_combined(ctx, args, 1, combine))
+    (_, (order, _)), with_scores = _combined(ctx, args, 1, combine)
+    return places_reply(ctx, order, with_scores)
 
 
 def _store(combine: Combine, ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZUNIONSTORE, ZINTERSTORE and ZDIFFSTORE: store a combination of sorted sets."""
-    return store(ctx, args[1], _combined(ctx, args, 2, combine)[0])
+    return store_contents(ctx, args[1], _combined(ctx, args, 2, combine)[0])
 
 
 def zintercard(ctx: CommandContext, args: list[bytes]) -> bytes:

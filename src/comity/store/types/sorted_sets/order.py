@@ -16,6 +16,7 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     FORMAT_9_ELEMENT_BYTES,
+    HASH_BYTES,
     array_reply,
     charge_returned_element,
     check_bytes,
@@ -26,14 +27,17 @@ from comity.store.types.elements import (
     parse_double,
     strings_reply,
 )
+from comity.store.types.large_sort import large_sorted
 from comity.store.types.lists.commands import clamp_index_range
-from comity.store.values.tree import Tree
+from comity.store.values.tree import Tree, is_dense
 from comity.store.values.value import SORTED_SET, Value
 
 SCORE_BYTES = 8
 """The length of the sortable score that precedes a member in the score-ordered tree."""
 Scored = tuple[bytes, float]
 """A member and its score."""
+Contents = tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]
+"""The keys and values of the member tree and of the score-ordered tree, for `Value.fill`."""
 
 _CHUNK_MEMBERS = 256
 """A reply is built from this many members at a time, so that their copies reuse the same memory."""
@@ -112,12 +116,10 @@ def restore_zero(value: Value, member: bytes, old: float | None) -> None:
     value.trees[0].put(member_key(member), old)
 
 
-def tree_contents(
-    found: list[Scored],
-) -> tuple[tuple[list[bytes], list[float]], tuple[list[bytes], list[float]]]:
-    """Return the arguments of `Value.fill` for distinct scored members in any order."""
-    members = sorted([(member_key(member), score) for member, score in found])
-    order = sorted([sortable_score(score) + member for member, score in found])
+def tree_contents(found: list[Scored]) -> Contents:
+    """Return the contents of a sorted set of distinct scored members in any order."""
+    members = large_sorted([(member_key(member), score) for member, score in found])
+    order = large_sorted([sortable_score(score) + member for member, score in found])
     return ([place for place, _ in members], [score for _, score in members]), (order, [])
 
 
@@ -157,18 +159,49 @@ def _charge_popped(ctx: CommandContext, place: bytes) -> None:
     charge_returned_element(ctx, place[SCORE_BYTES:])
 
 
-def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> list[bytes]:
-    """Remove the members with ranks [start, stop), save the set, and return their score-ordered keys."""
+def remove_between(ctx: CommandContext, key: bytes, value: Value, start: int, stop: int) -> None:
+    """Remove the members with ranks [start, stop) from a writable set, and save it."""
     members, order = value.trees
-    found = places_to_remove(ctx, order, start, stop)
-    if len(found) == len(order):
+    if stop - start == len(order):
         ctx.delete(key)
-        return found
-    order.cut(start, stop)
-    for place in found:
-        members.remove(member_key(place[SCORE_BYTES:]))
+        return
+    if value.is_worth_rebuilding(2 * (stop - start)):
+        kept = [
+            (place[SCORE_BYTES:], score_of(place))
+            for place in order.span_keys(0, start) + order.span_keys(stop)
+        ]
+        value.refill(*tree_contents([(member, score or _zero(members, member)) for member, score in kept]))
+    else:
+        _remove_members(members, order, start, stop)
+        order.cut(start, stop)
     ctx.save(key, value)
-    return found
+
+
+def _zero(members: Tree, member: bytes) -> float:
+    """Return 0.0 or -0.0, whichever is a member's score. Only the member tree has the sign."""
+    score: float | None = members.get(member_key(member))
+    return 0.0 if score is None else score
+
+
+def _remove_members(members: Tree, order: Tree, start: int, stop: int) -> None:
+    """Remove the members with ranks [start, stop) from the member tree, where they are scattered."""
+    ends = []
+    if members.is_batch(stop - start) and is_dense(stop - start, len(order)):
+        ends = order.span_keys(start, start + 1) + order.span_keys(stop - 1, stop)
+    if len(ends) < 2:  # The ends are also unknown if their leaves have not been fetched from another shard.
+        members.remove_all([member_key(place[SCORE_BYTES:]) for place in order.span_keys(start, stop)])
+        return
+    first, last = ends
+    low, high = score_of(first), score_of(last)
+
+    def keep(position: int, places: list[bytes], scores: list[float]) -> list[bool]:
+        return [
+            not low <= score <= high
+            or (not low < score < high and not first <= sortable_score(score) + place[HASH_BYTES:] <= last)
+            for place, score in zip(places, scores, strict=True)
+        ]
+
+    members.filter(keep, 0, len(members))
 
 
 def places_in_rank_range(ctx: CommandContext, order: Tree, start: int, stop: int) -> list[bytes]:

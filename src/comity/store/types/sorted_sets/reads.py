@@ -21,6 +21,8 @@ from comity.store.types.sorted_sets.order import (
     BY_RANK,
     BY_SCORE,
     RANGE_TEXTS,
+    SCORE_BYTES,
+    Contents,
     Scored,
     decode_scored_members,
     find_ranks,
@@ -169,11 +171,17 @@ def zrangestore(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def store(ctx: CommandContext, key: bytes, found: list[Scored]) -> bytes:
     """Replace `key` with a sorted set of these members, and return their number as the reply."""
+    return store_contents(ctx, key, tree_contents(found))
+
+
+def store_contents(ctx: CommandContext, key: bytes, contents: Contents) -> bytes:
+    """Replace `key` with a sorted set, and return its size as the reply."""
+    found = contents[1][0]
     ctx.charge_visits(len(found))
-    ctx.charge_bytes(2 * sum(len(member) for member, _ in found), 2 * ENTRY_BYTES * len(found))
+    ctx.charge_bytes(2 * (sum(map(len, found)) - SCORE_BYTES * len(found)), 2 * ENTRY_BYTES * len(found))
     ctx.delete(key)
     if found:
-        ctx.put(key, new_value(SORTED_SET, ctx.rows).fill(*tree_contents(found)))
+        ctx.put(key, new_value(SORTED_SET, ctx.rows).fill(*contents))
     return number(len(found))
 
 

@@ -11,7 +11,7 @@ from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
-from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN_READ_COUNT,
@@ -88,15 +88,17 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
         places = list(pel.scan(None, ZERO_ID, LAST_ID))
         yield string(name) + _encode_id(group.last) + length(group.read % (2 * INT64_LIMIT))
         yield length(len(places))
-        for place in places:
-            _, at_ms, times = pel.get(place)
-            yield place + _encode_time(at_ms) + length(times)
+        for some in in_steps(places):
+            records = pel.records(some).items()
+            yield b"".join(
+                [place + _encode_time(at_ms) + length(times) for place, (_, at_ms, times) in records]
+            )
         yield length(len(group.consumers))
         for consumer_name, consumer in group.consumers.items():
             own = list(pel.scan(consumer, ZERO_ID, LAST_ID))
             yield string(consumer_name) + _encode_time(consumer.seen_ms) + _encode_time(consumer.active_ms)
             yield length(len(own))
-            yield from own
+            yield from map(b"".join, in_steps(own))
 
 
 def node_entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
@@ -157,11 +159,14 @@ def _read_stream(value: Value, reader: _StreamReader, revision: int) -> Value:
     tree, last = value.trees[0], b""
     for _ in range(reader.length()[0]):
         master = reader.string()
+        places, entries = [], []
         for place, fields in node_entries(master, listpack(reader.string())):
             if place <= last or len(master) != len(ZERO_ID):
                 raise FormatError("ids that do not rise")
             last = place
-            tree.put(place, pack(fields))
+            places.append(place)
+            entries.append(pack(fields))
+        tree.put_sorted(places, entries)
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
     metadata = StreamMetadata(last=reader.id(), added=len(tree))
@@ -190,7 +195,7 @@ def _read_group(
     number = metadata.numbers + 1
     group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN_READ_COUNT, {})
     pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
-    pel = PendingEntries(value, group)
+    deliveries = []
     for _ in range(reader.length()[0]):
         number += 1
         consumer_name, seen_ms = reader.string(), reader.time()
@@ -199,13 +204,14 @@ def _read_group(
             raise FormatError("a consumer that is there twice")
         for _ in range(reader.length()[0]):
             place = reader.take(16)
-            pel.deliver(place, consumer, *pending.pop(place))
+            deliveries.append((place, consumer.number, *pending.pop(place)))
     for _ in range(reader.length()[0] if revision >= 5 else 0):
         if OWNER_OF_RELEASED not in group.consumers:
             number += 1
             group.consumers[OWNER_OF_RELEASED] = Consumer(number, 0, -1)
         place = reader.take(16)
-        pel.deliver(place, group.consumers[OWNER_OF_RELEASED], *pending.pop(place))
+        deliveries.append((place, group.consumers[OWNER_OF_RELEASED].number, *pending.pop(place)))
     if pending:
         raise FormatError("entries that are pending for nobody")
+    PendingEntries(value, group).load(deliveries)
     return metadata._replace(groups={**metadata.groups, name: group}, numbers=number)

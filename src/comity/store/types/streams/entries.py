@@ -22,7 +22,7 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.script_forms import REMOVAL
 from comity.store.state.context import CommandContext
 from comity.store.types.blocking import parse_timeout_ms
-from comity.store.types.elements import TOO_LONG
+from comity.store.types.elements import TOO_LONG, removal_visits
 from comity.store.types.streams import drafts
 from comity.store.types.streams.references import ACKED, DELREF, POLICIES, trim_with_policy
 from comity.store.types.streams.state import (
@@ -126,11 +126,12 @@ def _trim_entries(ctx: CommandContext, value: Value, trim: _Trim, policy: bytes,
         gone = _excess_entries(tree, trim, added, whole_nodes=False)
         end = len(tree) if trim.length >= 0 else tree.rank(trim.min_id)
         gone, examined = trim_with_policy(value, policy, gone, end)
-        ctx.scanned_count += examined  # The caller has checked the limit before changing anything.
+        # The caller has checked the limit before changing anything.
+        ctx.scanned_count += removal_visits(ctx, examined)
         return gone
     gone = _excess_entries(tree, trim, added)
     if gone:
-        tree.cut(0, gone)
+        value.trim(gone, len(tree))
     return gone
 
 

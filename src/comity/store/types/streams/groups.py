@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from comity.formats.resp import OK, array
 from comity.formats.resp import integer as count_of
-from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
+from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
 from comity.store.command import READ_ACCESS, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ONE, ZERO
@@ -14,8 +14,9 @@ from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, check_removal
 from comity.store.types.streams.entries import ReadArguments, parse_read_arguments, streams_reply
 from comity.store.types.streams.idle_claims import claim, entry_with_history, idle_ids
-from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import (
+    ENTRY_REPLY_BYTES,
     LAST_ID,
     UNKNOWN_READ_COUNT,
     ZERO_ID,
@@ -27,6 +28,7 @@ from comity.store.types.streams.state import (
     entries_reply,
     entries_up_to,
     entry_reply,
+    fields_of,
     has_deletions_from,
     metadata_of,
     next_id,
@@ -200,7 +202,7 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
             fields += [source.trees[0].get(each) for each in claims[key]]
             limit = _remaining(limit, claims[key])
         fields += _fields_to_deliver(ctx, key, name, consumer_name, place, limit)
-    charge_returned_elements(ctx, fields)
+    charge_returned_elements(ctx, fields, ENTRY_REPLY_BYTES)
     found = []
     for key, place in zip(wanted.keys, places, strict=True):
         value, shown = ctx.for_update(key, STREAM), None
@@ -209,11 +211,18 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
         elif wanted.min_idle_ms is not None:
             shown = _deliver_idle_and_new(ctx, value, name, consumer_name, wanted, claims.pop(key, []))
         elif news := _deliver_new(ctx, value, name, consumer_name, wanted.limit, wanted.no_ack):
-            shown = entries_reply(news, ctx)
+            shown = _delivered_reply(ctx, news)
         ctx.save(key, value)
         if shown is not None:
             found.append((key, shown))
     return streams_reply(ctx, found)
+
+
+def _delivered_reply(ctx: CommandContext, news: list[Entry]) -> bytes:
+    """Encode entries that have been delivered, and so from format 10 on must not be rejected as too large."""
+    if ctx.format < WITH_LARGE_COLLECTIONS:
+        return entries_reply(news, ctx)
+    return array([entry_reply(place, fields, ctx) for place, fields in news])
 
 
 def _remaining(limit: int, claimed: list[bytes]) -> int:
@@ -255,12 +264,8 @@ def _fields_to_deliver(
     consumer = group.consumers.get(consumer_name)
     if consumer is None or after == LAST_ID:
         return []
-    return [
-        tree.get(place) or b""
-        for place in PendingEntries(value, group).ids_of_consumer(
-            ctx, consumer, next_id(after), LAST_ID, count
-        )
-    ]
+    places = PendingEntries(value, group).ids_of_consumer(ctx, consumer, next_id(after), LAST_ID, count)
+    return [fields or b"" for some in in_steps(places) for fields in fields_of(tree, some)]
 
 
 def _deliver_new(
@@ -278,14 +283,15 @@ def _deliver_new(
         return []
     pel, read = PendingEntries(value, group), group.read
     before, first = group.last, tree.at(0)[0]
-    for place, _ in news:
+    for done, (place, _) in enumerate(news):
         if read != UNKNOWN_READ_COUNT and before >= first and not has_deletions_from(tree, metadata, before):
-            read += 1
-        elif metadata.added:
+            read += len(news) - done
+            break
+        if metadata.added:
             read = entries_up_to(tree, metadata, place)
         before = place
-        if not no_ack:
-            pel.deliver(place, consumer, ctx.now_ms, 1)
+    if not no_ack:
+        pel.deliver_all([place for place, _ in news], consumer, ctx.now_ms, [1] * len(news))
     metadata = metadata_of(value)
     value.metadata = with_group(metadata, name, metadata.groups[name]._replace(last=news[-1][0], read=read))
     return news
@@ -301,10 +307,16 @@ def _deliver_pending(
     places = pel.ids_of_consumer(
         ctx, consumer, next_id(after) if after != LAST_ID else LAST_ID, LAST_ID, count
     )
-    for place in places:
-        if place in tree or ctx.format < WITH_CORRECTED_REPLIES:  # A deleted entry is not delivered.
-            pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + 1)
-    return array([entry_reply(place, tree.get(place), ctx) for place in places])
+    replies = []
+    for some in in_steps(places):
+        entries = list(zip(some, fields_of(tree, some), strict=True))
+        # A deleted entry is not delivered.
+        records = pel.records(
+            [place for place, fields in entries if fields or ctx.format < WITH_CORRECTED_REPLIES]
+        )
+        pel.deliver_all(list(records), consumer, ctx.now_ms, [times + 1 for _, _, times in records.values()])
+        replies += [entry_reply(place, fields, ctx) for place, fields in entries]
+    return array(replies)
 
 
 def _xgroup_events(change: KeyChange) -> list[str]:

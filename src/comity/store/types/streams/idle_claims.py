@@ -6,7 +6,8 @@ from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.store.compat.replies import bulk
 from comity.store.state.context import CommandContext
-from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.large_sort import large_sorted
+from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import Consumer, Group, format_id, unpack
 from comity.store.values.value import Value
 
@@ -18,25 +19,27 @@ def idle_ids(ctx: CommandContext, value: Value, group: Group, min_idle_ms: int, 
         ctx,
     )
     ctx.charge_visits(len(places))
-    deliveries = ((pel.get(place)[1], place) for place in places)
-    idle = sorted(
+    idle = [
         (at_ms, place)
-        for at_ms, place in deliveries
-        if ctx.now_ms - at_ms >= min_idle_ms and place in value.trees[0]
-    )
-    return [place for _, place in (idle if count < 0 else idle[:count])]
+        for some in in_steps(places)
+        for entries in [value.trees[0].lookup(some)]
+        for place, (_, at_ms, _) in pel.records(some).items()
+        if ctx.now_ms - at_ms >= min_idle_ms and place in entries
+    ]
+    return [place for _, place in large_sorted(idle)[: None if count < 0 else count]]
 
 
 def claim(
     ctx: CommandContext, value: Value, group: Group, consumer: Consumer, places: list[bytes]
 ) -> list[bytes]:
     """Transfer the pending entries with the IDs `places` to a consumer, and return their replies."""
-    pel, replies = PendingEntries(value, group), []
-    for place in places:
-        _, at_ms, times = pel.get(place)
-        replies.append(entry_with_history(place, value.trees[0].get(place), ctx.now_ms - at_ms, times))
-        pel.deliver(place, consumer, ctx.now_ms, times + 1)
-    return replies
+    pel, replies = PendingEntries(value, group), {}
+    for some in in_steps(large_sorted(places)) if pel.tree.is_batch(len(places)) else in_steps(places, 1):
+        entries, records = value.trees[0].lookup(some), pel.records(some)
+        for place, (_, at_ms, times) in records.items():
+            replies[place] = entry_with_history(place, entries[place], ctx.now_ms - at_ms, times)
+        pel.deliver_all(list(records), consumer, ctx.now_ms, [times + 1 for _, _, times in records.values()])
+    return [replies[place] for place in places]
 
 
 def entry_with_history(place: bytes, fields: bytes, idle_ms: int = 0, deliveries: int = 0) -> bytes:

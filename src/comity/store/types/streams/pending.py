@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from contextlib import suppress
+from itertools import groupby
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -11,6 +12,7 @@ from comity.formats.versions import (
     WITH_COLLECTIONS,
     WITH_CORRECTED_REPLIES,
     WITH_ENTRY_FORMATS,
+    WITH_LARGE_COLLECTIONS,
     WITH_NONNEGATIVE_IDLE_TIMES,
 )
 from comity.store.command import ONE_KEY, READ_ACCESS, UPDATE_ACCESS, command
@@ -20,12 +22,14 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, check_count
 from comity.store.types.streams.groups import with_consumer
-from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import (
+    ENTRY_REPLY_BYTES,
     LAST_ID,
     Group,
     StreamMetadata,
     entry_reply,
+    fields_of,
     format_id,
     metadata_of,
     parse_id,
@@ -35,7 +39,7 @@ from comity.store.types.streams.state import (
 from comity.store.values.value import STREAM, Value
 
 MAX_CLAIMED_ENTRIES = 10_000
-"""The most entries that one XAUTOCLAIM claims. Its cursor lets the client continue."""
+"""The most entries that one XAUTOCLAIM claims before format 10. Its cursor lets the client continue."""
 SCAN_FACTOR = 10
 """XAUTOCLAIM scans at most this many times COUNT entries."""
 MAX_COUNT = ((1 << 63) - 1) // 16
@@ -201,45 +205,56 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             count = integer_at_least(args[at], b"ERR COUNT must be > 0", minimum=1)
             if count > MAX_COUNT:
                 raise CommandError(b"ERR COUNT must be > 0")
-            count = min(count, MAX_CLAIMED_ENTRIES)
+            if ctx.format < WITH_LARGE_COLLECTIONS:
+                count = min(count, MAX_CLAIMED_ENTRIES)
         else:
             raise syntax_error()
         at += 1
     read, _, group = _stream_and_group(ctx, args[1], args[2])
-    places, following = _claimable(ctx, read, group, first, count, min_idle_ms)
-    charge_returned_elements(ctx, [b"" if just_id else read.trees[0].get(place) or b"" for place in places])
+    found, following = _claimable(ctx, read, group, first, count, min_idle_ms)
+    charge_returned_elements(
+        ctx, [b"" if just_id else fields or b"" for _, fields, _ in found], ENTRY_REPLY_BYTES
+    )
     value = ctx.for_update(args[1], STREAM)
     metadata = metadata_of(value)
-    pel, tree = PendingEntries(value, metadata.groups[args[2]]), value.trees[0]
-    value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=False)
-    claimed: list[bytes] = []
+    pel = PendingEntries(value, metadata.groups[args[2]])
+    claimed = [each for each in found if each[1] is not None]
+    value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=bool(claimed))
     gone: list[bytes] = []
-    for place in places:
-        if place not in tree:
-            pel.acknowledge(place)
-            gone.append(bulk(format_id(place)))
-            continue
-        pel.deliver(place, consumer, ctx.now_ms, pel.get(place)[2] + (not just_id))
-        claimed.append(bulk(format_id(place)) if just_id else entry_reply(place, tree.get(place), ctx))
-    if claimed:
-        value.metadata, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
+    for is_deleted, run in groupby(found, lambda each: each[1] is None):
+        places, _, times = map(list, zip(*run, strict=True))
+        if is_deleted:
+            pel.acknowledge_all(places)
+            gone += places
+        else:
+            pel.deliver_all(places, consumer, ctx.now_ms, [each + (not just_id) for each in times])
     ctx.save(args[1], value)
-    return array([bulk(following), array(claimed), array(gone)])
+    shown = [
+        bulk(format_id(place)) if just_id else entry_reply(place, fields, ctx) for place, fields, _ in claimed
+    ]
+    return array([bulk(following), array(shown), array([bulk(format_id(place)) for place in gone])])
 
 
 def _claimable(
     ctx: CommandContext, value: Value, group: Group, first: bytes, count: int, min_idle_ms: int
-) -> tuple[list[bytes], bytes]:
-    """Return up to `count` pending IDs that are idle or deleted, and the cursor for the next XAUTOCLAIM."""
+) -> tuple[list[tuple[bytes, bytes | None, int]], bytes]:
+    """Return the (ID, fields, deliveries) of up to `count` pending entries that are idle or deleted, and the
+    cursor for the next XAUTOCLAIM.
+    """
     pel, tree = PendingEntries(value, group), value.trees[0]
-    found: list[bytes] = []
+    found: list[tuple[bytes, bytes | None, int]] = []
     candidates = pel.ids_of_group(ctx, first, LAST_ID, SCAN_FACTOR * count + 1)
     ctx.charge_visits(len(candidates))
-    for seen, place in enumerate(candidates):
-        if seen == SCAN_FACTOR * count or len(found) == count:
-            return found, format_id(place)
-        if place not in tree or _idle_ms(ctx, pel.get(place)[1]) >= min_idle_ms:
-            found.append(place)
+    seen = 0
+    for some in in_steps(candidates, count):
+        for place, fields, (_, at_ms, times) in zip(
+            some, fields_of(tree, some), pel.records(some).values(), strict=False
+        ):
+            if seen == SCAN_FACTOR * count or len(found) == count:
+                return found, format_id(place)
+            seen += 1
+            if fields is None or _idle_ms(ctx, at_ms) >= min_idle_ms:
+                found.append((place, fields, times))
     return found, b"0-0"
 
 

@@ -6,6 +6,8 @@ only entries that every group has read and acknowledged.
 
 from __future__ import annotations
 
+from itertools import groupby
+
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_REDIS_8_COMMANDS
@@ -14,7 +16,7 @@ from comity.store.compat.arguments import integer_at_least, syntax_error
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import LOOKUPS_PER_VISIT, charge_removal, check_removal
-from comity.store.types.streams.pel import PendingEntries
+from comity.store.types.streams.pel import STEP_IDS, PendingEntries, in_steps
 from comity.store.types.streams.state import LAST_ID, ZERO_ID, metadata_of, parse_id, stream
 from comity.store.values.value import STREAM, Value
 
@@ -52,27 +54,32 @@ def trim_with_policy(value: Value, policy: bytes, count: int, end: int) -> tuple
     if policy == DELREF:
         last, examined = tree.at(count - 1)[0], 0
         for pending in references.pending_lists:
-            for place in list(pending.scan(None, ZERO_ID, last)):
-                examined += 1
-                if place in tree:
-                    pending.acknowledge(place)
-        tree.cut(0, count)
+            places = list(pending.scan(None, ZERO_ID, last))
+            examined += len(places)
+            for some in in_steps(places):
+                pending.acknowledge_all(list(filter(tree.lookup(some).__contains__, some)))
+        value.trim(count, len(tree))
         return count, examined
     end = min(end, tree.rank(references.last_read_by_all + b"\0"))
-    runs: list[list[int]] = []
-    removed = examined = 0
-    for place in (place for places, _ in (tree.spans(0, end) if end else ()) for place in places):
-        if place not in references:
-            if not runs or runs[-1][1] != examined:
-                runs.append([examined, examined])
-            runs[-1][1] += 1
-            removed += 1
-        examined += 1
-        if removed == count:
-            break
-    for start, stop in reversed(runs):
-        tree.cut(start, stop)
-    return removed, examined
+    positions: list[int] = []
+    examined = 0
+    while examined < end and len(positions) < count:
+        # The step grows with the entries passed over, in case few are acknowledged.
+        stop = min(end, examined + min(count + examined, STEP_IDS))
+        places = tree.span_keys(examined, stop)
+        held = {place for pending in references.pending_lists for place in pending.records(places)}
+        positions += [position for position, place in enumerate(places, examined) if place not in held]
+        examined = stop
+    if len(positions) >= count:
+        del positions[count:]
+        examined = positions[-1] + 1
+    if tree.is_batch(len(positions)):
+        tree.remove_at(positions)
+    else:
+        runs = [list(run) for _, run in groupby(enumerate(positions), lambda each: each[1] - each[0])]
+        for run in reversed(runs):
+            tree.cut(run[0][1], run[-1][1] + 1)
+    return len(positions), examined
 
 
 def _parse(args: list[bytes], at: int) -> tuple[bytes, list[bytes]]:

@@ -28,6 +28,9 @@ LAST_ID = b"\xff" * 16
 NODE_ENTRIES = 100
 """The number of entries in one node of a Redis stream. Approximate (`~`) trimming emulates these nodes."""
 
+ENTRY_REPLY_BYTES = 32
+"""About what the ID and the framing of an entry add to its packed fields in a reply."""
+
 MAX_ID_PART = (1 << 64) - 1
 INVALID_ID_ERROR = b"ERR Invalid stream ID specified as stream command argument"
 UNKNOWN_READ_COUNT = -1
@@ -200,6 +203,11 @@ def entries_between(
         [pair for span in tree.spans(start, stop) for pair in zip(*span, strict=True)] if start < stop else []
     )
     return found[::-1] if reverse else found
+
+
+def fields_of(tree: Tree, places: list[bytes]) -> list[bytes | None]:
+    """Return the packed fields of each of the sorted IDs, or None for a deleted entry."""
+    return list(map(tree.lookup(places).get, places))
 
 
 def entry_reply(place: bytes, fields: bytes | None, ctx: CommandContext) -> bytes:

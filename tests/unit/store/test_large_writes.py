@@ -1,0 +1,183 @@
+"""Writes that work leaf by leaf have the results of those that work element by element, on every replica."""
+
+import random
+import sys
+
+import pytest
+from tests.support.state_machines import SMALL, Log, Replica, words
+
+from comity.formats.versions import WITH_LARGE_COLLECTIONS
+from comity.store.commands.migration import copy_commands
+from comity.store.commands.patches import PatchSender
+from comity.store.execution import INTERNAL_ERROR
+from comity.store.limits import StoreLimits
+from comity.store.types import large_sort, set_algebra
+from comity.store.types.streams import pel
+from comity.store.values import tree, value
+
+SIZE = 120
+TEMPLATES = """
+LREM l 0 D|LREM l N D|LREM l -N D|LTRIM l N -N|LTRIM l D N|LTRIM l -N -1|LPOP l N|RPOP l N|
+SORT l STORE out|SORT l DESC LIMIT D N|SORT s ALPHA STORE out|SORT z BY none DESC STORE out|
+SPOP s N|SUNIONSTORE out s t|SINTERSTORE out s t|SDIFFSTORE out s t|SINTERCARD 2 s t LIMIT N|
+SRANDMEMBER s -N|ZRANDMEMBER z N WITHSCORES|HRANDFIELD h -N WITHVALUES|
+ZREMRANGEBYSCORE z -D D|ZREMRANGEBYSCORE z (0 +inf|ZREMRANGEBYRANK z D -D|ZREMRANGEBYRANK z N N|
+ZPOPMIN z N|ZMPOP 1 z MAX COUNT N|ZRANGESTORE out z D N|ZUNIONSTORE out 3 z y s WEIGHTS 0.1 inf -1|
+ZUNION 2 z y AGGREGATE MIN WITHSCORES|ZINTERSTORE out 3 z y s WEIGHTS 0.3 2 0.7|ZDIFFSTORE out 2 z t|
+XTRIM x MAXLEN N|XTRIM x MAXLEN N ACKED|XTRIM x MAXLEN N DELREF|XDEL x N N N|XACK x g N N N N N N|
+XREADGROUP GROUP g cD COUNT N STREAMS x >|XREADGROUP GROUP g c0 STREAMS x N|XGROUP SETID x g N|
+XREADGROUP GROUP g cD COUNT N CLAIM 15 STREAMS x >|XAUTOCLAIM x g cD 15 N COUNT N|
+XGROUP DELCONSUMER x g c0|XGROUP DELCONSUMER x g cD|XGROUP DESTROY x g|HSET h new 1
+""".replace("\n", "").split("|")
+KEYS = words("l s z x h")
+
+
+def building(chooser: random.Random) -> list[list[bytes]]:
+    def some(item) -> str:
+        return " ".join(item(number) for number in chooser.sample(range(2 * SIZE), SIZE))
+
+    scores = ["-0", "0", "1", "2.5", "-3", "7", "inf"]
+    texts = [
+        "RPUSH l " + some(lambda number: str(number % 5 - 1)),
+        *(f"SADD {key} " + some(str) for key in "st"),
+        *(f"ZADD {key} " + some(lambda number: f"{chooser.choice(scores)} {number}") for key in "zy"),
+        "HSET h " + some(lambda number: f"{number} v"),
+        f"HPEXPIRE h 45 FIELDS {SIZE} " + some(str),
+        *(f"XADD x {number} f {number}" for number in range(1, SIZE)),
+        "XGROUP CREATE x g 0",
+        f"XREADGROUP GROUP g c0 COUNT {SIZE // 2} STREAMS x >",
+    ]
+    return list(map(words, texts))
+
+
+def drawn(chooser: random.Random) -> list[bytes]:
+    def fill(word: str) -> str:
+        if word.lstrip("-c") not in ("N", "D"):
+            return word
+        return word[:-1] + str(1 + chooser.randrange(SIZE if word[-1] == "N" else 3))
+
+    return [fill(word).encode() for word in chooser.choice(TEMPLATES).split()]
+
+
+def entries_of(held: value.Value) -> list[object]:
+    return [(each.span_keys(), repr(each.span_values())) for each in held.trees]
+
+
+def state_of(replica: Replica) -> object:
+    """Return all collections, or before format 10 the digest, which also covers the shapes of their trees."""
+    if replica.log.format < WITH_LARGE_COLLECTIONS:
+        return replica.machine.digest()
+    cells = replica.machine.context.walk()
+    return [
+        (place, held.metadata, held.rows.content_bytes, entries_of(held)) for place, (held, _, _) in cells
+    ]
+
+
+def history(seed: int, log: Log) -> tuple[list[object], Replica]:
+    """Return the replies and states of random commands, after which every key is dumped and restored."""
+    chooser, replica = random.Random(seed), Replica(log, limits=StoreLimits(replicated=SMALL.replicated))
+    seen: list[object] = [replica.run(*building(chooser))]
+    for _ in range(25):
+        log.now_ms += 10
+        args = drawn(chooser)
+        seen.append((args, replica.run(args), state_of(replica)))
+    for key in KEYS:
+        payload = replica.run([b"DUMP", key])[0].partition(b"\r\n")[2][:-2]
+        seen.append(
+            (payload, replica.run([b"RESTORE", b"out", b"0", payload, b"REPLACE"]), state_of(replica))
+        )
+    assert INTERNAL_ERROR[:30].decode() not in repr(seen)
+    return seen, replica
+
+
+def use_small_steps(monkeypatch) -> None:
+    monkeypatch.setattr(tree, "MIN_BATCH_ENTRIES", 2)
+    monkeypatch.setattr(value, "REBUILD_RATIO", 1)
+    monkeypatch.setattr(large_sort, "RUN_ITEMS", 8)
+    monkeypatch.setattr(large_sort, "SAMPLES_PER_RUN", 2)
+    monkeypatch.setattr(set_algebra, "STEP_MEMBERS", 7)
+    monkeypatch.setattr(pel, "STEP_IDS", 7)
+
+
+SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+@pytest.mark.parametrize("entry_format", [WITH_LARGE_COLLECTIONS - 1, WITH_LARGE_COLLECTIONS])
+def test_batches_have_the_results_of_single_edits(monkeypatch, entry_format, seed):
+    monkeypatch.setattr(tree, "MIN_BATCH_ENTRIES", sys.maxsize)
+    monkeypatch.setattr(value, "REBUILD_RATIO", sys.maxsize)
+    expected, _ = history(seed, Log(format=entry_format))
+    use_small_steps(monkeypatch)
+    assert history(seed, Log(format=entry_format))[0] == expected
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_replicas_store_the_same_rows_whenever_they_flush_restart_or_take_a_snapshot(monkeypatch, seed):
+    use_small_steps(monkeypatch)
+    _, quiet = history(seed, Log())
+    chooser, busy = random.Random(seed), Replica(Log(), limits=SMALL)
+    for entry in quiet.log.entries:
+        busy.log.entries.append(entry)
+        busy.catch_up()
+        if chooser.random() < 0.5:
+            busy.flush()
+            busy.sync()
+        if chooser.random() < 0.2:
+            busy.crash()
+            busy.catch_up()
+        elif chooser.random() < 0.2:
+            busy.flush()
+            source, busy = busy, Replica(busy.log, limits=SMALL)
+            busy.copy_from(source)
+    assert busy.machine.digest() == quiet.machine.digest()
+    assert stored_rows(busy) == stored_rows(quiet)
+
+
+def stored_rows(replica: Replica) -> list[tuple[bytes, bytes]]:
+    replica.flush()
+    family = replica.machine.context.rows.family
+    return [(key[len(family) :], data) for key, data in replica.engine.scan(family, family + b"\xff" * 13)]
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_patches_carry_batch_edits_to_a_copy(monkeypatch, seed):
+    use_small_steps(monkeypatch)
+    chooser = random.Random(seed)
+    source, copy = Replica(Log(), limits=SMALL), Replica(Log(), limits=SMALL)
+    source.run(*building(chooser))
+    cell_of = source.machine.context.cell
+    for _ in range(25):
+        args = drawn(chooser)
+        for key in KEYS:
+            if key in args and (cell := cell_of(key)):
+                copy.run(*copy_commands(key, cell))
+                sender = PatchSender(cell[0], copied=True)
+                source.run(args)
+                if (cell := cell_of(key)) and sender.is_tracking(cell[0]):
+                    copy.run(*sender.commands(key, cell[0], 0))
+                    assert entries_of(copy.machine.context.cell(key)[0]) == entries_of(cell[0])
+                sender.close()
+
+
+@pytest.mark.parametrize("command", ["LTRIM l 900 909", "ZREMRANGEBYRANK z 10 -1", "XTRIM x MAXLEN 10"])
+def test_removing_nearly_everything_neither_reads_nor_rewrites_the_removed_rows(command):
+    replica, numbers = Replica(Log()), [b"%d" % number for number in range(1, 2001)]
+    replica.run(
+        [b"RPUSH", b"l", *numbers],
+        [b"ZADD", b"z", *(word for number in numbers for word in (number, number))],
+        *([b"XADD", b"x", number, b"f", b"v"] for number in numbers),
+    )
+    replica.flush()
+    replica.sync()
+    replica.crash()
+    replica.run(words(command))
+    rows = replica.machine.context.rows
+    assert (rows.misses <= 2, len(rows.dirty), len(rows.deleted_collections)) == (True, 0, 1)
+
+
+@pytest.mark.parametrize("distinct", [1, 3, 1000])
+def test_large_sort_equals_sorted(monkeypatch, distinct):
+    use_small_steps(monkeypatch)
+    items = random.Random(distinct).choices(range(distinct), k=500)
+    assert large_sort.large_sorted(items) == sorted(items)
