@@ -18,6 +18,7 @@ from comity.server.sync_policy import SyncPolicy
 from comity.server.threads import Worker
 from comity.server.tls import Tls
 from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, NoFiles, WalFiles
+from comity.system.elapsed import elapsed_ns
 
 FULL_DISK_RETRY_S = 1.0
 ENGINE_WRITE_BYTES = 1 << 20
@@ -72,6 +73,8 @@ class AsyncioDriver(HostLoop):
         """Whether disk space is low, with a timer pending to check it again."""
         self._closed = False
         self._record_fsync = host.metrics.wal_appends.uncounted.append
+        host.context.send_at_once = self.peers.broadcast
+        host.context.timeout_extension.read_clock_ns = elapsed_ns
         host.fast_path.connect(
             StepOutput(
                 self.peers.broadcast,

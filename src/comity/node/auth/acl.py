@@ -24,6 +24,7 @@ from comity.security.users import DEFAULT_USER, RuleError, User, read
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 from comity.store.compat import replies
+from comity.units import SECOND_NS
 
 DEFAULT_USER_NAME = b"default"
 MONITOR = TABLE[b"MONITOR"]
@@ -36,6 +37,8 @@ LEASE_EXPIRED = Denial(
     b"",
     "CLUSTERDOWN this node cannot reach the cluster to check permissions: nothing was done; use another node",
 )
+AWAITS_LEASE = Denial(AUTH, b"", LEASE_EXPIRED.text)
+"""Not a rejection: the command must wait, because long commands have delayed the renewal of the lease."""
 STATE_COMMANDS = frozenset(
     {"select", "multi", "discard", "unwatch", "readonly", "readwrite", "asking"}
     | {"unsubscribe", "punsubscribe", "sunsubscribe"}
@@ -45,6 +48,8 @@ STATE_COMMANDS = frozenset(
 """The commands that only set the state of their connection, and give access to nothing. They need no lease,
 because a client may carry on after an error, and its later commands would then run in the wrong state.
 """
+BUSY_CHECK_NS = SECOND_NS
+"""How often a node whose commands wait for the lease checks whether its timeouts are still extended."""
 UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS = 16 << 10, 10
 """The limits on the size and the argument count of a request from an unauthenticated client."""
 
@@ -74,6 +79,8 @@ class AccessControl:
         self._lease_was_held = False
         """Whether this node has ever held an ACL lease. Only then is an expiry logged as a warning."""
         self._timer = context.timers.register(TimerId.ACL_EXPIRY, self.expire_lease)
+        self._awaits_lease = False
+        """Whether the lease has ended while nodes were busy, so that commands wait for its renewal."""
         self.lease_expired = False
         """Whether the ACL lease has expired, so that the users may be out of date."""
         self._initial_users = initial_users
@@ -179,7 +186,7 @@ class AccessControl:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
-            return LEASE_EXPIRED
+            return AWAITS_LEASE if self._awaits_lease else LEASE_EXPIRED
         if denied is None and connection.on_cluster_port:
             return self.slot_redirection(connection, info, args)
         return denied
@@ -249,14 +256,24 @@ class AccessControl:
         self.lease_until_ns = until_ns
         self._timer.set(until_ns)
         self._lease_was_held |= self.context.now_ns < until_ns < NEVER
+        self._awaits_lease = False
         if self.lease_expired:
             self._set_lease_expired(expired=False)
 
     def expire_lease(self) -> None:
-        """Expire the ACL lease, which rejects most commands until it is renewed."""
+        """Expire the ACL lease, which rejects most commands until it is renewed.
+
+        A long command can delay the renewal. The lease cannot be extended for it, because a change of users
+        waits only for the usual length. So during a `TimeoutExtension`, commands wait instead of failing.
+        """
         self.lease_until_ns = NEVER
-        self._timer.set(NEVER)
-        self._set_lease_expired(expired=True)
+        if not self.lease_expired:
+            self._awaits_lease = self._lease_was_held
+            self._set_lease_expired(expired=True)
+        self._awaits_lease &= self.context.timeout_extension.ns > 0
+        self._timer.set(self.context.now_ns + BUSY_CHECK_NS if self._awaits_lease else NEVER)
+        if self._awaits_lease:
+            return
         # A starting node has no lease yet, which is normal and not worth a warning.
         self.context.log_event(
             "nothing heard of the control group: nobody's rights are honoured",

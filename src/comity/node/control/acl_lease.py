@@ -118,4 +118,5 @@ class AclLease:
             self._read_index = -1
             self.deadline_ns = self._requested_ns + RENEW_INTERVAL_NS
             self.context.timers.invalidate(TimerId.CATALOGUE)
-            self.access.renew_lease(self._requested_ns + LEASE_NS)
+            if self.context.now_ns < self._requested_ns + LEASE_NS:  # A long turn may have outlasted it.
+                self.access.renew_lease(self._requested_ns + LEASE_NS)

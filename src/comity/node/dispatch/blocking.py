@@ -27,6 +27,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import SUPPORTED
+from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands
@@ -177,8 +178,12 @@ class BlockedClients(Commands):
             connection.needs_acl_check
             and (denied := access.denial(connection, info, waiter.args)) is not None
         ):
-            # Permissions were revoked.
-            error = access.reject(connection, info, waiter.args, denied, "toplevel")
+            # Permissions were revoked, or cannot be checked now.
+            error = (
+                HELD
+                if denied is AWAITS_LEASE
+                else access.reject(connection, info, waiter.args, denied, "toplevel")
+            )
         if error is None and group.validates_commands:
             error = group.check_command(request, info, args)
         waiter.request, waiter.in_flight = request, True

@@ -14,6 +14,7 @@ from operator import itemgetter
 from comity.formats import resp
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_TRANSACTIONS
+from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
 from comity.node.dispatch.admission import Admission, account_dequeued_bytes
@@ -104,6 +105,9 @@ class Dispatcher:
                 and (denied := self.access.denial(connection, info, args)) is not None
             ):
                 if connection.outstanding:
+                    return None
+                if denied is AWAITS_LEASE:
+                    self.clients.parked.park(connection)
                     return None
                 connection.last_command = info.name
                 where = "toplevel" if connection.multi_commands is None else "multi"

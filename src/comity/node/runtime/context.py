@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from hashlib import blake2b
 from typing import TypeVar, cast
 
@@ -54,6 +54,8 @@ class NodeContext:
         self.connected_peers: set[NodeId] = set()
         """The peers to which this node's connection is up. `Peers` maintains it."""
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
+        self.send_at_once: Callable[[Sequence[NodeId], Envelope], object] | None = None
+        """The I/O driver's function that sends a message to peers in the middle of a turn, if it has one."""
         self.latency = LatencyMonitor(self.settings)
         self.encoding_limits = dict(ENCODING_LIMITS)
         """The settings that all of this node's stores share; see `StoreLimits.encodings`."""
@@ -154,10 +156,15 @@ class NodeContext:
         """The uncorrected system clock, in Unix milliseconds."""
         return self.wall_ms - self.clock_correction_ms
 
-    def _announce_extension(self, extension_ns: int) -> None:
-        if self.format >= WITH_LARGE_REQUESTS:
-            body = messages.encode(messages.LargeRequest(extension_ns))
-            for peer in sorted(self.connected_peers):
+    def _announce_extension(self, extension_ns: int, at_once: bool) -> None:
+        self.on_fast_path = False
+        if self.format < WITH_LARGE_REQUESTS:
+            return
+        peers, body = sorted(self.connected_peers), messages.encode(messages.LargeRequest(extension_ns))
+        if at_once and self.send_at_once is not None:
+            self.send_at_once(peers, (0, messages.KIND_LARGE_REQUEST, body))
+        else:
+            for peer in peers:
                 self.send(peer, 0, messages.KIND_LARGE_REQUEST, body)
 
     def fail(self, reason: str) -> None:

@@ -1,9 +1,13 @@
-"""Extends the cluster's timeouts while a very large request is in progress.
+"""Extends the cluster's timeouts while a very large request or a long command is in progress.
 
 A request is atomic, so each replica applies it in one step, and sends no heartbeat meanwhile. That step takes
 seconds for a million keys. The node that receives such a request therefore tells its peers in advance how
 long it may take. For that time, every node adds the estimate to its election timeouts, failure detectors and
 request deadlines. Longer timeouts never affect safety, and leases are not extended.
+
+A short command can take as long, if its keys are large. The store reports the progress of such a command, and
+the node then notifies its peers in the middle of the turn. Only a node that makes progress sends these
+notices, so one that is frozen, or waits for its disk, is suspected as usual.
 
 The estimate can be too low on an overloaded machine. A leader applies a request before its followers do, so a
 node that stalls during an extension expects its peers to stall next, and extends its own timeouts further.
@@ -23,6 +27,12 @@ from comity.units import SECOND_NS
 NS_PER_ARGUMENT = 40_000
 NS_PER_BYTE = 250
 """These two costs cover the whole path of a request on a busy machine, including two-phase commit."""
+NS_PER_ELEMENT = 2000
+"""The typical time that a command takes for one stored element."""
+LONG_TURN_NS = SECOND_NS // 10
+"""A turn is announced once it has taken this long, or is expected to."""
+LONG_TURN_MARGIN_NS = 2 * SECOND_NS
+"""Added to the extension for a long turn, to cover the time until the next report of progress."""
 MIN_EXTENSION_NS = SECOND_NS
 """A request with a lower estimate fits into the ordinary timeouts."""
 MAX_EXTENSION_NS = 60 * SECOND_NS
@@ -36,16 +46,18 @@ class TimeoutExtension:
     """The time that one node currently adds to its timeouts."""
 
     def __init__(
-        self, timers: TimerQueue, now_ns: Callable[[], int], announce: Callable[[int], None]
+        self, timers: TimerQueue, now_ns: Callable[[], int], announce: Callable[[int, bool], None]
     ) -> None:
         self.ns = 0
         """The current extension; 0 while no large request is in progress."""
-        self._until_ns = 0
+        self._until_ns = self._announced_until_ns = 0
         self._check_ns = NEVER
         """The time at which `_check` is due. Its lateness measures how long the node stalled."""
         self._now_ns = now_ns
         self._announce = announce
-        """Sends an extension to all peers."""
+        """Sends an extension to all peers: at once if the second argument is true, or else after the turn."""
+        self.read_clock_ns = now_ns
+        """Returns the time in the middle of a turn. The I/O driver sets it, unless its turns take no time."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
@@ -55,11 +67,29 @@ class TimeoutExtension:
         The node notifies its peers at the end of this turn, if the cluster format has that message.
         """
         needed_ns = min(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE, MAX_EXTENSION_NS)
-        if needed_ns < MIN_EXTENSION_NS or self._until_ns - self._now_ns() >= needed_ns * 3 // 4:
+        if needed_ns < MIN_EXTENSION_NS or self._is_announced(needed_ns, self._now_ns()):
             return False
         self.extend(needed_ns)
-        self._announce(needed_ns)
+        self._announced_until_ns = self._now_ns() + needed_ns
+        self._announce(needed_ns, False)
         return True
+
+    def on_progress(self, upcoming_elements: int) -> None:
+        """Extend the timeouts of all nodes at once if the current turn is long, or will be after processing
+        this many more elements.
+        """
+        clock_ns = self.read_clock_ns()
+        elapsed_ns = clock_ns - self._now_ns()
+        turn_ns = elapsed_ns + upcoming_elements * NS_PER_ELEMENT
+        needed_ns = min(LONG_TURN_MARGIN_NS + STALL_FACTOR * turn_ns, MAX_EXTENSION_NS)
+        if turn_ns >= LONG_TURN_NS and not self._is_announced(needed_ns, clock_ns):
+            self.extend(elapsed_ns + needed_ns)
+            self._announced_until_ns = clock_ns + needed_ns
+            self._announce(needed_ns, True)
+
+    def _is_announced(self, needed_ns: int, now_ns: int) -> bool:
+        """Return whether this node's last notice still covers most of `needed_ns`."""
+        return self._announced_until_ns - now_ns >= needed_ns * 3 // 4
 
     def extend(self, extension_ns: int) -> None:
         """Extend this node's timeouts by `extension_ns`, and for that long."""

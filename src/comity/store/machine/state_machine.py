@@ -53,6 +53,7 @@ from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import count_probe_keys
 from comity.store.types.strings.expiring_sets import set_all_expiring
+from comity.store.values.rows import ignore_progress
 
 PREFETCH_THRESHOLD_MISSES = 8
 """After a batch with more cache misses than this, the next batch prefetches its keys."""
@@ -111,6 +112,8 @@ class StateMachine:
         """The cursors of outgoing migrations, which are notified of flushes."""
         self.format_1_until = 0
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
+        self.on_progress: Callable[[int], None] = ignore_progress
+        """Called during long commands; see `Rows.on_progress`."""
         self._load()
         self._storage.delete_unused_generations()
 
@@ -122,6 +125,7 @@ class StateMachine:
         context.unpredictable_commands = names_with_flag("unpredictable")
         context.encoding_limits = self.limits.encodings
         context.flush_all = self._flush_all
+        context.rows.on_progress = self._report_progress
         context.blocked_keys = self.blocked_keys
         context.changes = self.changes
         context.ready_keys = dict.fromkeys(self.blocked_keys)
@@ -133,6 +137,9 @@ class StateMachine:
         self.malformed = meta.malformed
         self._origins = origins
         self._context = context
+
+    def _report_progress(self, upcoming_elements: int) -> None:
+        self.on_progress(upcoming_elements)
 
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""

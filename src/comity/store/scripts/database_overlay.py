@@ -91,6 +91,7 @@ class DatabaseOverlay(Overlay):
         group_of_key: GroupOfKey,
     ) -> None:
         super().__init__(FetchedKeys(fetched.now_ms, 0, fetched.format))
+        self.rows.on_progress = fetched.on_progress
         self._fetched = fetched
         self._parse_index = parse_index
         self._groups_of_flush = groups_of_flush

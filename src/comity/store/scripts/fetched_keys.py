@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from heapq import merge
 from typing import NamedTuple
 
@@ -25,7 +25,7 @@ from comity.store.scripts.partial_rows import PartialRows
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
-from comity.store.values.rows import LAST_ROW, ROW_BITS
+from comity.store.values.rows import LAST_ROW, ROW_BITS, ignore_progress
 from comity.store.values.value import KINDS, new_value
 
 _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
@@ -166,12 +166,14 @@ class FetchedDatabases(dict[int, FetchedKeys]):
     def __init__(self, now_ms: int, draw: int, cluster_format: int, encodings: Mapping[str, int]) -> None:
         self.now_ms = now_ms
         self.format, self.encoding_limits = cluster_format, encodings
+        self.on_progress: Callable[[int], None] = ignore_progress
+        """Called during long commands; see `Rows.on_progress`."""
         self._draw = draw
         """The seed for the random choices of commands, see `FetchedKeys.index`."""
 
     def __missing__(self, database: int) -> FetchedKeys:
         fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
-        fetched.encoding_limits = self.encoding_limits
+        fetched.encoding_limits, fetched.rows.on_progress = self.encoding_limits, self.on_progress
         return fetched
 
     def keys_to_fetch(self) -> list[tuple[int, bytes]]:

@@ -65,7 +65,7 @@ class _OverlayRows(Rows):
 
     def __init__(self, below: Rows) -> None:
         super().__init__(MemoryEngine(), b"", below.cache_bytes)
-        self.underlying = below
+        self.underlying, self.on_progress = below, below.on_progress
         self.set_inline_limit(below.max_inline_entries)
         self.last_collection_id, self.epoch = FIRST_OVERLAY_VALUE_ID, EPOCH
 

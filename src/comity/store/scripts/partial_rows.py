@@ -44,6 +44,7 @@ class PartialRows(Rows):
 
     def load(self, number: int) -> Node:
         """Return a B-tree node. If it was not fetched, record that and return a placeholder."""
+        self.step()
         node = self.dirty.get(number)
         if node is None:
             self.missing_rows.add(number)

@@ -26,6 +26,7 @@ from comity.store.limits import (
     FORMAT_9_ELEMENTS,
     MAX_ELEMENTS,
     MAX_STRING_BYTES,
+    REPLY_BYTES_PER_SCANNED_KEY,
 )
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
@@ -303,6 +304,7 @@ class CommandContext(WriteBackCache):
             self.generated_bytes or self.format >= WITH_WHOLE_REQUESTS
         ):
             self.on_budget_spent(ENTRY_OUTPUT_EXCEEDED)
+            self.rows.expect(size // REPLY_BYTES_PER_SCANNED_KEY)
         self.generated_bytes += size
 
     def charge_visits(self, count: int) -> None:

@@ -248,8 +248,9 @@ class WriteBackCache:
         place = next(above, None)
         family = self.family
         skip = len(family)
-        has_unflushed = bool(self.dirty or self.flushing)
+        has_unflushed, step = bool(self.dirty or self.flushing), self.rows.step
         for engine_key, value in self.engine.scan(family + start, layout.prefix_end(family)):
+            step()
             below = engine_key[skip:]
             while place is not None and place < below:
                 cell = self._unflushed_cell(place[8:])
@@ -264,6 +265,7 @@ class WriteBackCache:
             if cell[0] is not None:
                 yield below, cell
         while place is not None:
+            step()
             cell = self._unflushed_cell(place[8:])
             if cell is not None and cell[0] is not None:
                 yield place, cell

@@ -73,6 +73,7 @@ def check_count(ctx: CommandContext, count: int) -> int:
     if count > (limit := ctx.max_elements):
         is_adjustable = ctx.format >= WITH_LARGE_COLLECTIONS
         raise LimitError((TOO_MANY_ELEMENTS if is_adjustable else TOO_MANY_BEFORE_FORMAT_10) % limit)
+    ctx.rows.expect(count)
     return count
 
 

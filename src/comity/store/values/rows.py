@@ -6,7 +6,7 @@ a collection are contiguous, so one range deletion removes it whatever its size.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -30,11 +30,18 @@ SHARED_EPOCH = -1
 made writable before they are changed.
 """
 
+STEPS_PER_REPORT = 256
+"""A command reports its progress after loading or creating this many nodes; see `Rows.on_progress`."""
+
 Packed = tuple[list[bytes], list[Any], list[int] | None]
 """The stored form of a node: its keys, its values, and its children's entry counts (None in a leaf)."""
 
 encode = msgspec.msgpack.Encoder().encode
 decode = msgspec.msgpack.Decoder(Packed).decode
+
+
+def ignore_progress(upcoming_elements: int) -> None:
+    """The default of `Rows.on_progress`."""
 
 
 class Rows:
@@ -64,6 +71,8 @@ class Rows:
         "max_inline_entries",
         "min_leaf_entries",
         "misses",
+        "on_progress",
+        "steps_left",
     )
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
@@ -94,7 +103,28 @@ class Rows:
         """The IDs of the collections deleted since the last flush began."""
         self.flushing_deleted_collections: list[int] = []
         """The IDs of the deleted collections that the current or last flush removes."""
+        self.on_progress: Callable[[int], None] = ignore_progress
+        """Called now and then during long commands, with the number of elements that the command is about to
+        process, or 0 if that is unknown. It raises an exception only to abandon a read.
+        """
+        self.steps_left = STEPS_PER_REPORT
         self._clear()
+
+    def report_progress(self, upcoming_elements: int = 0) -> None:
+        """Call `on_progress`, and start counting the steps until the next call."""
+        self.steps_left = STEPS_PER_REPORT
+        self.on_progress(upcoming_elements)
+
+    def expect(self, elements: int) -> None:
+        """Report in advance that a command will process this many elements, if they fill many leaves."""
+        if elements >= STEPS_PER_REPORT * self.leaf_entries:
+            self.report_progress(elements)
+
+    def step(self) -> None:
+        """Count work that takes about as long as loading a node."""
+        self.steps_left -= 1
+        if not self.steps_left:
+            self.report_progress()
 
     def set_inline_limit(self, entries: int) -> None:
         """Set how many entries a collection holds inline before it is split into rows; 0 means never split.
@@ -116,6 +146,7 @@ class Rows:
 
     def load(self, number: int) -> Node:
         """Return the B-tree node stored in row `number`. The caller must not modify it."""
+        self.step()
         node = self.dirty.get(number) or self.flushing.get(number) or self.hot.get(number)
         if node is None:
             node = self.cold.get(number)
@@ -160,6 +191,7 @@ class Rows:
 
     def add(self, number: int, node: Node) -> None:
         """Add a new row as dirty."""
+        self.step()
         self.dirty[number] = node
         self.dirty_bytes += node.weight
 

@@ -90,9 +90,11 @@ class FetchedKeysExecutor(Stage):
         self._attempt_counter += 1
         context = self.context
         seed = context.incarnation << 40 | context.node << 32 | self._attempt_counter
+        fetched = FetchedDatabases(context.wall_ms, seed, context.format, context.encoding_limits)
+        fetched.on_progress = context.timeout_extension.on_progress
         attempt = Attempt(
             txn,
-            FetchedDatabases(context.wall_ms, seed, context.format, context.encoding_limits),
+            fetched,
             context.catalogue_version,
         )
         txn.reserved_keys, txn.on_release = reserved_keys, partial(self._release, attempt)

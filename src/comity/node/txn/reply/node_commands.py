@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
+from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.dispatch.local import Commands, entry_of, subcommand_error
@@ -74,7 +75,7 @@ class NestedNodeCommands(Commands):
         """Run one command of a committed transaction. Return its reply, or None if that comes later."""
         access = self.admission.access
         denied = access.denial(connection, info, args) if connection.needs_acl_check else None
-        if denied is not None:
+        if denied is not None and denied is not AWAITS_LEASE:  # The transaction began under a lease.
             return access.reject(connection, info, args, denied, "multi")
         if info.command.name in _STREAMING_COMMANDS:
             return NEEDS_OWN_REPLY_STREAM % info.command.name
