@@ -22,6 +22,7 @@ SORT l STORE out|SORT l DESC LIMIT D N|SORT s ALPHA STORE out|SORT z BY none DES
 SPOP s N|SUNIONSTORE out s t|SINTERSTORE out s t|SDIFFSTORE out s t|SINTERCARD 2 s t LIMIT N|
 SRANDMEMBER s -N|ZRANDMEMBER z N WITHSCORES|HRANDFIELD h -N WITHVALUES|
 ZREMRANGEBYSCORE z -D D|ZREMRANGEBYSCORE z (0 +inf|ZREMRANGEBYRANK z D -D|ZREMRANGEBYRANK z N N|
+BZPOPMAX z 1|
 ZPOPMIN z N|ZMPOP 1 z MAX COUNT N|ZRANGESTORE out z D N|ZUNIONSTORE out 3 z y s WEIGHTS 0.1 inf -1|
 ZUNION 2 z y AGGREGATE MIN WITHSCORES|ZINTERSTORE out 3 z y s WEIGHTS 0.3 2 0.7|ZDIFFSTORE out 2 z t|
 XTRIM x MAXLEN N|XTRIM x MAXLEN N ACKED|XTRIM x MAXLEN N DELREF|XDEL x N N N|XACK x g N N N N N N|
@@ -174,6 +175,14 @@ def test_removing_nearly_everything_neither_reads_nor_rewrites_the_removed_rows(
     replica.run(words(command))
     rows = replica.machine.context.rows
     assert (rows.misses <= 2, len(rows.dirty), len(rows.deleted_collections)) == (True, 0, 1)
+
+
+def test_large_spop_returns_what_it_removes_and_keeps_the_expiry_time():
+    replica, numbers = Replica(Log()), [b"%d" % number for number in range(2000)]
+    replica.run([b"SADD", b"s", *numbers], words("EXPIRE s 9"))
+    popped, kept, ttl = replica.run(words("SPOP s 1500"), words("SMEMBERS s"), words("TTL s"))
+    assert (popped.split()[0], ttl) == (b"*1500", b":9\r\n")
+    assert sorted(popped.split()[2::2] + kept.split()[2::2]) == sorted(numbers)
 
 
 @pytest.mark.parametrize("distinct", [1, 3, 1000])

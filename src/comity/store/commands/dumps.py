@@ -29,9 +29,7 @@ from comity.store.rdb.payloads import (
 from comity.store.state.context import TOO_LONG, CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.registry import open_payload, type_of
-from comity.store.types.streams.dumping import check_pending_counts
 from comity.store.values.paged_string import as_string
-from comity.store.values.value import STREAM
 
 FLAVOR = Flavor.VALKEY
 """The flavor in which DUMP writes a hash with field TTLs. No encoding of those suits both Redis and
@@ -68,8 +66,8 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     if string is None:
         if may_be_large:
             check_count(ctx, len(cell[0].trees[0]))
-        if cell[0].kind is STREAM:
-            check_pending_counts(ctx, cell[0])
+        if check_dump := type_of(cell[0]).check_dump:
+            check_dump(ctx, cell[0])
     flavor = FLAVOR if ctx.format >= WITH_REDIS_8_RDB_TYPES else None
     data = joined(type_of(cell[0]).to_rdb(cell[0], ctx.now_ms, flavor), limit)
     if counts_payload:

@@ -15,6 +15,7 @@ from comity.store.types.elements import (
     parse_score,
 )
 from comity.store.types.hashes.transfer import field_of
+from comity.store.types.large_sort import large_sorted
 from comity.store.types.lists.transfer import new_list
 from comity.store.types.registry import type_of
 from comity.store.values.node import ENTRY_BYTES
@@ -103,14 +104,15 @@ def _resolve_pattern(
 def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
     joined: dict[bytes, bytes] = {}
     weights = [_resolve_pattern(ctx, options.by_pattern, element, joined) for element in found]
+    step = -1 if options.reverse else 1
     if options.alphabetic:
         order = [
             (weight is not None, weight or b"", element)
             for weight, element in zip(weights, found, strict=True)
         ]
-        return [element for _, _, element in sorted(order, reverse=options.reverse)]
+        return [element for _, _, element in large_sorted(order)[::step]]
     numbers = [0.0 if weight is None else parse_score(ctx, weight, NOT_A_NUMBER) for weight in weights]
-    return [element for _, element in sorted(zip(numbers, found, strict=True), reverse=options.reverse)]
+    return [element for _, element in large_sorted(list(zip(numbers, found, strict=True)))[::step]]
 
 
 def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -123,7 +125,7 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     ):
         found = _sorted(ctx, options, found)
     elif not ordered:
-        found = sorted(found)
+        found = large_sorted(found)
     elif options.reverse and (ranked or is_corrected):
         found.reverse()
     start = max(0, options.start)

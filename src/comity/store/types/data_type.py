@@ -139,6 +139,8 @@ class DataType:
     """Encodes a value at a time in Unix milliseconds, in pieces of bounded size. The first piece is the RDB
     type byte alone, and any `CommandError` comes before it. Without a flavor, field TTLs are dropped.
     """
+    check_dump: Callable[[CommandContext, Value], None] | None
+    """Raises `LimitError` if DUMP would list too many elements of the trees after the first."""
     rdb_codecs: Mapping[RdbType, RdbCodec]
     rebuild: Callable[[bytes, Any], Iterator[Words]]
     """Yields the client commands that create a stored value at a key, or raises `LimitError`."""

@@ -577,7 +577,7 @@ class Tree:
         if at == count or keys[-1] < leaf.keys[at]:
             leaf.keys[at:at], leaf.values[at:at] = keys, values
         else:
-            entries: dict[bytes, Any] = dict(zip_longest(leaf.keys, leaf.values, fillvalue=True))
+            entries: dict[bytes, Any] = dict(zip(leaf.keys, leaf.values or [True] * count, strict=True))
             replaced = {key: entries[key] for key in keys if key in entries}
             entries.update(zip_longest(keys, values))
             leaf.keys = sorted(entries)

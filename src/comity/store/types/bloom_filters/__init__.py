@@ -19,6 +19,7 @@ DATA_TYPE = DataType(
     event_class="g",
     encoding_name=lambda _value, _limits: b"raw",
     to_rdb=transfer.to_rdb,
+    check_dump=None,
     rdb_codecs={RdbType(MODULE, module=BLOOM_FILTER.name.decode()): transfer.Codec()},
     rebuild=transfer.rebuild,
     source_reader=SourceReader(transfer.read_ahead, transfer.source_commands),

@@ -13,6 +13,7 @@ DATA_TYPE = DataType(
     event_class="h",
     encoding_name=listpack_or(b"hashtable"),
     to_rdb=transfer.to_rdb,
+    check_dump=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
     source_reader=transfer.SOURCE_READER,

@@ -12,6 +12,7 @@ DATA_TYPE = DataType(
     event_class="s",
     encoding_name=transfer.encoding_name,
     to_rdb=transfer.to_rdb,
+    check_dump=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.ELEMENTS.rebuild,
     source_reader=transfer.ELEMENTS.scanner(b"SSCAN"),

@@ -7,7 +7,7 @@ from functools import partial
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_LARGE_COLLECTIONS
 from comity.store.command import (
     ALL_KEYS,
     INSERT_ACCESS,
@@ -43,7 +43,7 @@ from comity.store.values.value import SET, new_value
 
 SLOW_ON_LARGE_SET = "the set is large"
 REBUILD_THRESHOLD_MEMBERS = 1000
-"""An SPOP of more members than this rebuilds the set from the remaining ones."""
+"""An SPOP of more members than this removes them together."""
 
 
 def _members(tree: Tree) -> Iterator[list[bytes]]:
@@ -153,7 +153,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         else sorted(random_positions(ctx, tree, check_removal(ctx, count)))
     )
     if len(places) > REBUILD_THRESHOLD_MEMBERS:
-        return _pop_by_rebuilding(ctx, args[1], tree, places)
+        return _pop_many(ctx, args[1], tree, places)
     members = [tree.at(place)[0] for place in places]
     charge_returned_elements(ctx, members)
     found = [member[HASH_BYTES:] for member in members]
@@ -166,8 +166,15 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
     )
 
 
-def _pop_by_rebuilding(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
-    """Pop many members by rebuilding the set from the rest, which is faster than removing each."""
+def _pop_many(ctx: CommandContext, key: bytes, tree: Tree, places: Sequence[int]) -> bytes:
+    """Pop many members leaf by leaf, or before format 10 by rebuilding the set from the rest."""
+    if ctx.format >= WITH_LARGE_COLLECTIONS and len(places) < len(tree):
+        found = members_of([member for member, _ in tree.entries_at(places)])
+        charge_returned_elements(ctx, found, MIN_BULK_FRAMING_BYTES)
+        value = ctx.for_update(key, SET)
+        value.trees[0].remove_at(places)
+        ctx.save(key, value)
+        return strings_reply(ctx, len(found), [found], _set_reply_marker(ctx))
     charge_removal(ctx, len(tree))
     members, gone = tree.span_keys(), set(places)
     charge_returned_elements(ctx, [members[place] for place in places], MIN_BULK_FRAMING_BYTES)

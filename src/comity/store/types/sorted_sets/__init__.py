@@ -16,6 +16,7 @@ DATA_TYPE = DataType(
     event_class="z",
     encoding_name=listpack_or(b"skiplist"),
     to_rdb=transfer.to_rdb,
+    check_dump=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.ELEMENTS.rebuild,
     source_reader=transfer.ELEMENTS.scanner(b"ZSCAN"),

@@ -11,7 +11,8 @@ from comity.store.compat.replies import bulk
 from comity.store.state.context import CommandContext
 from comity.store.types.blocking import blocking, parse_timeout_seconds
 from comity.store.types.sorted_sets import changes
-from comity.store.types.sorted_sets.order import score_reply, sorted_set
+from comity.store.types.sorted_sets.order import pop_one, score_reply, sorted_set
+from comity.store.values.value import SORTED_SET
 
 
 def _pop(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
@@ -19,7 +20,7 @@ def _pop(ctx: CommandContext, args: list[bytes], lowest: bool) -> bytes:
     parse_timeout_seconds(args[-1], ctx.format)
     for key in args[1:-1]:
         if sorted_set(ctx, key) is not None:
-            ((member, score),) = changes.pop(ctx, key, 1, lowest)
+            member, score = pop_one(ctx, key, ctx.for_update(key, SORTED_SET), lowest)
             return array([bulk(key), bulk(member), score_reply(ctx, score)])
     return ctx.null_array
 

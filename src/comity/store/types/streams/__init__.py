@@ -21,6 +21,7 @@ DATA_TYPE = DataType(
     event_class="t",
     encoding_name=lambda *_: b"stream",
     to_rdb=dumping.to_rdb,
+    check_dump=dumping.check_pending_counts,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
     source_reader=source_reader.SOURCE_READER,

@@ -15,6 +15,7 @@ DATA_TYPE = DataType(
     event_class="$",
     encoding_name=transfer.encoding_name,
     to_rdb=transfer.to_rdb,
+    check_dump=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
     source_reader=None,
