@@ -37,15 +37,19 @@ SCALES = (12, 150, 900)
 """The larger two split a collection into several stored rows."""
 RECLAIM_MS = 10
 """The time that a server gets to reclaim what has expired."""
+LOSING_ORDER = frozenset(
+    {"HEXPIRE", "HPEXPIRE", "HEXPIREAT", "HPEXPIREAT", "HSETEX", "HGETEX", "HINCRBYFLOAT"}
+)
+"""The commands after which Valkey may keep a small hash in a hash table: for a TTL, or for a long number."""
 
 
 def first_mismatch(
-    commands: Sequence[Words], got: Sequence[bytes], wanted: Sequence[bytes]
+    commands: Sequence[Words], got: Sequence[bytes], wanted: Sequence[bytes], *, ordered: bool = True
 ) -> Mismatch | None:
     """Compare the replies to consecutive commands of a connection that include whole transactions."""
     queued: list[Words] = []
     for words, ours, theirs in zip(commands, got, wanted, strict=True):
-        if found := mismatch(words, ours, theirs, queued):
+        if found := mismatch(words, ours, theirs, queued, ordered=ordered):
             return found
         queued = [*queued, words] if theirs == b"+QUEUED\r\n" else []
     return None
@@ -108,6 +112,8 @@ class Comparison:
             # The servers count memory differently. They agree that one byte is less than a key that stays.
             features = replace(features, memory_limits=(1,), flushes=False)
             without |= {"COPY"} if features.databases > 1 else set()  # Onto itself, it has two errors.
+        if not features.large and random.chance(0.5):
+            without |= LOSING_ORDER
         return features.lacking(without)
 
     def steps(self, seed: int, count: int) -> list[Step]:
@@ -135,16 +141,17 @@ class Comparison:
                 start += [command("SELECT", number), command("SET", "ballast", "x")]
         sessions = [(0, start), *((node, setup(features)) for node in range(NODES)), (seed, steps)]
         sessions += [(node, [final_reads(features)]) for node in range(NODES)]
-        return next(filter(None, (self._session(*each) for each in sessions)), None)
+        ordered = not features.large and features.without >= LOSING_ORDER
+        return next(filter(None, (self._session(*each, ordered) for each in sessions)), None)
 
-    def _session(self, node: int, steps: Sequence[Step]) -> Mismatch | None:
+    def _session(self, node: int, steps: Sequence[Step], ordered: bool) -> Mismatch | None:
         """Run steps on a new connection. After a disconnect, the client moves to the next node."""
         client = uuid.uuid4().hex.encode()  # A cluster remembers the requests of earlier runs.
         with ExitStack() as stack:
             pair = self._connect(stack, node)
             for step in steps:
                 for commands in _certain_rounds(step):
-                    if found := _exchange(*pair, commands, client, retries=isinstance(step, Once)):
+                    if found := _exchange(*pair, commands, client, ordered, retries=isinstance(step, Once)):
                         return found
                 if isinstance(step, Pause):
                     self._tested.wait(step.milliseconds + RECLAIM_MS)
@@ -170,11 +177,11 @@ def _certain_rounds(step: Step) -> list[list[Words]]:
 
 
 def _exchange(
-    ours: Connection, theirs: Connection, commands: list[Words], client: bytes, retries: bool
+    ours: Connection, theirs: Connection, commands: list[Words], client: bytes, ordered: bool, retries: bool
 ) -> Mismatch | None:
     """Compare one round. With `retries`, comity gets it twice, unless the reply is too long to store."""
     wanted = theirs.run([without_once(words) for words in commands])
     sent = [words if without_once(words) is words else [*words[:2], client, *words[3:]] for words in commands]
     attempts = 2 if retries and len(wanted[-1]) < ReplicatedLimits().client_answer_bytes else 1
-    found = (first_mismatch(commands, ours.run(sent), wanted) for _ in range(attempts))
+    found = (first_mismatch(commands, ours.run(sent), wanted, ordered=ordered) for _ in range(attempts))
     return next(filter(None, found), None)

@@ -13,6 +13,7 @@ from comity.node.control.migration.log_source import LogSource
 from comity.store.command_table import TABLE, keys_of
 from comity.store.commands import excerpts, patches
 from comity.store.scripts.fetched_keys import FetchedKeys, OutcomeRecorder
+from comity.store.types.small_order import compacted
 from comity.store.values import journal
 from comity.store.values.journal import Action, Edit
 from comity.store.values.paged_string import as_string
@@ -52,7 +53,8 @@ def content(replica, key):
     if (string := as_string(cell[0])) is not None:
         return bytes(string), cell[2]
     trees = [(tree.span_keys(), tree.span_values()) for tree in cell[0].trees if len(tree)]
-    return cell[0].kind, trees, msgspec.msgpack.encode(cell[0].metadata or None), cell[2]
+    order = compacted(cell[0].order, cell[0].trees[0].span_keys())
+    return cell[0].kind, trees, order, msgspec.msgpack.encode(cell[0].metadata or None), cell[2]
 
 
 def tick(now_ms, *replicas):

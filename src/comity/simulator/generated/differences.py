@@ -54,6 +54,8 @@ class Difference(NamedTuple):
     """The names of the commands, or `ERRORS` for two errors of any command."""
     agree: Callable[[Words, Reply, Reply], bool]
     reason: str
+    if_unordered: bool = False
+    """Whether it is allowed only where a collection may have lost the order of a small one."""
 
 
 def _after(normalize: Callable[[Words, Reply], object]) -> Callable[[Words, Reply, Reply], bool]:
@@ -191,15 +193,20 @@ ALLOWED = (
         "Equal scores may be spelled differently, such as 0 and -0. In Redis, that depends on the encoding.",
     ),
     Difference(
-        "KEYS HKEYS HVALS HGETALL SMEMBERS SUNION SINTER SDIFF SPOP",
-        _after(_unordered),
-        "The order of keys, fields and set members is unspecified.",
+        "KEYS SUNION SDIFF SPOP", _after(_unordered), "The order of keys and of these members is unspecified."
     ),
     Difference(
-        "SCAN HSCAN SSCAN ZSCAN",
+        "HKEYS HVALS HGETALL SMEMBERS SINTER",
+        _after(_unordered),
+        "The order is unspecified once a collection has been large, or has had field TTLs.",
+        if_unordered=True,
+    ),
+    Difference(
+        "SCAN",
         _same_scan,
         "Cursors, order and page sizes are unspecified. A complete scan has all that the other found.",
     ),
+    Difference("HSCAN SSCAN ZSCAN", _same_scan, "The same holds for such a collection.", if_unordered=True),
     Difference(
         "GEOSEARCH GEORADIUS GEORADIUSBYMEMBER GEORADIUS_RO GEORADIUSBYMEMBER_RO",
         _after(_by_distance),
@@ -243,9 +250,15 @@ _BY_COMMAND = {
 }
 
 
-def mismatch(words: Words, got: bytes, wanted: bytes, queued: Sequence[Words] = ()) -> Mismatch | None:
-    """Compare two encoded replies to a command. For EXEC, pass the commands that were `queued`."""
-    return None if got == wanted else _compare(without_once(words), parse(got), parse(wanted), queued)
+def mismatch(
+    words: Words, got: bytes, wanted: bytes, queued: Sequence[Words] = (), *, ordered: bool = True
+) -> Mismatch | None:
+    """Compare two encoded replies to a command. For EXEC, pass the commands that were `queued`. `ordered`
+    says that both servers list the collections in the same order.
+    """
+    return (
+        None if got == wanted else _compare(without_once(words), parse(got), parse(wanted), ordered, queued)
+    )
 
 
 def is_refused(step: Step) -> bool:
@@ -278,7 +291,9 @@ def is_refused(step: Step) -> bool:
             return False
 
 
-def _compare(words: Words, got: Reply, wanted: Reply, queued: Sequence[Words] = ()) -> Mismatch | None:
+def _compare(
+    words: Words, got: Reply, wanted: Reply, ordered: bool, queued: Sequence[Words] = ()
+) -> Mismatch | None:
     name = words[0].upper()
     if got == wanted:
         return None
@@ -287,13 +302,14 @@ def _compare(words: Words, got: Reply, wanted: Reply, queued: Sequence[Words] = 
     elif "-" in (got.kind, wanted.kind):
         return Mismatch(words, got, wanted)
     elif name == b"EXEC":
-        return _compare_each(words, queued, got, wanted)
+        return _compare_each(words, queued, got, wanted, ordered)
     elif name.decode("latin-1") in programs.NAMES and got.items and got.items[:1] == wanted.items[:1]:
         calls = programs.calls_of(words)
         return _compare_each(
-            words, calls, _with_maps(calls, got.items[1]), _with_maps(calls, wanted.items[1])
+            words, calls, _with_maps(calls, got.items[1]), _with_maps(calls, wanted.items[1]), ordered
         )
-    agree = any(each.agree(words, got, wanted) for each in _BY_COMMAND.get(name, ()))
+    allowed = [each for each in _BY_COMMAND.get(name, ()) if not (ordered and each.if_unordered)]
+    agree = any(each.agree(words, got, wanted) for each in allowed)
     return None if agree else Mismatch(words, got, wanted)
 
 
@@ -307,8 +323,10 @@ def _with_maps(calls: Sequence[Words], replies: Reply) -> Reply:
     return replies._replace(items=tuple(items))
 
 
-def _compare_each(words: Words, inner: Sequence[Words], got: Reply, wanted: Reply) -> Mismatch | None:
+def _compare_each(
+    words: Words, inner: Sequence[Words], got: Reply, wanted: Reply, ordered: bool
+) -> Mismatch | None:
     if got.kind != wanted.kind or not len(inner) == len(got.items) == len(wanted.items):
         return Mismatch(words, got, wanted)
-    found = (_compare(*each) for each in zip(inner, got.items, wanted.items, strict=True))
+    found = (_compare(*each, ordered) for each in zip(inner, got.items, wanted.items, strict=True))
     return next(filter(None, found), None)

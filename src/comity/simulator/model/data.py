@@ -8,6 +8,7 @@ import msgspec
 
 from comity.store.engines.layout import Cell
 from comity.store.state.context import CommandContext
+from comity.store.types.small_order import compacted
 from comity.store.values.paged_string import as_string
 from comity.store.values.value import KINDS, new_value
 
@@ -50,7 +51,9 @@ def freeze(cell: Cell) -> Stored:
         trees.append([[item for span in spans for item in span[side]] for side in (0, 1)])
     if not any(keys for keys, _ in trees[value.kind.first :]):
         del trees[value.kind.first :]
-    return Stored(msgspec.msgpack.encode((value.metadata or None, trees)), value.kind.number, expires_ms)
+    order = compacted(value.order, trees[0][0])
+    content = msgspec.msgpack.encode((value.metadata or None, trees, order))
+    return Stored(content, value.kind.number, expires_ms)
 
 
 def thaw(stored: Stored, context: CommandContext) -> Any:
@@ -58,7 +61,7 @@ def thaw(stored: Stored, context: CommandContext) -> Any:
     if stored.kind == STRING:
         return stored.content
     value = new_value(KINDS[stored.kind], context.rows)
-    value.metadata, trees = msgspec.msgpack.decode(stored.content)
+    value.metadata, trees, value.order = msgspec.msgpack.decode(stored.content)
     if len(trees) > len(value.trees):
         value.add_optional_trees()
     return value.fill(*trees)

@@ -45,7 +45,7 @@ class FinalData:
         request = Request(_reads(model, key, after.get(key) or stored, rules), key[0], is_transaction=True)
         got = next(model.outcomes(request, after, rules)).reply
         found = [
-            mismatch([b"EXEC"], got, wanted.reply, request.commands)
+            mismatch([b"EXEC"], got, wanted.reply, request.commands, ordered=rules.keeps_order)
             for wanted in model.outcomes(request, {key: stored} if stored else {}, rules)
         ]
         return f"at the end, in database {key[0]}, {found[0]}" if all(found) else None

@@ -245,7 +245,8 @@ class _Search:
         if action.reply in NULLS and outcome.reply in NULLS and request.may_block:
             return None  # A timeout has a null reply of its own.
         words = [b"EXEC"] if request.is_transaction else request.commands[0]
-        return mismatch(words, action.reply, outcome.reply, request.commands)
+        ordered = self._history.rules.keeps_order
+        return mismatch(words, action.reply, outcome.reply, request.commands, ordered=ordered)
 
     def _overlaps_write(self, number: int) -> bool:
         return any(

@@ -60,6 +60,11 @@ class Rules(NamedTuple):
     causes: frozenset[str] = frozenset()
     """The circumstances that allow an error or a difference; see `allowed`."""
 
+    @property
+    def keeps_order(self) -> bool:
+        """Whether the order of small collections is known. It is not while nodes differ in their formats."""
+        return allowed.UPGRADE not in self.causes
+
 
 class Request(NamedTuple):
     """What one server executes in one step: a command, or the commands of a transaction."""

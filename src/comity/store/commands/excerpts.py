@@ -31,7 +31,7 @@ FETCH = b"COMITY.FETCH"
 _ALL_ROWS = range(LAST_ROW + 1)
 
 
-class Excerpt(msgspec.Struct, array_like=True):
+class Excerpt(msgspec.Struct, array_like=True, omit_defaults=True):
     """Part of a large collection: its metadata, its tree roots and some other tree nodes (`rows`), all from
     one version.
     """
@@ -46,6 +46,8 @@ class Excerpt(msgspec.Struct, array_like=True):
     """The highest row (tree node) number allocated in the collection."""
     roots: list[Packed]
     rows: dict[int, Packed]
+    order: bytes = b""
+    """See `Value.order`."""
 
 
 class Fetched(msgspec.Struct, array_like=True):
@@ -99,6 +101,7 @@ def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) 
     excerpt = Excerpt(
         value.kind.number, value.metadata, expires_ms, value.charged_weight, value.rows.last_row, roots, {}
     )
+    excerpt.order = value.order
     weight = len(value)
     for tree in value.trees:
         for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):

@@ -42,17 +42,18 @@ MOVED = b"-MOVED\r\n"
 """The reply to a request routed by an outdated catalogue: the local copy of the keys may be stale."""
 
 
-class Part(msgspec.Struct, array_like=True):
+class Part(msgspec.Struct, array_like=True, omit_defaults=True):
     """A chunk of a collection's elements.
 
     `kind` is the type number, `facts` the collection's metadata, and `first` marks the first chunk. `trees`
-    holds (tree index, keys, values) runs.
+    holds (tree index, keys, values) runs. The first chunk has the collection's `order`.
     """
 
     kind: int
     facts: Any
     first: bool
     trees: list[tuple[int, list[bytes], list[Any]]]
+    order: bytes = b""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -110,7 +111,7 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
 
 def split_into_parts(value: Value) -> Iterator[Part]:
     """Split a collection into parts of about `PART_BYTES`. A string is always one command."""
-    part = Part(value.kind.number, value.metadata, True, [])
+    part = Part(value.kind.number, value.metadata, True, [], value.order)
     size = 0
     for number, tree in enumerate(value.trees):
         for keys, values in tree.spans():
@@ -152,6 +153,7 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     if not kind.has_field_ttls:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = part.facts
     if part.first:
+        value.order = part.order
         value.size, value.charged_weight = value.recompute_sizes(), value.weight
         ctx.put(args[1], value, expires_ms)
     ctx.save(args[1], value)

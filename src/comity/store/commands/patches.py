@@ -34,7 +34,7 @@ PATCH_MISMATCH_ERROR = (
 )
 
 
-class Patch(msgspec.Struct, array_like=True):
+class Patch(msgspec.Struct, array_like=True, omit_defaults=True):
     """A batch of edits to a collection, with what the receiver needs to check that they apply to its copy."""
 
     kind: int
@@ -46,6 +46,8 @@ class Patch(msgspec.Struct, array_like=True):
     length: int
     """The length that a list must have before the edits."""
     edits: list[Edit]
+    order: bytes = b""
+    """The `Value.order` after all edits."""
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -121,6 +123,7 @@ class PatchSender:
         commands = []
         for batch in _batches(edits):
             patch = Patch(value.kind.number, value.metadata, self._is_first_patch, self._remote_length, batch)
+            patch.order = value.order
             commands.append([PATCH, key, b"%d" % expires_ms, _encode(patch)])
             self._is_first_patch = False
             self._remote_length += sum(map(_length_change, batch))
@@ -257,6 +260,7 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
         _edit_keys(value, patch.edits)
     if not kind.has_field_ttls:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = patch.facts
+    value.order = patch.order
     ctx.save(key, value)
     cell = ctx.cell(key)
     if cell is not None and cell[2] != expires_ms:

@@ -248,7 +248,7 @@ class Overlay(CommandContext):
         """Return a copy-on-write view of a collection in the underlying state."""
         rows = ValueRows(self.rows, value.rows.collection_id, value.rows.last_row, value.rows.content_bytes)
         trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in value.trees])
-        return Value(value.kind, rows, trees, value.metadata, SHARED_EPOCH)
+        return Value(value.kind, rows, trees, value.metadata, SHARED_EPOCH, value.order)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write a key's (value, log index, expiry time) to the overlay and return the previous one, without

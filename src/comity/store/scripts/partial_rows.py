@@ -68,7 +68,7 @@ class PartialRows(Rows):
         rows = ValueRows(self, number, excerpt.last_row)
         roots = [unpack_node(root, number) for root in excerpt.roots]
         trees = tuple([Tree(rows, root, kind.valued[at], at) for at, root in enumerate(roots)])
-        value = Value(kind, rows, trees, excerpt.facts, SHARED_EPOCH)
+        value = Value(kind, rows, trees, excerpt.facts, SHARED_EPOCH, excerpt.order)
         rows.content_bytes = excerpt.weight - value.weight
         value.weight = value.charged_weight = excerpt.weight
         return value

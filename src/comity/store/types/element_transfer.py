@@ -13,6 +13,7 @@ from comity.store.rdb.reading import Decoder, Reader
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import PAGE, RdbCodec, RdbType, RdbValue, Source, SourceReader, Words
 from comity.store.types.elements import check_count, members_of
+from comity.store.types.small_order import inserted
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import Value
 
@@ -40,7 +41,7 @@ class Elements(NamedTuple):
 
     def rebuild(self, key: bytes, value: Value) -> Iterator[Words]:
         """See `DataType.rebuild`."""
-        spans = value.trees[0].spans()
+        spans = inserted(value, value.trees[0])
         return self.commands(key, chain.from_iterable(self.of_entries(*span) for span in spans))
 
     def gossip_command(self, key: bytes, places: list[bytes], values: list[Any]) -> list[bytes]:

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Sequence
+from itertools import islice, zip_longest
 from math import isinf
 from operator import add
+from typing import Any
 
 from xxhash import xxh3_64_digest
 
-from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_LARGE_COLLECTIONS
+from comity.formats.versions import WITH_CORRECTED_REPLIES, WITH_INSERTION_ORDER, WITH_LARGE_COLLECTIONS
 from comity.store.compat.arguments import integer, integer_at_least, syntax_error
 from comity.store.compat.cursors import bucket_start, parse_cursor
 from comity.store.compat.glob import matcher
@@ -19,6 +20,9 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
+
+Span = tuple[list[bytes], list[Any]]
+"""Tree keys and their values, of which a set has none."""
 
 HASH_BYTES = 8
 """The length of the hash that precedes a member in its tree key; see `member_key`."""
@@ -33,7 +37,7 @@ SMALL_COLLECTION_ELEMENTS = 512
 SMALL_COLLECTION_BYTES = 80 << 10
 """With short cursors (see `compat.cursors`), the first HSCAN, SSCAN or ZSCAN call returns all of a
 collection within these two limits, whatever its COUNT. They cover every collection that Redis, with its
-default settings, returns in one call.
+default settings, returns in one call. Only these keep Redis's order; see `small_order`.
 """
 
 MAX_RANDOM_COUNT = 100_000
@@ -161,12 +165,16 @@ def charge_returned_element(ctx: CommandContext, element: bytes) -> None:
 
 
 def scan_elements(
-    ctx: CommandContext, args: list[bytes], tree: Tree | UnexpiredFields | None
+    ctx: CommandContext,
+    args: list[bytes],
+    tree: Tree | UnexpiredFields | None,
+    arrange: Callable[[Span], Span],
 ) -> tuple[bytes, list[tuple[bytes, object]], bool]:
     """Run HSCAN, SSCAN or ZSCAN and return (next cursor, (member, value) pairs, whether to reply with
     values).
 
-    The members of a bucket (see `compat.cursors`) are returned together.
+    The members of a bucket (see `compat.cursors`) are returned together. `arrange` puts all of a small
+    collection into the order of the reply.
     """
     cursor = parse_cursor(args[2], ctx.short_cursors)
     pattern, count, valued = b"*", 10, True
@@ -187,11 +195,15 @@ def scan_elements(
                 raise syntax_error()
     if tree is None:
         return b"0", [], valued
-    if cursor.is_short and not cursor.position and count < len(tree) and _is_small(tree):
-        count = len(tree)
+    matches = matcher(pattern)
+    if cursor.is_short and not cursor.position and (whole := small_span(tree)):
+        count = max(count, len(tree))
+        if ctx.format >= WITH_INSERTION_ORDER:
+            ctx.charge_visits(len(tree))
+            places, held = arrange(whole)
+            return b"0", [pair for pair in zip_longest(members_of(places), held) if matches(pair[0])], valued
     ctx.charge_visits(min(count, len(tree)))
     start = tree.rank(cursor.position.to_bytes(HASH_BYTES, "big"))
-    matches = matcher(pattern)
     found: list[tuple[bytes, object]] = []
     last, left, seen = -1, ctx.limits.answer_bytes, 0
     if pattern != b"*":
@@ -212,11 +224,21 @@ def scan_elements(
     return b"0", found, valued
 
 
-def _is_small(tree: Tree | UnexpiredFields) -> bool:
+def small_span(tree: Tree | UnexpiredFields) -> Span | None:
+    """Return all keys and values of a small collection, for reading only, or None for a large one."""
     if len(tree) > SMALL_COLLECTION_ELEMENTS:
-        return False
-    parts = (part for keys, values in tree.spans() for part in (*keys, *(values or ())))
-    return sum(len(part) for part in parts if isinstance(part, bytes)) <= SMALL_COLLECTION_BYTES
+        return None
+    if isinstance(tree, Tree) and (root := tree.root).counts is None and root.size <= SMALL_COLLECTION_BYTES:
+        return root.keys, root.values
+    whole: Span = [], []
+    size = 0
+    for keys, values in tree.spans():
+        whole[0].extend(keys)
+        whole[1].extend(values)
+        size += sum(map(len, keys + values if values and values[0].__class__ is bytes else keys))
+        if size > SMALL_COLLECTION_BYTES:
+            return None
+    return whole
 
 
 def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: int) -> list[int]:

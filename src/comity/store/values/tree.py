@@ -134,8 +134,8 @@ class Tree:
         leaf.values[at] = value
         return old
 
-    def put_all(self, keys: list[bytes], values: list[bytes]) -> int:
-        """Insert or update the keys of a map, in order, and return how many are new."""
+    def put_all(self, keys: list[bytes], values: list[bytes]) -> list[bytes]:
+        """Insert or update the keys of a map, in order, and return those that are new."""
         root, rows = self.root, self.nodes.rows
         size = sum(map(len, keys + values))
         if (
@@ -144,15 +144,15 @@ class Tree:
             or len(root.keys) + len(keys) > rows.max_inline_entries
             or root.size + size > MAX_LEAF_BYTES
         ):
-            return list(map(self.put, keys, values)).count(None)
+            return [key for key, old in zip(keys, map(self.put, keys, values), strict=True) if old is None]
         # No insertion can split the root.
         if not root.keys and len(entries := dict(zip(keys, values, strict=True))) == len(keys):
             ordered = sorted(keys)
             self.root = Node(ordered, list(map(entries.get, ordered)), None, rows.epoch, size)
             self.nodes.content_bytes += size
-            return len(keys)
+            return keys
         root = self._writable_root()
-        known, before = root.keys, len(root.keys)
+        known, added = root.keys, []
         for key, value in zip(keys, values, strict=True):
             at = bisect_right(known, key)
             if at and known[at - 1] == key:
@@ -161,9 +161,10 @@ class Tree:
             else:
                 known.insert(at, key)
                 root.values.insert(at, value)
+                added.append(key)
         root.size += size
         self.nodes.content_bytes += size
-        return len(known) - before
+        return added
 
     def append(self, key: bytes, value: bytes) -> int:
         """Put an entry, without a search if its key is higher than all others. Return the new length."""

@@ -68,6 +68,8 @@ class _Record(msgspec.Struct, array_like=True):
     """The type-specific metadata."""
     held: int = -1
     """The total bytes of keys and values, or -1 if unknown."""
+    order: bytes = b""
+    """See `Value.order`. It is left out if it is empty."""
 
 
 _decode = msgspec.msgpack.Decoder(_Record).decode
@@ -79,7 +81,7 @@ class Value:
     which holds only the tree roots, and is never 0.
     """
 
-    __slots__ = ("charged_weight", "epoch", "kind", "metadata", "rows", "size", "trees", "weight")
+    __slots__ = ("charged_weight", "epoch", "kind", "metadata", "order", "rows", "size", "trees", "weight")
 
     def __init__(
         self,
@@ -88,6 +90,7 @@ class Value:
         trees: tuple[Tree, ...],
         metadata: Any,
         epoch: int,
+        order: bytes = b"",
         *,
         is_empty: bool = False,
     ) -> None:
@@ -96,6 +99,8 @@ class Value:
         self.trees = trees
         self.metadata = metadata
         """Type-specific metadata. It is replaced, never mutated, because a flush may be encoding it."""
+        self.order = order
+        """The order of insertion into a small hash or set; see `types.small_order`."""
         self.epoch = epoch
         """The flush epoch in which this object may be modified in place; see `Node.epoch`."""
         self.weight = OVERHEAD_BYTES
@@ -131,7 +136,7 @@ class Value:
             return self
         rows = ValueRows(rows.rows, rows.collection_id, rows.last_row, rows.content_bytes)
         trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in self.trees])
-        return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch)
+        return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch, self.order)
 
     def add_optional_trees(self) -> None:
         """Create the optional trees of this type that do not exist yet."""
@@ -150,7 +155,7 @@ class Value:
                 for tree in self.trees
             ]
         )
-        return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch)
+        return Value(self.kind, rows, trees, self.metadata, rows.rows.epoch, self.order)
 
     def fill(self, *contents: tuple[list[bytes], list[Any]]) -> Value:
         """Bulk-load an empty value from one sorted (keys, values) pair per tree, and return it."""
@@ -200,13 +205,14 @@ class Value:
     def record(self) -> bytes:
         """Encode the value's part of its key's record. Safe to call on any thread."""
         roots = list(map(pack_node, map(_root_of, self.trees)))
-        return encode(
-            (self.rows.collection_id, self.rows.last_row, roots, self.metadata, self.rows.content_bytes)
-        )
+        parts = self.rows.collection_id, self.rows.last_row, roots, self.metadata, self.rows.content_bytes
+        return encode((*parts, self.order) if self.order else parts)
 
     def content(self) -> Iterator[Any]:
         """Yield the content for a digest. The keys of each leaf precede its values."""
         yield self.kind.number, self.metadata, [len(tree) for tree in self.trees]
+        if self.order:
+            yield self.order
         for tree in self.trees:
             for keys, values in tree.spans():
                 yield from keys
@@ -244,4 +250,4 @@ def decode_collection(number: int, record: bytes | memoryview, rows: Rows) -> Va
         held.content_bytes = sum(
             [tree.root.size if tree.root.counts is None else 64 * len(tree) for tree in trees]
         )
-    return Value(kind, held, trees, found.facts, SHARED_EPOCH)
+    return Value(kind, held, trees, found.facts, SHARED_EPOCH, found.order)

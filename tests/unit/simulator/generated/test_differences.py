@@ -18,11 +18,13 @@ def encoded(text: str) -> bytes:
 @pytest.mark.parametrize(
     ("words", "got", "wanted", "agree"),
     [
-        ("SMEMBERS k", "*2,+a,+b", "*2,+b,+a", True),
+        ("SUNION k", "*2,+a,+b", "*2,+b,+a", True),
+        ("SMEMBERS k", "*2,+a,+b", "*2,+b,+a", False),
         ("SMEMBERS k", "*2,+a,+b", "~2,+a,+b", False),
         ("LRANGE k 0 -1", "*2,+a,+b", "*2,+b,+a", False),
-        ("HGETALL k", "*4,+a,+1,+b,+2", "*4,+b,+2,+a,+1", True),
+        ("HGETALL k", "*4,+a,+1,+b,+2", "*4,+b,+2,+a,+1", False),
         ("HGETALL k", "*4,+a,+1,+b,+2", "*4,+a,+2,+b,+1", False),
+        ("HSCAN k 0", "*2,+0,*4,+a,+1,+b,+2", "*2,+0,*4,+b,+2,+a,+1", False),
         ("SCAN 0", "*2,+7,*1,+a", "*2,+0,*2,+a,+b", True),
         ("SCAN 0", "*2,+0,*1,+a", "*2,+0,*2,+a,+b", False),
         ("SRANDMEMBER k 1", "*1,+a", "*1,+b", True),
@@ -53,8 +55,14 @@ def test_replies_agree_only_as_allowed(words, got, wanted, agree):
     assert (mismatch(words.encode().split(), encoded(got), encoded(wanted)) is None) == agree
 
 
+def test_collections_without_an_order_must_still_have_the_same_pairs():
+    words, got = [b"HGETALL", b"k"], encoded("*4,+a,+1,+b,+2")
+    assert mismatch(words, got, encoded("*4,+b,+2,+a,+1"), ordered=False) is None
+    assert mismatch(words, got, encoded("*4,+a,+2,+b,+1"), ordered=False)
+
+
 def test_mismatch_names_the_call_of_a_script_in_a_transaction():
-    commands = wire(Transaction((Script((command("SMEMBERS", "e"), command("INCR", "s"))),)))
+    commands = wire(Transaction((Script((command("SUNION", "e"), command("INCR", "s"))),)))
     got = [encoded("+OK"), encoded("+QUEUED"), encoded("*1,*2,:0,*2,*2,+a,+b,:1")]
     assert first_mismatch(commands, got, [*got[:2], encoded("*1,*2,:0,*2,*2,+b,+a,:1")]) is None
     found = first_mismatch(commands, got, [*got[:2], encoded("*1,*2,:0,*2,*2,+b,+a,:2")])

@@ -116,7 +116,7 @@ def test_putting_several_entries_builds_the_same_nodes_as_single_insertions(inli
             keys = [b"%d" % chooser.randrange(30) for _ in range(chooser.randint(1, 7))]
             values = [chooser.randbytes(chooser.choice([0, 5, 5, 140])) for _ in keys]
             added = [general.map.put(key, value) for key, value in zip(keys, values, strict=True)].count(None)
-            assert short.map.put_all(keys, values) == added
+            assert len(short.map.put_all(keys, values)) == added
             assert short.state() == general.state()
 
 

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable
+from functools import partial
 from itertools import starmap
 from operator import itemgetter
 
@@ -30,6 +31,7 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,
+    Span,
     array_reply,
     member_key,
     member_keys,
@@ -38,6 +40,7 @@ from comity.store.types.elements import (
     strings_reply,
 )
 from comity.store.types.hashes import drafts
+from comity.store.types.small_order import arranged, listed, note_inserted
 from comity.store.types.strings.commands import OVERFLOW, add_decimals, check_finite
 from comity.store.values.field_ttl import UnexpiredFields, set_deadline, unexpired_fields
 from comity.store.values.tree import Tree
@@ -60,6 +63,15 @@ def unexpired_field_tree(ctx: CommandContext, key: bytes) -> Tree | UnexpiredFie
     return seen if len(seen) else None
 
 
+def _listing(ctx: CommandContext, key: bytes) -> tuple[int, Iterable[Span]]:
+    """Return the number of unexpired fields of a hash, and those fields in the order of replies."""
+    value = ctx.value(key, HASH)
+    if value is None:
+        return 0, ()
+    tree = unexpired_fields(value, ctx.now_ms) if value.metadata else value.trees[0]
+    return len(tree), listed(ctx, value, tree)
+
+
 def _field_value(ctx: CommandContext, args: list[bytes]) -> bytes | None:
     tree = unexpired_field_tree(ctx, args[1])
     found: bytes | None = None if tree is None else tree.get(member_key(args[2]))
@@ -72,6 +84,8 @@ def hset(ctx: CommandContext, args: list[bytes], keep_ttl: bool = False) -> byte
         value = ctx.for_update(args[1], HASH)
         place = member_key(args[2])
         old = value.trees[0].put(place, args[3])
+        if old is None:
+            note_inserted(ctx, value, (place,))
         if value.metadata and not keep_ttl:
             set_deadline(value, place, 0)
         ctx.save(args[1], value)
@@ -83,12 +97,15 @@ def hset(ctx: CommandContext, args: list[bytes], keep_ttl: bool = False) -> byte
     if keep_ttl or not value.metadata:
         added = tree.put_all(places, args[3::2])
     else:
-        added = 0
+        added = []
         for place, data in zip(places, args[3::2], strict=True):
-            added += tree.put(place, data) is None
+            if tree.put(place, data) is None:
+                added.append(place)
             set_deadline(value, place, 0)
+    if added:
+        note_inserted(ctx, value, added)
     ctx.save(args[1], value)
-    return b":%d\r\n" % added
+    return b":%d\r\n" % len(added)
 
 
 def hmset(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -151,11 +168,6 @@ def hstrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     return number(len(_field_value(ctx, args) or b""))
 
 
-def _fields(tree: Tree | UnexpiredFields | None) -> Iterator[list[bytes]]:
-    for keys, _ in () if tree is None else tree.spans():
-        yield list(map(_field_of, keys))
-
-
 def interleaved(keys: list[bytes], values: list[bytes]) -> list[bytes]:
     """Return the fields of a leaf, each followed by its value."""
     pairs = values * 2
@@ -166,25 +178,21 @@ def interleaved(keys: list[bytes], values: list[bytes]) -> list[bytes]:
 
 def hkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HKEYS: list the fields of a hash."""
-    tree = unexpired_field_tree(ctx, args[1])
-    return strings_reply(ctx, 0 if tree is None else len(tree), _fields(tree))
+    count, spans = _listing(ctx, args[1])
+    return strings_reply(ctx, count, (list(map(_field_of, keys)) for keys, _ in spans))
 
 
 def hvals(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HVALS: list the values of a hash."""
-    tree = unexpired_field_tree(ctx, args[1])
-    return (
-        b"*0\r\n" if tree is None else strings_reply(ctx, len(tree), (values for _, values in tree.spans()))
-    )
+    count, spans = _listing(ctx, args[1])
+    return strings_reply(ctx, count, (values for _, values in spans))
 
 
 def hgetall(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HGETALL: list the fields of a hash with their values."""
-    tree = unexpired_field_tree(ctx, args[1])
+    count, spans = _listing(ctx, args[1])
     head, per_field = (b"%", 1) if ctx.protocol == 3 else (b"*", 2)
-    if tree is None:
-        return head + b"0\r\n"
-    return strings_reply(ctx, per_field * len(tree), starmap(interleaved, tree.spans()), head)
+    return strings_reply(ctx, per_field * count, starmap(interleaved, spans), head)
 
 
 def number_in_field(ctx: CommandContext, data: bytes | None) -> bytes:
@@ -211,7 +219,8 @@ def hincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(OVERFLOW)
     text = b"%d" % total
     value = ctx.for_update(key, HASH)
-    value.trees[0].put(place, text)
+    if value.trees[0].put(place, text) is None:
+        note_inserted(ctx, value, (place,))
     ctx.save(key, value)
     return b":%b\r\n" % text
 
@@ -237,6 +246,8 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     chosen = random_positions(ctx, tree, count)
     found = (tree.at(place) for place in chosen)
+    if count >= len(tree):
+        found = (pair for span in _listing(ctx, args[1])[1] for pair in zip(*span, strict=True))
     if len(args) == 2:
         return bulk(next(found)[0][HASH_BYTES:])
     if not valued:
@@ -249,7 +260,10 @@ def hrandfield(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def hscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """HSCAN: iterate over the fields of a hash."""
-    following, found, valued = scan_elements(ctx, args, unexpired_field_tree(ctx, args[1]))
+    tree = unexpired_field_tree(ctx, args[1])
+    following, found, valued = scan_elements(
+        ctx, args, tree, partial(arranged, ctx, ctx.value(args[1], HASH))
+    )
     encoded = [
         bulk(each) for pair in found for each in (pair if valued else pair[:1]) if isinstance(each, bytes)
     ]

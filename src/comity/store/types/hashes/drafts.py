@@ -1,10 +1,9 @@
-"""The script forms of hashes. The model of a small hash is a dict."""
+"""The script forms of hashes. The model of a small hash is a dict, in the order of its replies."""
 
 from __future__ import annotations
 
+from itertools import chain
 from operator import itemgetter
-
-from xxhash import xxh3_64_intdigest
 
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
 from comity.store.script_forms import (
@@ -17,6 +16,7 @@ from comity.store.script_forms import (
     ScriptForm,
 )
 from comity.store.types.elements import HASH_BYTES
+from comity.store.types.small_order import by_insertion
 from comity.store.values.value import HASH, Value
 
 _MAX_FIELDS = MAX_DIRECT_ELEMENTS // 2
@@ -35,7 +35,8 @@ def _fields(draft: Draft) -> dict[bytes, bytes] | None:
     root = value.trees[0].root
     if root.counts is not None or root.size > MAX_DRAFT_BYTES or len(root.keys) > _MAX_FIELDS:
         return None
-    fields = draft.content = dict(zip(map(_without_hash, root.keys), root.values))  # noqa: B905 - slower
+    places, values = by_insertion(value.order, root.keys, root.values)
+    fields = draft.content = dict(zip(map(_without_hash, places), values))  # noqa: B905 - slower
     return fields
 
 
@@ -58,10 +59,7 @@ def _hgetall(draft: Draft, args: list[bytes]) -> Reply | None:
     fields = _fields(draft)
     if fields is None:
         return None
-    names = sorted(fields, key=xxh3_64_intdigest)  # The order of `member_key`, unless two hashes collide.
-    elements = names * 2
-    elements[::2], elements[1::2] = names, map(fields.__getitem__, names)
-    return (None, 0, *elements)
+    return (None, 0, *chain.from_iterable(fields.items()))
 
 
 def _hset(draft: Draft, args: list[bytes]) -> Reply | None:

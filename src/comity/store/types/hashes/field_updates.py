@@ -15,6 +15,7 @@ from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, member_key
 from comity.store.types.hashes.commands import unexpired_field_tree
+from comity.store.types.small_order import note_inserted
 from comity.store.types.write_options import (
     EXISTENCE_CONDITIONS,
     EXPIRY_OPTIONS,
@@ -123,7 +124,8 @@ def hsetex(ctx: CommandContext, args: list[bytes]) -> bytes:
         if 0 < at_ms <= ctx.now_ms:
             _remove_field(value, place)
             continue
-        value.trees[0].put(place, data)
+        if value.trees[0].put(place, data) is None:
+            note_inserted(ctx, value, (place,))
         if expiry.name != b"KEEPTTL":
             set_deadline(value, place, at_ms)
     ctx.save(args[1], value)

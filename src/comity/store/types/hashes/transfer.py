@@ -26,6 +26,7 @@ from comity.store.types.element_transfer import (
 from comity.store.types.elements import HASH_BYTES, member_key, member_keys, members_of
 from comity.store.types.hashes.commands import interleaved
 from comity.store.types.previews import pairs, scan_page, shown
+from comity.store.types.small_order import inserted, with_order
 from comity.store.values.field_ttl import (
     deadline_of,
     first_expiry_ms,
@@ -62,7 +63,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
 
     yield bytes((flavor.field_ttl_type if flavor else 4,))
     yield (first_ms.to_bytes(8, "little") if flavor is Flavor.REDIS else b"") + length(len(fields))
-    yield from (b"".join(map(encode, *span)) for span in fields.spans())
+    yield from (b"".join(map(encode, *span)) for span in inserted(value, fields))
 
 
 def _read_valkey_field(reader: Reader) -> list[bytes]:
@@ -109,6 +110,7 @@ class _ExpiringCodec(NamedTuple):
         for place, _, at_ms in kept:
             set_deadline(value, place, at_ms)
         value.metadata = first_expiry_ms(value) or None
+        with_order(ctx, value, member_keys([name for name, _, _ in fields]))
         return value.fill()  # Filling with nothing recomputes the sizes.
 
     def commands(self, value: RdbValue) -> Iterator[Words]:
@@ -145,8 +147,10 @@ def field_of(data: Any, field: bytes, now_ms: int) -> bytes | None:
 
 
 def _build(ctx: CommandContext, found: list[bytes]) -> Value:
-    fields = sorted(zip(member_keys(distinct(found[::2])), found[1::2], strict=True))
-    return new_value(HASH, ctx.rows).fill(([place for place, _ in fields], [held for _, held in fields]))
+    places = member_keys(distinct(found[::2]))
+    fields = sorted(zip(places, found[1::2], strict=True))
+    value = new_value(HASH, ctx.rows).fill(([place for place, _ in fields], [held for _, held in fields]))
+    return with_order(ctx, value, places)
 
 
 def _comparable(found: list[bytes]) -> object:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import filterfalse
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
@@ -24,6 +25,7 @@ from comity.store.state.context import CommandContext
 from comity.store.types.elements import (
     HASH_BYTES,
     MIN_BULK_FRAMING_BYTES,
+    SMALL_COLLECTION_ELEMENTS,
     charge_removal,
     charge_returned_elements,
     check_removal,
@@ -37,18 +39,27 @@ from comity.store.types.elements import (
 )
 from comity.store.types.set_algebra import Inputs, difference, intersection, intersection_size, union
 from comity.store.types.sets import drafts
+from comity.store.types.small_order import (
+    arranged,
+    as_added,
+    in_order_of,
+    integers_ascending,
+    listed,
+    note_inserted,
+    with_order,
+)
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.tree import Tree
-from comity.store.values.value import SET, new_value
+from comity.store.values.value import SET, Value, new_value
 
 SLOW_ON_LARGE_SET = "the set is large"
 REBUILD_THRESHOLD_MEMBERS = 1000
 """An SPOP of more members than this removes them together."""
 
 
-def _members(tree: Tree) -> Iterator[list[bytes]]:
-    """Yield the members of a set, one leaf at a time."""
-    return (members_of(places) for places, _ in tree.spans())
+def _members_reply(ctx: CommandContext, value: Value, head: bytes) -> bytes:
+    tree = value.trees[0]
+    return strings_reply(ctx, len(tree), (members_of(places) for places, _ in listed(ctx, value, tree)), head)
 
 
 def _tree(ctx: CommandContext, key: bytes) -> Tree | None:
@@ -67,14 +78,16 @@ def sadd(ctx: CommandContext, args: list[bytes]) -> bytes:
             value = ctx.for_update(args[1], SET)
         if value.trees[0].put(place):
             return ZERO
+        note_inserted(ctx, value, (place,))
         ctx.save(args[1], value)
         return ONE
     value = ctx.for_update(args[1], SET)
-    added = list(map(value.trees[0].put, member_keys(args[2:]))).count(None)
+    added = list(filterfalse(value.trees[0].put, member_keys(args[2:])))
     if not added:
         return ZERO
+    note_inserted(ctx, value, added)
     ctx.save(args[1], value)
-    return b":%d\r\n" % added
+    return b":%d\r\n" % len(added)
 
 
 def srem(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -113,12 +126,8 @@ def _set_reply_marker(ctx: CommandContext) -> bytes:
 
 def smembers(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SMEMBERS: list all members of a set."""
-    tree = _tree(ctx, args[1])
-    return (
-        strings_reply(ctx, 0, (), _set_reply_marker(ctx))
-        if tree is None
-        else strings_reply(ctx, len(tree), _members(tree), _set_reply_marker(ctx))
-    )
+    value, head = ctx.value(args[1], SET), _set_reply_marker(ctx)
+    return strings_reply(ctx, 0, (), head) if value is None else _members_reply(ctx, value, head)
 
 
 def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -131,8 +140,8 @@ def srandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ctx.null if tree is None else bulk(tree.at(random_positions(ctx, tree, -1)[0])[0][HASH_BYTES:])
     if tree is None or not count:
         return b"*0\r\n"
-    if count >= len(tree):
-        return strings_reply(ctx, len(tree), _members(tree))
+    if count >= len(tree) and (value := ctx.value(args[1], SET)) is not None:
+        return _members_reply(ctx, value, b"*")
     chosen = random_positions(ctx, tree, count)
     return strings_reply(ctx, len(chosen), ([tree.at(place)[0][HASH_BYTES:]] for place in chosen))
 
@@ -156,7 +165,7 @@ def spop(ctx: CommandContext, args: list[bytes]) -> bytes:
         return _pop_many(ctx, args[1], tree, places)
     members = [tree.at(place)[0] for place in places]
     charge_returned_elements(ctx, members)
-    found = [member[HASH_BYTES:] for member in members]
+    found = members_of(integers_ascending(ctx, members) if count >= len(tree) else members)
     value = ctx.for_update(args[1], SET)
     for place in reversed(places):
         value.trees[0].cut(place, place + 1)
@@ -203,6 +212,7 @@ def smove(ctx: CommandContext, args: list[bytes]) -> bytes:
         if target is None or member not in target:
             value = ctx.for_update(args[2], SET)
             value.trees[0].put(member)
+            note_inserted(ctx, value, (member,))
             ctx.save(args[2], value)
     return ONE
 
@@ -217,9 +227,23 @@ def _trees(ctx: CommandContext, keys: list[bytes]) -> Inputs:
     return [_tree(ctx, key) for key in (keys[0], *dict.fromkeys(keys[1:]))]
 
 
+def _in_order(
+    operation: Operation, ctx: CommandContext, keys: list[bytes], found: list[bytes]
+) -> list[bytes]:
+    """Arrange a small combination of sets as Redis does, which goes through the smallest set for an
+    intersection, and otherwise adds members to a new set.
+    """
+    if len(found) > SMALL_COLLECTION_ELEMENTS:
+        return found
+    sets = [value for key in dict.fromkeys(keys) if (value := ctx.value(key, SET)) is not None]
+    if operation is intersection:
+        return in_order_of(ctx, sorted(sets, key=lambda value: value.element_count)[:1], found)
+    return as_added(ctx, in_order_of(ctx, sets if operation is union else sets[:1], found))
+
+
 def _combine(operation: Operation, ctx: CommandContext, args: list[bytes]) -> bytes:
     """SUNION, SINTER and SDIFF: return a combination of sets."""
-    found = operation(ctx, _trees(ctx, args[1:]))
+    found = _in_order(operation, ctx, args[1:], operation(ctx, _trees(ctx, args[1:])))
     return strings_reply(ctx, len(found), ([key[HASH_BYTES:]] for key in found), _set_reply_marker(ctx))
 
 
@@ -227,9 +251,10 @@ def _store(operation: Operation, ctx: CommandContext, args: list[bytes]) -> byte
     """SUNIONSTORE, SINTERSTORE and SDIFFSTORE: store a combination of sets."""
     found = operation(ctx, _trees(ctx, args[2:]))
     ctx.charge_bytes(sum(map(len, found)), ENTRY_BYTES * len(found))
+    ordered = _in_order(operation, ctx, args[2:], found)
     ctx.delete(args[1])
     if found:
-        ctx.put(args[1], new_value(SET, ctx.rows).fill((found, [])))
+        ctx.put(args[1], with_order(ctx, new_value(SET, ctx.rows).fill((found, [])), ordered))
     return number(len(found))
 
 
@@ -252,7 +277,9 @@ def parse_limit_option(options: list[bytes]) -> int:
 
 def sscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """SSCAN: iterate over the members of a set."""
-    following, found, _ = scan_elements(ctx, args, _tree(ctx, args[1]))
+    following, found, _ = scan_elements(
+        ctx, args, _tree(ctx, args[1]), partial(arranged, ctx, ctx.value(args[1], SET))
+    )
     return array([bulk(following), array([bulk(member) for member, _ in found])])
 
 

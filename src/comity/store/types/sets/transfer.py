@@ -14,6 +14,7 @@ from comity.store.types.data_type import Call, Page, Preview
 from comity.store.types.element_transfer import Elements, distinct, listpack_or
 from comity.store.types.elements import check_bytes, member_keys, members_of
 from comity.store.types.previews import scan_page, shown
+from comity.store.types.small_order import inserted, with_order
 from comity.store.values.value import SET, Value, new_value
 
 
@@ -28,7 +29,7 @@ def encoding_name(value: Value, limits: Mapping[str, int]) -> bytes:
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
     yield from (b"\2", length(len(value.trees[0])))
-    yield from (b"".join(map(string, members_of(places))) for places, _ in value.trees[0].spans())
+    yield from (b"".join(map(string, members_of(places))) for places, _ in inserted(value, value.trees[0]))
 
 
 def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool]:
@@ -37,8 +38,8 @@ def sortable(ctx: CommandContext, value: Value) -> tuple[list[bytes], bool, bool
 
 
 def _build(ctx: CommandContext, found: list[bytes]) -> Value:
-    places = sorted(member_keys(distinct(found)))
-    return new_value(SET, ctx.rows).fill((places, []))
+    places = member_keys(distinct(found))
+    return with_order(ctx, new_value(SET, ctx.rows).fill((sorted(places), [])), places)
 
 
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:

@@ -7,14 +7,21 @@ from typing import NamedTuple
 
 from comity.formats.resp import array
 from comity.formats.resp import integer as number
-from comity.formats.versions import WITH_COLLECTIONS
+from comity.formats.versions import WITH_COLLECTIONS, WITH_INSERTION_ORDER
 from comity.store.command import METADATA_ACCESS, ONE_KEY, READ_ACCESS, TWO_KEYS, Command, command
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
 from comity.store.script_forms import NO_FORM, ScriptForm
 from comity.store.state.context import CommandContext
-from comity.store.types.elements import format_double, member_key, random_positions, scan_elements
+from comity.store.types.elements import (
+    HASH_BYTES,
+    Span,
+    format_double,
+    member_key,
+    random_positions,
+    scan_elements,
+)
 from comity.store.types.sorted_sets import drafts
 from comity.store.types.sorted_sets.order import (
     BY_LEX,
@@ -195,14 +202,22 @@ def zrandmember(ctx: CommandContext, args: list[bytes]) -> bytes:
     if trees is None or not count:
         return ctx.null if len(args) == 2 else b"*0\r\n"
     order = trees[1]
-    found = decode_scored_members(ctx, [order.at(place)[0] for place in random_positions(ctx, order, count)])
+    positions = random_positions(ctx, order, count)
+    if count >= len(order) and ctx.format >= WITH_INSERTION_ORDER:
+        positions.reverse()  # Redis lists all of a small sorted set from its end.
+    found = decode_scored_members(ctx, [order.at(place)[0] for place in positions])
     return bulk(found[0][0]) if len(args) == 2 else members_reply(ctx, found, with_scores)
+
+
+def _by_score(whole: Span) -> Span:
+    ranked = sorted(zip(*whole, strict=True), key=lambda entry: (entry[1], entry[0][HASH_BYTES:]))
+    return [place for place, _ in ranked], [score for _, score in ranked]
 
 
 def zscan(ctx: CommandContext, args: list[bytes]) -> bytes:
     """ZSCAN: iterate over the members of a sorted set."""
     trees = sorted_set(ctx, args[1])
-    following, found, valued = scan_elements(ctx, args, None if trees is None else trees[0])
+    following, found, valued = scan_elements(ctx, args, None if trees is None else trees[0], _by_score)
     parts = []
     for member, score in found:
         parts += [bulk(member), bulk(format_double(score))] if valued else [bulk(member)]  # type: ignore[arg-type]
