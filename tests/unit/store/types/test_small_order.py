@@ -15,7 +15,7 @@ from comity.store.types.small_order import SPARE_HASHES, by_insertion
 from comity.store.values.records import decode_cell, encode_cell
 
 HASH = "HSET h id 1 name 2 email 3 age 4"
-SETS = "SADD s d b c a; SADD t e a b; SADD i 5 -3 10 4; SADD j 7 10 5"
+SETS = "SADD s c a d b; SADD t e a b; SADD i 5 -3 10 4; SADD j 7 10 5"
 
 CASES = [
     (f"{HASH}; HKEYS h", "id name email age"),
@@ -28,10 +28,10 @@ CASES = [
     (f"{HASH}; HSCAN h 0 COUNT 1 MATCH *e* NOVALUES", "name email age"),
     (f"{HASH}; HRANDFIELD h 4", "id name email age"),
     (f"{HASH}; COPY h g; RENAME g f; HSET f a 1; HKEYS f", "id name email age a"),
-    (f"{SETS}; SMEMBERS s", "d b c a"),
+    (f"{SETS}; SMEMBERS s", "c a d b"),
     (f"{SETS}; SMEMBERS i", "-3 4 5 10"),
     (f"{SETS}; SSCAN i 0 COUNT 1", "-3 4 5 10"),
-    (f"{SETS}; SRANDMEMBER s 9", "d b c a"),
+    (f"{SETS}; SRANDMEMBER s 9", "c a d b"),
     (f"{SETS}; SPOP i 9", "-3 4 5 10"),
     (f"{SETS}; SADD i 1 x 0; SMEMBERS i", "-3 1 4 5 10 x 0"),
     (f"{SETS}; SADD i x 0; SREM i x; SMEMBERS i", "-3 4 5 10 0"),
@@ -40,10 +40,10 @@ CASES = [
     ("SADD i 3 2 01 1; SMEMBERS i", "2 3 01 1"),
     (f"{SETS}; SMOVE s t d; SMEMBERS t", "e a b d"),
     (f"{SETS}; SUNION i j", "-3 4 5 7 10"),
-    (f"{SETS}; SADD t c d f; SINTER t s", "d b c a"),
-    (f"{SETS}; SUNIONSTORE s t s; SMEMBERS s", "e a b d c"),
+    (f"{SETS}; SADD t c d f; SINTER t s", "c a d b"),
+    (f"{SETS}; SUNIONSTORE s t s; SMEMBERS s", "e a b c d"),
     (f"{SETS}; SUNIONSTORE u j i t; SMEMBERS u", "-3 4 5 7 10 e a b"),
-    (f"{SETS}; SDIFFSTORE u s j; SMEMBERS u", "d b c a"),
+    (f"{SETS}; SDIFFSTORE u s j; SMEMBERS u", "c a d b"),
     ("ZADD z 2 a 1 d 1 c 3 b; ZSCAN z 0 COUNT 1", "c 1 d 1 a 2 b 3"),
     ("ZADD z 2 a 1 d 1 c 3 b; ZRANDMEMBER z 4", "b a d c"),
 ]  # fmt: skip
