@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from comity.formats.versions import SUPPORTED
 from comity.store.compat.replies import ZERO
 from comity.store.values.value import Kind, Value
 
@@ -51,6 +52,8 @@ class Draft(msgspec.Struct, gc=False):
     """The time of the run."""
     writes: Commands = []
     """The write commands that have been answered, but not executed on the overlay."""
+    format: int = SUPPORTED.newest
+    """The cluster format of the run."""
 
 
 Predict = Callable[[Draft, list[bytes]], Reply | None]

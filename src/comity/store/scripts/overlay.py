@@ -230,7 +230,7 @@ class Overlay(CommandContext):
             if self.all_keys_deleted:
                 cell = ABSENT
         now_ms = self.now_ms
-        draft = self.drafts[key] = Draft(None if 0 < cell[2] <= now_ms else cell[0], now_ms)
+        draft = self.drafts[key] = Draft(None if 0 < cell[2] <= now_ms else cell[0], now_ms, [], self.format)
         return draft
 
     def settle(self, key: bytes) -> None:

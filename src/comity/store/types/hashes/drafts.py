@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import chain
 from operator import itemgetter
 
+from comity.formats.versions import WITH_INSERTION_ORDER
 from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, integer, recurring_integer
 from comity.store.script_forms import (
     MAX_DIRECT_ELEMENTS,
@@ -57,7 +58,7 @@ def _hmget(draft: Draft, args: list[bytes]) -> Reply | None:
 
 def _hgetall(draft: Draft, args: list[bytes]) -> Reply | None:
     fields = _fields(draft)
-    if fields is None:
+    if fields is None or draft.format < WITH_INSERTION_ORDER:
         return None
     return (None, 0, *chain.from_iterable(fields.items()))
 
