@@ -66,6 +66,17 @@ def test_redis_py_logs_in_by_password_token_and_certificate(cluster: Cluster) ->
         logged_in(cluster, 1, username="shop", password="wrong").ping()
 
 
+@pytest.mark.slow
+def test_long_pipeline_and_large_reply_pass_through_tls(cluster: Cluster) -> None:
+    value = "v" * 100_000
+    with logged_in(cluster, 2, username="shop", password="secret", socket_timeout=30) as client:
+        pipeline = client.pipeline(transaction=False)
+        for _ in range(200):
+            pipeline.set("orders:large", value).get("orders:large")
+        assert pipeline.execute() == [True, value] * 200
+        assert client.mget(["orders:large"] * 200) == [value] * 200
+
+
 def test_redis_cli_logs_in(cluster: Cluster) -> None:
     if shutil.which("redis-cli") is None:
         pytest.skip("redis-cli is not installed")

@@ -401,7 +401,9 @@ class Components:
             flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather),
         )
         dispatcher = Dispatcher(self.admission, self.router, executors)
-        self.client_input = ClientInput(self.context, self.clients, self.access, dispatcher, self.traffic)
+        self.client_input = ClientInput(
+            self.context, self.clients, self.access, dispatcher, self.traffic, self.blocked_clients.waiters
+        )
         proxy_server = ProxyServer(*self._common_arguments, self.client_input.dispatch)
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))
 

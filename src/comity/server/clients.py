@@ -1,8 +1,7 @@
-"""The Redis port: a thin asyncio protocol for each client, with backpressure on slow readers.
+"""The Redis port: a thin asyncio protocol for each client.
 
-A large backlog alone does not disconnect a client, because one reply may be larger than any buffer: the
-client must also have stopped reading. The exception is that clients are dropped when the total backlog of all
-of them exceeds its limit.
+Input goes straight to the node, and replies straight to the socket. A client for which either side has to
+wait gets a backlog, and `comity.server.backlogs` then controls its flow.
 """
 
 from __future__ import annotations
@@ -18,6 +17,7 @@ from typing import cast
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.connection import MASTER
 from comity.parsing.addresses import join_address
+from comity.server.backlogs import PIECE_BYTES, Backlogs
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
 from comity.server.listener import Listener, bind
@@ -30,11 +30,6 @@ KEEPALIVE_IDLE_S = 300
 """The TCP keepalive time, as in Redis. It detects a dead client in minutes instead of two hours."""
 MAX_OVER_LIMIT_CLIENTS = 16
 """Connections accepted beyond the client limit, so that they can be sent an error."""
-CHECK_INTERVAL_S = 0.5
-CHECK_INTERVAL_BYTES = 16 << 20
-"""Slow readers are checked after this time, or after this many further bytes were written to them."""
-STALLED_AFTER_S = 1.0
-"""A client that has read nothing for this long is the first to be dropped when buffers are full."""
 SLICE_BYTES = 144 << 10
 """The approximate amount of collected input that is passed to the node at once."""
 MAX_UNSLICED_CHUNKS = SLICE_BYTES // SINGLE_BYTES
@@ -53,8 +48,8 @@ class Client(asyncio.Protocol):
         self.role = role
         """The role that the node reports on the client's port."""
         self.transport: asyncio.Transport | None = None
-        self.written_bytes = 0
-        """The reply bytes passed to the transport while the client was a slow reader."""
+        self.max_collected_bytes = SINGLE_BYTES
+        """The largest input that may wait for that of other clients. It is 0 while there is a backlog."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)
@@ -66,8 +61,8 @@ class Client(asyncio.Protocol):
         on with that of other clients.
         """
         chunks = self.port.chunks
-        if self.number in chunks or len(data) > SINGLE_BYTES:
-            self.port.receive_now(self.number, data)
+        if self.number in chunks or len(data) > self.max_collected_bytes:
+            self.port.receive(self.number, data)
             return
         if not chunks:
             driver = self._driver
@@ -75,8 +70,8 @@ class Client(asyncio.Protocol):
             driver.loop.call_soon(driver.deliver_collected)
         chunks[self.number] = data
 
-    def eof_received(self) -> None:
-        self.port.on_end_of_input(self)
+    def eof_received(self) -> bool:
+        return self.port.on_end_of_input(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.port.on_disconnect(self)
@@ -88,29 +83,9 @@ class Client(asyncio.Protocol):
         self.port.on_buffer_drained(self)
 
     @property
-    def buffered_bytes(self) -> int:
-        """The reply bytes in the transport's write buffer."""
-        return self.transport.get_write_buffer_size() if self.transport is not None else 0
-
-
-class SlowReader:
-    """Tracks the progress of a client whose write buffer is above the high-water mark."""
-
-    __slots__ = ("client", "read_bytes", "since_s")
-
-    def __init__(self, client: Client, now_s: float) -> None:
-        self.client = client
-        self.read_bytes = client.written_bytes - client.buffered_bytes
-        """A count that grows as the client reads. It may start below 0: only its changes matter."""
-        self.since_s = now_s
-        """When the client was last seen to make progress."""
-
-    def stalled_s(self, now_s: float) -> float:
-        """Return the seconds since the client last read anything."""
-        taken = self.client.written_bytes - self.client.buffered_bytes
-        if taken > self.read_bytes:
-            self.read_bytes, self.since_s = taken, now_s
-        return now_s - self.since_s
+    def uses_tls(self) -> bool:
+        """Whether the connection is encrypted."""
+        return self.transport is not None and self.transport.get_extra_info("sslcontext") is not None
 
 
 class Loopback:
@@ -119,7 +94,6 @@ class Loopback:
     def __init__(self, port: ClientPort, number: int, receive: Callable[[bytes], None]) -> None:
         self.port = port
         self.number = number
-        self.written_bytes = 0
         self.transport = self
         self.write = receive
         self._buffered_requests: list[bytes] | None = None
@@ -168,16 +142,12 @@ class ClientPort:
         self.driver = driver
         self.bounds = driver.host.config.bounds
         self.clients: dict[int, Client | Loopback] = {}
-        self.slow_readers: dict[int, SlowReader] = {}
-        """The clients whose write buffers are full, by connection ID."""
-        self._writers = _Writers(self.write)
-        """The `write` method of each socket whose buffer has room, by connection ID."""
+        self.backlogs = Backlogs(driver, self._deliver_now, self._choose_paths)
+        self._writers = _Writers(self._write_to_loopback)
+        """The `write` method of each plaintext socket that has no backlog, by connection ID."""
         self.chunks: dict[int, bytes] = {}
         """The input that has been collected but not yet passed to the node, by connection ID."""
         self._next_connection_id = 1
-        self._unchecked_bytes = 0
-        """The bytes written to slow readers since the last check."""
-        self._check_timer: asyncio.TimerHandle | None = None
         self._listeners: list[Listener] = []
         self.tls: Tls | None = None
 
@@ -251,7 +221,7 @@ class ClientPort:
         """Configure a new client's socket, and register the client with the node."""
         assert client.transport is not None
         self.clients[client.number] = client
-        self._writers[client.number] = client.transport.write
+        self._choose_paths(client.number)
         connection = client.transport.get_extra_info("socket")
         if connection is not None and connection.family != socket.AF_UNIX:
             tune_connection(connection, KEEPALIVE_IDLE_S)
@@ -270,14 +240,34 @@ class ClientPort:
     def on_disconnect(self, client: Client | Loopback) -> None:
         """Unregister a closed client."""
         self._deliver_collected(client.number)
-        self.slow_readers.pop(client.number, None)
+        known = self.clients.pop(client.number, None) is not None
+        self.backlogs.remove(client.number)
         self._writers.pop(client.number, None)
-        if self.clients.pop(client.number, None) is not None:
+        if known:
             self.driver.enter(self.driver.host.client_input.on_disconnect, client.number)
+
+    def _choose_paths(self, number: int) -> None:
+        """Let a client's input and replies take the shortest paths, unless it has a backlog."""
+        client = self.clients.get(number)
+        if not isinstance(client, Client) or client.transport is None:
+            return
+        has_backlog = number in self.backlogs.by_number
+        client.max_collected_bytes = 0 if has_backlog else SINGLE_BYTES
+        if has_backlog or client.uses_tls:
+            self._writers[number] = partial(self._write_to_socket, number, client.transport)
+        else:
+            self._writers[number] = client.transport.write
 
     # -- input
 
-    def receive_now(self, number: int, data: bytes) -> None:
+    def receive(self, number: int, data: bytes) -> None:
+        """Handle input that is not collected."""
+        if (backlog := self.backlogs.by_number.get(number)) is not None:
+            self.backlogs.receive(backlog, data)
+        else:
+            self._deliver_now(number, data)
+
+    def _deliver_now(self, number: int, data: bytes) -> None:
         """Pass a client's input to the node without delay, behind any that was collected from it.
 
         Large or repeated input cannot wait for the end of the iteration, because the loop could read
@@ -288,11 +278,21 @@ class ClientPort:
         if self.driver.deliver(self.driver.host.client_input.on_data, number, data):
             self._pause(number)
 
-    def on_end_of_input(self, client: Client) -> None:
-        """Send the replies that are ready, before the transport of a half-closed connection closes."""
-        self._deliver_collected(client.number)
-        if self.driver.host.clients.has_work:
-            self.driver.flush()
+    def on_end_of_input(self, client: Client) -> bool:
+        """Handle a client that has closed its direction of the connection. Return True if the other direction
+        must stay open for replies. TLS does not allow that, so it gets only the replies that are ready.
+        """
+        assert client.transport is not None
+        number, driver = client.number, self.driver
+        self._deliver_collected(number)
+        has_backlog = number in self.backlogs.by_number
+        if not client.uses_tls and driver.enter(driver.host.client_input.on_half_close, number, has_backlog):
+            self.backlogs.on_end_of_input(self.backlogs.open(number, client.transport))
+            return True
+        if driver.host.clients.has_work:
+            driver.flush()
+        self.backlogs.flush(number)
+        return False
 
     def _deliver_collected(self, number: int) -> None:
         """Pass on the input that was collected from a client that will send no more."""
@@ -326,7 +326,7 @@ class ClientPort:
     def _pause(self, number: int) -> None:
         client = self.clients.get(number)
         if isinstance(client, Client) and client.transport and not client.transport.is_closing():
-            client.transport.pause_reading()
+            self.backlogs.set_paused(self.backlogs.open(number, client.transport), True)
 
     # -- replies
 
@@ -336,99 +336,41 @@ class ClientPort:
         for number, data in replies:
             writers[number](data)
 
-    def write(self, number: int, data: bytes) -> None:
-        """Write replies to a slow reader or an in-process client and count their bytes, unless it has
-        disconnected.
-        """
-        client = self.clients.get(number)
-        if client is None or client.transport is None:
-            return
-        client.written_bytes += len(data)
-        client.transport.write(data)
-        if number in self.slow_readers:
-            self._count_backlog(len(data))
+    def _write_to_socket(self, number: int, transport: asyncio.Transport, data: bytes) -> None:
+        if len(data) <= PIECE_BYTES and number not in self.backlogs.by_number:
+            transport.write(data)
+        elif not transport.is_closing():
+            self.backlogs.write(self.backlogs.open(number, transport), data)
+
+    def _write_to_loopback(self, number: int, data: bytes) -> None:
+        if isinstance(client := self.clients.get(number), Loopback):
+            client.write(data)
 
     def on_buffer_full(self, client: Client) -> None:
-        """Stop reading and executing the commands of a client whose write buffer is full, and start tracking
-        it as a slow reader.
-        """
-        self._writers.pop(client.number, None)
-        self.slow_readers[client.number] = SlowReader(client, self.driver.loop.time())
-        if self._check_timer is None:
-            self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
+        """Apply backpressure to a client whose write buffer is full."""
         assert client.transport is not None
-        client.transport.pause_reading()
-        self.driver.deliver(self.driver.host.client_input.on_writable, client.number, False)
-        self._count_backlog(client.buffered_bytes)
-
-    def _count_backlog(self, added_bytes: int) -> None:
-        """Check the slow readers if their buffers have grown much since the last check."""
-        self._unchecked_bytes += added_bytes
-        if self._unchecked_bytes > CHECK_INTERVAL_BYTES:
-            self._check_slow_readers()
+        self.backlogs.on_buffer_full(self.backlogs.open(client.number, client.transport))
 
     def on_buffer_drained(self, client: Client) -> None:
         """Lift the backpressure on a client whose write buffer has drained."""
-        if self.slow_readers.pop(client.number, None) is not None and client.transport is not None:
-            self._writers[client.number] = client.transport.write
-        self.driver.deliver(self.driver.host.client_input.on_writable, client.number, True)
-
-    def _on_check_timer(self) -> None:
-        self._check_timer = None
-        self._check_slow_readers()
-        if self.slow_readers:
-            self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
-
-    def _check_slow_readers(self) -> None:
-        """Disconnect clients that have a large backlog and have stopped reading, and enforce the limit on the
-        slow readers' buffers together.
-
-        Above that limit, stalled clients are dropped first, and then those with the largest buffers.
-        """
-        self._unchecked_bytes = 0
-        now_s = self.driver.loop.time()
-        timeout_s = self.bounds.output_patience_ns / 1e9
-        waiting: dict[int, tuple[bool, int]] = {}
-        for number, reader in list(self.slow_readers.items()):
-            size = reader.client.buffered_bytes
-            stalled_s = reader.stalled_s(now_s)
-            if size > self.bounds.connection_output_bytes and stalled_s >= timeout_s:
-                self._drop(reader.client, f"the client has read nothing for {stalled_s:.0f} s")
-            else:
-                waiting[number] = (stalled_s > STALLED_AFTER_S, size)
-        total = sum(size for _, size in waiting.values())
-        while total > self.bounds.output_bytes + self.driver.host.context.request_limits.extra_bytes:
-            largest = max(waiting, key=waiting.__getitem__)
-            self._drop(
-                self.slow_readers[largest].client,
-                f"output buffers hold {total} bytes, and this client has the largest",
-            )
-            total -= waiting.pop(largest)[1]
-
-    def _drop(self, client: Client, reason: str) -> None:
-        self.driver.log_event(
-            "client closed: it does not take its answers",
-            connection=client.number,
-            reason=reason,
-            waiting_bytes=client.buffered_bytes,
-        )
-        del self.slow_readers[client.number]
-        assert client.transport is not None
-        client.transport.abort()
+        if (backlog := self.backlogs.by_number.get(client.number)) is not None:
+            self.backlogs.on_buffer_drained(backlog)
 
     # -- called for the node's output
 
     def resume(self, number: int) -> None:
-        """Resume reading from a client."""
-        client = self.clients.get(number)
-        if client is not None and client.transport is not None:
-            client.transport.resume_reading()
+        """Pass a client's input to the node again."""
+        if (backlog := self.backlogs.by_number.get(number)) is not None:
+            self.backlogs.set_paused(backlog, False)
+        elif isinstance(client := self.clients.get(number), Loopback):
+            client.resume_reading()
 
     def close(self, number: int) -> None:
         """Close a client's connection after its replies are flushed."""
         client = self.clients.get(number)
         if client is None or client.transport is None:
             return
+        self.backlogs.flush(number)
         connection = self.driver.host.clients.connections.get(number)
         rejected = connection is not None and connection.final_error and connection.permissions is not None
         if rejected and isinstance(client, Client):
@@ -440,10 +382,10 @@ class ClientPort:
         """Close the port and every client."""
         for listener in self._listeners:
             listener.close()
-        if self._check_timer is not None:
-            self._check_timer.cancel()
+        self.backlogs.shut_down()
         for client in list(self.clients.values()):
             if client.transport is not None:
+                self.backlogs.flush(client.number)
                 client.transport.close()
         for _ in range(20):
             if not self.clients:

@@ -22,6 +22,7 @@ class Socket:
     def __init__(self) -> None:
         self.waiting = 0
         self.aborted = False
+        self.reading = True
 
     def set_write_buffer_limits(self, high: int, low: int) -> None:
         """Ignore the limits."""
@@ -36,7 +37,10 @@ class Socket:
         self.waiting += len(data)
 
     def pause_reading(self) -> None:
-        """Do nothing: the fake client sends no requests."""
+        self.reading = False
+
+    def resume_reading(self) -> None:
+        self.reading = True
 
     def is_closing(self) -> bool:
         return self.aborted
@@ -52,11 +56,14 @@ class Port:
         self.now_s = 0.0
         self.later: list[Any] = []
         self.writable_events: list[tuple[Any, ...]] = []
+        self.reasons: list[str] = []
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
+            clients=SimpleNamespace(connections={n: SimpleNamespace(permissions=True) for n in range(10)}),
             context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0)),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
+                is_waiting=lambda _: False,
                 on_writable=lambda number, ok: self.writable_events.append((number, ok)),
             ),
         )
@@ -68,7 +75,7 @@ class Port:
         driver = SimpleNamespace(
             host=host,
             loop=loop,
-            log_event=lambda *_, **__: None,
+            log_event=lambda *_, reason, **__: self.reasons.append(reason),
             deliver=lambda handler, *args: handler(*args),
         )
         self.port = ClientPort(cast("HostLoop", driver))
@@ -79,9 +86,8 @@ class Port:
         return client, transport
 
     def answer(self, client: Client, size: int) -> None:
-        self.port.write(client.number, bytes(size))
-        if client.buffered_bytes > clients.HIGH_WATER_BYTES and client.number not in self.port.slow_readers:
-            client.pause_writing()
+        self.port.write_all([(client.number, bytes(size))])
+        client.pause_writing()
 
     def advance(self, seconds: float) -> None:
         self.now_s += seconds
@@ -103,6 +109,7 @@ def test_slow_reader_is_not_closed_while_it_makes_progress(
     assert not transport.is_closing()
     client.resume_writing()
     assert port.writable_events[1:] == [(client.number, True)]
+    port.port.resume(client.number)
     port.advance(1)
     assert port.later == []
 
@@ -133,6 +140,37 @@ def test_total_output_limit_closes_clients_with_largest_buffers(
     assert [transport.is_closing() for _, transport in made] == [False] * 7 + [True] * 2
 
 
+@pytest.mark.parametrize("limit", ["connection_input_bytes", "input_bytes"])
+def test_client_that_reads_nothing_is_read_up_to_the_limit_and_then_closed(
+    monkeypatch: pytest.MonkeyPatch, limit: str
+) -> None:
+    port = Port(monkeypatch, **{limit: 8 * MEGABYTE})
+    (long, stuck), (short, patient) = port.client(), port.client()
+    port.answer(long, 40 * MEGABYTE)
+    port.answer(short, 40 * MEGABYTE)
+    for _ in range(8):
+        assert stuck.reading
+        long.data_received(bytes(MEGABYTE))
+    assert not stuck.reading
+    short.data_received(b"PING\r\n")
+    port.advance(9.9)
+    assert not stuck.is_closing()
+    port.advance(0.2)
+    assert stuck.is_closing()
+    assert port.reasons == [f"its pipeline has reached bounds.{limit}, and it reads no replies"]
+    port.advance(1000)
+    assert patient.reading
+    assert not patient.is_closing()
+
+
+def test_execution_resumes_at_the_input_limit_while_replies_are_few(monkeypatch: pytest.MonkeyPatch) -> None:
+    port = Port(monkeypatch, connection_input_bytes=MEGABYTE)
+    client, _ = port.client()
+    port.answer(client, 2 * MEGABYTE)
+    client.data_received(bytes(MEGABYTE))
+    assert port.writable_events == [(client.number, False), (client.number, True)]
+
+
 class Input:
     """A Redis port with a few clients, whose node records its input and may ask for a pause."""
 
@@ -147,6 +185,7 @@ class Input:
             ),
             on_data=lambda number, data: self.events.append({number: data}),
             on_disconnect=self.events.append,
+            on_half_close=lambda *_: False,
         )
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits()),
@@ -156,7 +195,7 @@ class Input:
         )
         driver = SimpleNamespace(
             host=host,
-            loop=SimpleNamespace(call_soon=self.soon.append),
+            loop=SimpleNamespace(call_soon=self.soon.append, time=lambda: 0, call_later=lambda *_: None),
             deliver=lambda handler, *args: handler(*args),
             step=lambda handler: handler(),
             enter=lambda handler, *args: handler(*args),

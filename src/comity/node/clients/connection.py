@@ -194,7 +194,11 @@ class Connection(msgspec.Struct, eq=False):
     writable: bool = True
     """False while the I/O driver reports that the client's output buffer is full."""
     final_error: bytes | None = None
-    """The error to send before closing, once all earlier commands are answered. No more input is read."""
+    """The error to send before closing, once all earlier commands are answered. No more input is read. It
+    is empty if the client has ended its input, and there is nothing to send.
+    """
+    half_closed: bool = False
+    """Whether the client has closed its direction of the connection, and so may be gone."""
     session_tokens: dict[int, bytes] = {}
     """The session token for each replication group ID. A token records which of the group's writes the client
     has observed, so that later reads are not older.
@@ -299,7 +303,7 @@ class Connection(msgspec.Struct, eq=False):
             or self.deferred
             or self.paused
             or self.closing
-            or self.final_error
+            or self.final_error is not None
         )
 
     def become_plain(self) -> bool:

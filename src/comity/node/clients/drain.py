@@ -37,7 +37,12 @@ class ClientDrain:
         for connection in self.clients.connections.values():
             # In-process clients have no address, and no other node to reconnect to.
             if connection.address and not connection.closing:
-                if connection.outstanding or connection.queue or connection.partial_bytes:
+                if (
+                    connection.outstanding
+                    or connection.queue
+                    or connection.partial_bytes
+                    or connection.paused
+                ):
                     busy = True
                 else:
                     self.clients.close(connection)

@@ -223,12 +223,15 @@ class BlockedClients(Commands):
 
     def _keep_waiting(self, waiter: Waiter, reply: bytes) -> list[bytes] | None:
         """Block a client whose attempt got no data. If its wait is over, return its reply instead."""
-        postponed = reply in (HELD, MOVED)
-        if not (waiter.finished or waiter.request.connection.closed):
+        postponed, connection = reply in (HELD, MOVED), waiter.request.connection
+        if not (waiter.finished or connection.closed):
             if waiter.expires_ns <= self.context.now_ns:
                 reply = waiter.last_reply(PARK_TIMEOUT if postponed else reply)
             elif self._block(waiter, poll=reply not in NULL_REPLIES):
-                return None
+                if not connection.half_closed:
+                    return None
+                self.clients.close(connection)  # Nothing may be consumed for a client that may be gone.
+                connection.suppressed_replies += 1
             elif postponed:
                 self._requeue(waiter)
                 return None

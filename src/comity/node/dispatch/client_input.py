@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Container, Mapping
 from dataclasses import dataclass
 
 from comity.formats import resp
@@ -34,6 +34,8 @@ class ClientInput:
     access: AccessControl
     dispatcher: Dispatcher
     traffic: TrafficMeter
+    blocked: Container[int]
+    """The numbers of the connections that a command such as BLPOP has blocked."""
 
     def __post_init__(self) -> None:
         self.direct = DirectDispatch(self.dispatcher.admission, self.dispatcher.router)
@@ -122,6 +124,32 @@ class ClientInput:
     def on_disconnect(self, number: int) -> None:
         """Handle a closed connection."""
         self.clients.remove(number)
+
+    def on_half_close(self, number: int, has_backlog: bool) -> bool:
+        """Handle a client that will send no more. Return whether its connection must stay open until its
+        commands are answered, including any in the I/O driver's backlog. `on_last_request` must then follow.
+
+        A client that has disconnected looks the same, so a blocked or paused one is not served any further.
+        """
+        connection = self.clients.connections.get(number)
+        if connection is None or number in self.blocked or number in self.clients.pause.paused_connections:
+            return False
+        connection.half_closed = True
+        return bool(has_backlog or connection.outstanding or connection.queue) and not connection.closing
+
+    def on_last_request(self, number: int) -> None:
+        """Close a half-closed connection once the commands that it has delivered are answered."""
+        connection = self.clients.connections.get(number)
+        if connection is not None and not connection.closing:
+            connection.final_error, connection.is_plain = connection.final_error or b"", False
+            self.clients.resumable[number] = connection
+
+    def is_waiting(self, number: int) -> bool:
+        """Return whether a connection is in a wait that may have no deadline, as in BLPOP or WAIT."""
+        connection = self.clients.connections.get(number)
+        if connection is not None and connection.outstanding and connection.runs_alone:
+            return True
+        return number in self.clients.pause.paused_connections
 
     def on_data(self, number: int, data: bytes) -> bool:
         """Parse and dispatch bytes from a client. Return True if reading must pause."""
@@ -231,8 +259,8 @@ class ClientInput:
 
     def _reject_and_close(self, connection: Connection) -> None:
         """Send a connection's final error and close it. All earlier commands must have been answered."""
-        assert connection.final_error is not None
-        self.clients.answer(connection, connection.final_error)
+        if connection.final_error:
+            self.clients.answer(connection, connection.final_error)
         self.clients.close(connection)
 
     def on_writable(self, number: int, ok: bool) -> None:

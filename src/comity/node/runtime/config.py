@@ -65,6 +65,9 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     output_patience_ns: int = 10 * SECOND_NS
     # Unsent replies of all clients, above which the client with the most is disconnected.
     output_bytes: int = 192 << 20
+    # Requests that are read ahead while a client's commands cannot run: of one client, and of all.
+    connection_input_bytes: int = 256 << 20
+    input_bytes: int = 512 << 20
     # CONFIG SET overrides the size of a request and of a transaction, see `RequestLimits`.
     request_bytes: int = 128 << 20
     request_arguments: int = 2_100_000
