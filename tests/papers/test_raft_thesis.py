@@ -491,8 +491,21 @@ def test_6_4_reads_are_rejected_without_leader_and_on_leader_change() -> None:
     cluster.check()
 
 
+@pytest.mark.parametrize(("voters", "needs_round"), [(3, False), (4, True), (5, True)])
+def test_6_4_follower_read_needs_no_round_if_it_and_the_leader_are_a_quorum(
+    voters: int, needs_round: bool
+) -> None:
+    cluster = cluster_with_leader(voters)
+    cluster.read(2)
+    packets = list(cluster.network)
+    cluster.network.clear()
+    for packet in packets:
+        cluster.deliver(packet)
+    assert bool(sent(cluster, ReadIndexReply, 1, 2)) != needs_round
+
+
 def test_6_4_deposed_leader_rejects_pending_follower_reads() -> None:
-    cluster = cluster_with_leader()
+    cluster = cluster_with_leader(5)
     pending = cluster.read(2)
     packets = list(cluster.network)
     cluster.network.clear()

@@ -53,7 +53,7 @@ class Members(msgspec.Struct, frozen=True, array_like=True):
 
 
 def _majority(voters: tuple[NodeId, ...], nodes: set[NodeId] | frozenset[NodeId]) -> bool:
-    return sum(1 for voter in voters if voter in nodes) * 2 > len(voters)
+    return len(nodes.intersection(voters)) * 2 > len(voters)
 
 
 class AddMember(msgspec.Struct, frozen=True, array_like=True, tag="add"):

@@ -341,7 +341,9 @@ class RaftCore(LoggedCore):
         elif sender not in self.followers.progress:
             self.drop(sender, message, "not a member")
         else:
-            self.rounds.on_read_index(sender, message, self.as_leader.can_read_under_lease(now_ns))
+            leader = self.as_leader
+            at_once = leader.is_confirmed_by(sender) or leader.can_read_under_lease(now_ns)
+            self.rounds.on_read_index(sender, message, at_once)
 
     # -- snapshots (7)
 

@@ -264,6 +264,14 @@ class RaftLeader:
         """
         return self.log.commit >= self.first_index
 
+    def is_confirmed_by(self, sender: NodeId) -> bool:
+        """Return True if a ReadIndex request of this term from `sender` needs no heartbeat round.
+
+        The request shows what a heartbeat's reply would: its sender was still in this term after its reads
+        began. If the two nodes are a quorum, no later leader had been elected by then.
+        """
+        return self.configurations.members.quorum({self.node, sender}) and self.may_serve_reads()
+
     def has_lease(self, now_ns: int) -> bool:
         """Return True if the read lease is valid, so that no other leader can have been elected."""
         return (
