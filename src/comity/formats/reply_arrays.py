@@ -7,6 +7,14 @@ _VALUES_PER_ENTRY = {ord("*"): 1, ord("~"): 1, ord(">"): 1, ord("%"): 2}
 """The number of values in each entry of an aggregate, by the aggregate's type byte."""
 
 
+def split_strings(reply: bytes) -> list[bytes]:
+    """Like `split_array`, but faster, for an array of only bulk strings and nulls."""
+    header, *strings = reply[:-2].split(b"\r\n$")
+    if b"\r\n_" in reply or int(header[1:]) != len(strings):  # A RESP3 null, or a string has the separator.
+        return split_array(reply)
+    return [b"$%b\r\n" % string for string in strings]
+
+
 def split_array(reply: bytes) -> list[bytes]:
     """Return the elements of a well-formed array reply in RESP2 or RESP3."""
     elements = []

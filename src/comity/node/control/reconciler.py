@@ -35,6 +35,8 @@ from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.lineage import mark_possible_writers
+from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.log.waves import Waves
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyOwners
 from comity.node.groups.sharded import ShardedKeyspace
@@ -91,6 +93,7 @@ class CatalogueReconciler:
         self.static_keyspaces = StaticKeyspaces(
             context, metadata, self.protocols, settings, self.controller.candidate_nodes, self.admission
         )
+        self.waves = Waves(context)
         self.heartbeats = NodeHeartbeats(context, router, self.peers)
         self.cluster_key = ClusterKey(context, metadata, self.config.cluster_key)
         self.identities = DirectoryIdentities(context, metadata, self.peers)
@@ -533,6 +536,8 @@ class CatalogueReconciler:
             return known
         for group in groups:
             group.is_leaderless_shard = not group.has_log
+            if isinstance(group, LogReplica):
+                group.join(self.waves)
         return ShardedKeyspace(self.context, name, shards, groups)
 
     def _closed_reason(self, keyspace: GroupSpec) -> str:

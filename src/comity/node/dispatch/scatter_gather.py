@@ -11,7 +11,7 @@ which lets the client's backpressure take effect.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -30,6 +30,7 @@ from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
 from comity.node.groups.base import GroupGuarantees, GroupHandle
+from comity.node.groups.internal_requests import UNUSED_PARSER, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
@@ -118,7 +119,8 @@ class ScatterGather(GroupHandle):
         if not parts and info.is_flush:  # Its earlier attempts have left nothing to do.
             self.clients.answer(connection, resp.OK)
             return
-        refusals = [self._part_rejection(connection, part.group, info) for part in parts]
+        removes = only_removes([info.command.name])
+        refusals = [self._part_rejection(connection, part.group, info, removes) for part in parts]
         if HELD in refusals:
             self.clients.hold(connection, args)
             return
@@ -128,19 +130,45 @@ class ScatterGather(GroupHandle):
         self._start(request, MERGE_FUNCTION_BY_TIPS[frozenset(info.command.tips)], parts)
 
     def _start(self, request: ClientRequest, merge: Merge | None, parts: list[SubRequest]) -> None:
-        """Count the request as outstanding, and start up to `MAX_CONCURRENT_PARTS` of its parts."""
-        fan_out = FanOut(request, merge, parts, deque(parts), len(parts))
+        """Count the request as outstanding, and start its local reads and up to `MAX_CONCURRENT_PARTS` of its
+        other parts.
+        """
+        fan_out = FanOut(request, merge, parts, deque(), len(parts))
         request.connection.add_outstanding(request.mode, self.number, request.count)
         for part in fan_out.parts:
             part.connection.on_output = partial(self._on_output, fan_out, part)
-        for _ in fan_out.parts[:MAX_CONCURRENT_PARTS]:
+        is_keyed_read = merge is not None and request.mode == READ and request.info.first_key
+        for part in parts:
+            if not (is_keyed_read and self._submit_local_read(part, request.info)):
+                fan_out.unstarted_parts.append(part)
+        for _ in range(min(len(fan_out.unstarted_parts), MAX_CONCURRENT_PARTS)):
             self._start_next(fan_out)
 
-    def _part_rejection(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bytes | None:
+    def _submit_local_read(self, part: SubRequest, info: CommandInfo) -> bool:
+        """Queue a part that `submit` has just routed and admitted for the next ReadIndex round of a local
+        replica, which limits the replies of each turn itself. Return False if the part needs the dispatcher.
+        """
+        group, connection = part.group, part.connection
+        if (
+            not (group.has_log and group.takes_direct_commands)
+            or group.has_locks
+            or (connection.level or group.level) != LINEARIZABLE
+        ):
+            return False
+        commands, size = [connection.queue.pop()], connection.queue_bytes
+        connection.queue_bytes, part.is_local_read = 0, True
+        group.submit(
+            ClientRequest(connection, group, info, READ, LINEARIZABLE, commands, self.context.now_ns, size)
+        )
+        return True
+
+    def _part_rejection(
+        self, connection: Connection, group: GroupHandle, info: CommandInfo, removes: bool
+    ) -> bytes | None:
         """Return the error if a group cannot execute its part now, otherwise None."""
         if connection.level and connection.level not in group.guarantees.levels and not group.frozen:
             return unsupported_level_error(group, connection.level)
-        return self.admission.rejection(group, info.kind != READ, only_removes([info.command.name]))
+        return self.admission.rejection(group, info.kind != READ, removes)
 
     # -- pipelines
 
@@ -212,13 +240,12 @@ class ScatterGather(GroupHandle):
     def _split_by_key(self, request: ClientRequest) -> list[SubRequest]:
         """Split a multi-key command into one sub-request for each group that owns some of its keys."""
         name, keys = request.commands[0][0], keys_of(request.info.command, request.commands[0])
-        found: dict[int, tuple[GroupHandle, list[int]]] = {}
-        for position, key in enumerate(keys):
-            group = self.router.tables[request.connection.database].route_key(key)
-            found.setdefault(group.number, (group, []))[1].append(position)
+        found: dict[GroupHandle, list[int]] = defaultdict(list)
+        for position, group in enumerate(self.router.tables[request.connection.database].route_keys(keys)):
+            found[group].append(position)
         parts = []
-        for group, positions in found.values():
-            chosen = [keys[position] for position in positions]
+        for group, positions in found.items():
+            chosen = map(keys.__getitem__, positions)
             commands = [[name, *chosen]] if group.has_log else [[name, key] for key in chosen]
             parts.append(self.sub_request(request, group, commands, positions))
         return parts
@@ -253,9 +280,8 @@ class ScatterGather(GroupHandle):
     ) -> SubRequest:
         """Return a part of a request, queued on a new connection that has the client's settings."""
         client = request.connection
-        connection = Connection(
-            -self.context.next_request_id(), client.address, resp.RequestParser(), self.context.now_ns
-        )
+        number = -self.context.next_request_id()
+        connection = Connection(number, client.address, UNUSED_PARSER, self.context.now_ns)
         connection.is_subrequest = connection.is_uncounted = True
         connection.trace = client.trace
         connection.protocol, connection.database = client.protocol, client.database
@@ -268,7 +294,7 @@ class ScatterGather(GroupHandle):
         )  # Shared, so that each part advances the client's session.
         connection.written = client.written
         connection.queue = deque(commands)
-        connection.queue_bytes = sum([len(word) for args in commands for word in args])
+        connection.queue_bytes = size_of(commands)
         return SubRequest(group, connection, len(commands), positions)
 
     def _start_next(self, fan_out: FanOut) -> None:
@@ -316,7 +342,8 @@ class ScatterGather(GroupHandle):
         part.connection.close_internal()
         fan_out.unfinished_parts -= 1
         if fan_out.unfinished_parts:
-            self._start_next(fan_out)
+            if not part.is_local_read:
+                self._start_next(fan_out)
             return
         self.buffered_bytes -= fan_out.reply_bytes
         self._finish(fan_out)

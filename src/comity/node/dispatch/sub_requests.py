@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import chain
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from comity.formats import resp
-from comity.formats.reply_arrays import split_array
+from comity.formats.reply_arrays import split_array, split_strings
 from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
@@ -43,6 +44,8 @@ class SubRequest(msgspec.Struct, eq=False):
     range command or a command without keys.
     """
     replies: list[bytes] = []
+    is_local_read: bool = False
+    """Whether the part does not count towards the limit on concurrent parts."""
 
 
 Merge = Callable[[list[bytes], list[SubRequest], KeyRouter], bytes]
@@ -54,12 +57,12 @@ def _merge_sum(args: list[bytes], parts: list[SubRequest], router: KeyRouter) ->
 
 
 def _merge_in_key_order(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:
-    """Merge the replies into one array with an item for each key, in argument order."""
+    """Merge the replies into one array with a string or null for each key, in argument order."""
     found: dict[int, bytes] = {}
     for part in parts:
-        items = [item for reply in part.replies for item in split_array(reply)]
+        items = chain.from_iterable(map(split_strings, part.replies))
         found.update(zip(part.positions, items, strict=True))
-    return resp.array([found[position] for position in range(len(found))])
+    return resp.array(list(map(found.__getitem__, range(len(found)))))
 
 
 def _merge_first(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:

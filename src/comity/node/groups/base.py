@@ -118,6 +118,10 @@ class GroupHandle:
         """Return the shard of this keyspace that owns a key."""
         return self
 
+    def shards_for(self, keys: Sequence[bytes]) -> list[GroupHandle]:
+        """Return `shard_for` each key."""
+        return [self] * len(keys)
+
     def groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
         """Return the shards of this keyspace that can own a key which starts with `prefix`."""
         return self.groups

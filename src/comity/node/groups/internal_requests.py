@@ -24,8 +24,8 @@ COMMAND_INFO_BY_NAME = {name: CommandInfo(command) for name, command in {**TABLE
 
 OnReplies = Callable[[list[bytes]], None]
 
-_UNUSED_PARSER = resp.RequestParser()
-"""The parser that the connections created here share. They receive no bytes, and a parser is expensive to
+UNUSED_PARSER = resp.RequestParser()
+"""The parser that internal connections share. They receive no bytes, and a parser is expensive to
 create.
 """
 
@@ -46,7 +46,7 @@ def size_of(commands: list[list[bytes]]) -> int:
 
 def anonymous_session() -> Connection:
     """Return an internal connection for commands to a local replica whose caller needs only the replies."""
-    return Connection(-1, "", _UNUSED_PARSER, 0)
+    return Connection(-1, "", UNUSED_PARSER, 0)
 
 
 def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | None = None) -> Connection:
@@ -55,7 +55,7 @@ def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | Non
 
     The connection collects the session tokens of its commands. `protocol` is the RESP version of the replies.
     """
-    session = Connection(-context.next_request_id(), "", _UNUSED_PARSER, context.now_ns)
+    session = Connection(-context.next_request_id(), "", UNUSED_PARSER, context.now_ns)
     session.is_internal, session.protocol, session.trace = True, protocol, trace
     return session
 

@@ -11,6 +11,9 @@ from comity.node.groups.base import GroupHandle
 from comity.store.command_table import keys_of
 from comity.store.leaderless.scan import LISTING_COMMANDS, keyspace_of
 
+MIN_BULK_KEYS = 4
+"""Fewer keys are routed one by one."""
+
 
 class Placeholders(NamedTuple):
     """The handles that stand in where no single group owns a command's keys. See `KeyRouter`."""
@@ -66,14 +69,26 @@ class RoutingTable:
         `default_owner`. If this node cannot tell yet, or the keyspace is still to be created, return
         `unknown_placeholder`.
         """
+        return self._keyspace_of(key).shard_for(key)
+
+    def _keyspace_of(self, key: bytes) -> GroupHandle:
         name, colon, _ = key.partition(b":")
         if colon:
             found = self.owners.get(name)
             if found is not None:
-                return found.shard_for(key)
+                return found
             if not self.ready or name in self._uncreated_keyspaces:
                 return self.unknown_placeholder
-        return self.default_owner.shard_for(key)
+        return self.default_owner
+
+    def route_keys(self, keys: Sequence[bytes]) -> list[GroupHandle]:
+        """Return `route_key` of each key, faster if they are evidently in one keyspace."""
+        if len(keys) >= MIN_BULK_KEYS:
+            name, colon, _ = min(keys).partition(b":")
+            has_names = self.owners or self._uncreated_keyspaces or not self.ready
+            if not has_names or (colon and max(keys).startswith(name + colon)):
+                return self._keyspace_of(keys[0]).shards_for(keys)
+        return list(map(self.route_key, keys))
 
     def route_command(self, route: CommandInfo, args: list[bytes]) -> GroupHandle:
         """Return the group that owns all keys of a command, or a placeholder if there is no such group."""
@@ -94,7 +109,7 @@ class RoutingTable:
             )
         if route.is_range_command:
             return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
-        groups = [self.route_key(key) for key in keys_of(route.command, args)]
+        groups = self.route_keys(keys_of(route.command, args))
         if route.reads_patterns and groups[0].has_log:
             for option, pattern in pairwise(args[2:]):
                 if option.upper() in (b"BY", b"GET") and b"*" in pattern:
@@ -172,7 +187,7 @@ class RoutingTable:
 
         If `found` is empty, return the shard of `default_owner` that owns the empty key.
         """
-        different = {group.number: group for group in found}
+        different = {group.number: group for group in dict.fromkeys(found)}
         if self.migrating_placeholder.number in different:
             return self.migrating_placeholder
         if len(different) > 1:

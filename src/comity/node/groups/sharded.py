@@ -8,6 +8,7 @@ from comity.node.clients.connection import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
 from comity.placement import HASH, RANGE, Shards, slot_of
+from comity.placement.slots import slots_of
 
 
 class ShardedKeyspace(GroupHandle):
@@ -30,6 +31,11 @@ class ShardedKeyspace(GroupHandle):
         if self._by_slot:
             return self._by_slot[slot_of(key)]
         return self._by_number[self.shards.group_of(key)]
+
+    def shards_for(self, keys: Sequence[bytes]) -> list[GroupHandle]:
+        if self._by_slot:
+            return list(map(self._by_slot.__getitem__, slots_of(keys)))
+        return list(map(self.shard_for, keys))
 
     def groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
         has_hash_tag = prefix.partition(b"{")[2].find(b"}") > 0

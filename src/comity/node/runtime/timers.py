@@ -44,6 +44,8 @@ class TimerId(IntEnum):
     RECLAIMER = auto()
     ACL_EXPIRY = auto()
     TIMEOUT_EXTENSION = auto()
+    WRITE_WAVE = auto()
+    READ_WAVE = auto()
 
 
 class Timer:

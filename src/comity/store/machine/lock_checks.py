@@ -17,7 +17,7 @@ from comity.store.commands.eviction import NAME as EVICT
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import READ_KEYS
 from comity.store.commands.transactions import decode_exec
-from comity.store.commands.two_phase import VERSIONS
+from comity.store.commands.two_phase import DECIDE, PREPARE, VERSIONS
 from comity.store.payloads.batches import Batch
 from comity.store.scripts.effects import decode_effects as effects_of
 from comity.store.scripts.listings import LIST_KEYS
@@ -34,7 +34,11 @@ def touches_locked(txns: TxnTable, batch: Batch, cluster_format: int) -> bool:
     """Return True if any command of a batch conflicts with a transaction's locks."""
     if batch.keys and txns.blocks(batch.keys, writes=True):
         return True
-    return any(is_blocked(txns, args, cluster_format) for args in batch.commands)
+    return any(
+        is_blocked(txns, args, cluster_format)
+        for args in batch.commands
+        if args and args[0] not in (PREPARE, DECIDE)  # These have no key accesses.
+    )
 
 
 def is_blocked(txns: TxnTable, args: list[bytes], cluster_format: int = SUPPORTED.newest) -> bool:

@@ -118,13 +118,16 @@ class TxnTable:
             return bool(self._writers or (writes and self._readers))
         if WHOLE_GROUP in self._writers or (writes and WHOLE_GROUP in self._readers):
             return bool(keys)
-        return any(key in self._writers or (writes and key in self._readers) for key in keys)
+        if not self._writers.keys().isdisjoint(keys):
+            return True
+        return writes and not self._readers.keys().isdisjoint(keys)
 
     def prepare(self, name: TxnId, vote: PreparedTxn) -> None:
         """Record a yes vote and acquire its locks."""
         self.votes[name] = vote
         self._writers.update(dict.fromkeys(vote.writes, name))
-        self._readers.update(vote.reads)
+        if vote.reads:
+            self._readers.update(vote.reads)
 
     # -- outcomes
 

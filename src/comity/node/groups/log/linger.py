@@ -23,6 +23,32 @@ MAX_BACKOFF_BATCHES = 64
 """The maximum number of batches for which lingering is skipped after it has timed out."""
 
 
+class Backoff:
+    """Skips a wait for exponentially more batches while it keeps timing out."""
+
+    __slots__ = ("_batches", "_batches_to_skip")
+
+    def __init__(self) -> None:
+        self._batches = 0
+        """The number of batches to skip that the last timeout set, halved for each success since."""
+        self._batches_to_skip = 0
+
+    def skips(self) -> bool:
+        """Count a batch, and return whether it must not wait."""
+        if not self._batches_to_skip:
+            return False
+        self._batches_to_skip -= 1
+        return True
+
+    def on_success(self) -> None:
+        """Record a wait that ended in time."""
+        self._batches //= 2
+
+    def on_timeout(self) -> None:
+        """Record a wait that timed out."""
+        self._batches_to_skip = self._batches = min(2 * self._batches + 1, MAX_BACKOFF_BATCHES)
+
+
 class BatchLinger:
     """Decides how long the next batch of reads or writes waits for more commands."""
 
@@ -30,8 +56,7 @@ class BatchLinger:
         "_all_commands",
         "_answered_commands",
         "_answered_ns",
-        "_backoff_batches",
-        "_batches_to_skip",
+        "_backoff",
         "_seen_commands",
         "enough_commands",
         "until_ns",
@@ -49,12 +74,7 @@ class BatchLinger:
         self._answered_commands = 0
         """The number of commands that were answered at the time `_answered_ns`."""
         self._answered_ns = 0
-        self._backoff_batches = 0
-        """The number of batches to skip that the last timeout set, halved for each success since."""
-        self._batches_to_skip = 0
-        """How many more batches are answered before lingering is tried again. The count grows exponentially
-        while lingering keeps timing out without enough new commands.
-        """
+        self._backoff = Backoff()
 
     def on_answered(self, now_ns: int, arrived_ns: int, count: int, waiting: int) -> None:
         """Start lingering after `count` commands were answered, the first of which arrived at `arrived_ns`.
@@ -66,10 +86,7 @@ class BatchLinger:
             self._answered_ns, self._answered_commands = now_ns, count
         else:
             self._answered_commands += count
-        if self._answered_commands + waiting < 2:
-            return
-        if self._batches_to_skip:
-            self._batches_to_skip -= 1
+        if self._answered_commands + waiting < 2 or self._backoff.skips():
             return
         self.enough_commands = waiting + (self._answered_commands + 3) // 4
         self._seen_commands, self._all_commands = waiting, waiting + self._answered_commands
@@ -93,12 +110,10 @@ class BatchLinger:
                 self._seen_commands, self.enough_commands = waiting, waiting + 1
             else:
                 self.until_ns = NEVER
-                self._backoff_batches //= 2
+                self._backoff.on_success()
         elif now_ns >= self.until_ns:
             self.until_ns = NEVER
-            self._batches_to_skip = self._backoff_batches = min(
-                2 * self._backoff_batches + 1, MAX_BACKOFF_BATCHES
-            )
+            self._backoff.on_timeout()
 
     def _are_clients_fast(self, now_ns: int, waiting: int) -> bool:
         """Return whether all answered clients will soon have returned, at the rate seen so far."""

@@ -18,6 +18,7 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
+from comity.node.groups.log.waves import Wave
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
@@ -55,6 +56,8 @@ class ReadPipeline:
         self.awaiting_apply: list[tuple[int, int, list[ClientRequest]]] = []
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
         self.linger = BatchLinger()
+        self.wave: Wave | None = None
+        """The wave in which the ReadIndex rounds travel, if the group is a shard."""
         self.next_round_ns = 0
         """The earliest time for the next ReadIndex round, after the core has rejected one."""
 
@@ -72,6 +75,8 @@ class ReadPipeline:
             connection.add_outstanding(READ, log.number, request.count)
             connection.pending_reads = request if request.info.kind == READ else None
             self.awaiting_round.append(request)
+            if self.wave is not None:
+                self.wave.on_submitted(1)
             if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
                 log.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
         elif log.min_read_tokens and (floor := self._min_read_index()):
@@ -113,6 +118,8 @@ class ReadPipeline:
             connection.outstanding = 1
             connection.pending_reads = request
         self.awaiting_round += requests
+        if self.wave is not None:
+            self.wave.on_submitted(len(requests))
         if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
             self.replica.admission_epoch = STALE_EPOCH
 
@@ -131,6 +138,8 @@ class ReadPipeline:
         """Whether new reads must wait, because a ReadIndex round is in flight or the next is waiting for more
         reads to join.
         """
+        if self.wave is not None and self.wave.holds(self.replica.key):
+            return True
         return self.round is not None or self.linger.is_lingering(len(self.awaiting_round))
 
     def start_round(self, now_ns: int) -> None:
@@ -148,6 +157,8 @@ class ReadPipeline:
         self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
         self.replica.core_callbacks[request] = self._on_read_index
         context.metrics.read_rounds += 1
+        if self.wave is not None:
+            self.wave.on_sent(self.replica.key, len(runs))
         self.replica.core.read(now_ns, request)
 
     def _on_read_index(self, outcome: Outcome) -> None:
@@ -156,6 +167,8 @@ class ReadPipeline:
         """
         found, self.round = self.round, None
         assert found is not None
+        if self.wave is not None:
+            self.wave.on_answered(self.replica.key)
         if not isinstance(outcome, ReadAt):
             # Reads have no effect, so retry them until their deadline.
             self.awaiting_round = found.reads + self.awaiting_round
@@ -206,7 +219,9 @@ class ReadPipeline:
             runs = [run for run in runs if not run.done]
             if not runs:
                 return
-        self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), len(self.awaiting_round))
+        if self.wave is None or self.wave.closed_ns == NEVER:
+            waiting = len(self.awaiting_round)
+            self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), waiting)
         if len(runs) == 1 or len(set(map(_protocol_and_kind, runs))) == 1:
             self._execute_alike(runs)
             return

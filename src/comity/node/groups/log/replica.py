@@ -23,7 +23,8 @@ from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.lazy_apply import LazyApply
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.groups.log.tracing import EntryTracer
-from comity.node.groups.log.writes import WritePipeline
+from comity.node.groups.log.waves import Waves
+from comity.node.groups.log.writes import WritePipeline, awaited_count
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -129,6 +130,8 @@ class LogReplica(LogReplicaBase):
             self.context.timeout_extension.expect_request(0, self.key_size(request.commands[0][1]))
         is_read = request.mode == READ
         (self.reads if is_read else self.writes.queue).submit(request)
+        if not is_read and self.writes.wave is not None:
+            self.writes.wave.on_submitted(awaited_count(request.commands))
         # The event that held commands wait for schedules a turn.
         if not (self.reads if is_read else self.writes).held:
             self.context.dirty_groups[self.key] = None
@@ -149,8 +152,14 @@ class LogReplica(LogReplicaBase):
         self.submitted_commands += len(requests)
         is_read = requests[0].mode == READ
         (self.reads if is_read else self.writes.queue).submit_all(requests)
+        if not is_read and self.writes.wave is not None:
+            self.writes.wave.on_submitted(len(requests))
         if not (self.reads if is_read else self.writes).held:
             self.context.dirty_groups[self.key] = None
+
+    def join(self, waves: Waves) -> None:
+        """Send batches and ReadIndex rounds together with those of the node's other shards."""
+        self.writes.wave, self.reads.wave = waves.writes, waves.reads
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""

@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from operator import attrgetter
+from operator import attrgetter, countOf, itemgetter
 
 import msgspec
 
@@ -16,6 +16,7 @@ from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, BatchBuilder, B
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.tracing import EntryTracer
+from comity.node.groups.log.waves import Wave
 from comity.node.runtime import messages
 from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.timers import TimerId
@@ -29,6 +30,12 @@ SLOW_BATCH_BYTES = 2 << 20
 
 _is_sent = attrgetter("sent")
 _trace_of = attrgetter("trace")
+_name_of = itemgetter(0)
+
+
+def awaited_count(commands: list[list[bytes]]) -> int:
+    """Return how many commands a client waits for: all but the decisions of two-phase commit."""
+    return len(commands) - countOf(map(_name_of, commands), DECIDE)
 
 
 class WritePipeline:
@@ -61,6 +68,8 @@ class WritePipeline:
         must not be pipelined behind them.
         """
         self.linger = BatchLinger()
+        self.wave: Wave | None = None
+        """The wave in which the batches travel, if the group is a shard."""
         self.proposer = Proposer(log, entries, self.inflight_batches, self._on_refused, combines_batches)
 
     # -- the event loop
@@ -127,11 +136,13 @@ class WritePipeline:
     def held(self) -> bool:
         """Whether the open batch should wait for more commands.
 
-        It waits only while it is small, and either another batch is in flight or `BatchLinger` expects more
-        commands.
+        It waits only while it is small, and another batch is in flight, `BatchLinger` expects more commands,
+        or the `Wave` holds it.
         """
         if self.queue.closed_batches or self.queue.waiting_commands >= self.bounds.batch_ahead_commands:
             return False
+        if self.wave is not None and self.wave.holds(self.replica.key):
+            return True
         for pending in self.inflight_batches.values():
             if pending.awaited:
                 return True
@@ -165,9 +176,11 @@ class WritePipeline:
             context.timeout_extension.expect_request(sum(map(len, commands)), len(payload))
         pending = inflight[sequence] = InflightBatch(sequence, builder, payload, closed_ns=context.now_ns)
         if commands[0][0] == DECIDE:
-            pending.awaited = any(args[0] != DECIDE for args in commands)
+            pending.awaited = awaited_count(commands) > 0
         if context.tracer.open_spans:
             self._trace(pending)
+        if self.wave is not None and pending.awaited:
+            self.wave.on_sent(self.replica.key, awaited_count(commands))
         context.metrics.batches += 1
         context.metrics.batched_commands += count
         return pending
@@ -296,7 +309,8 @@ class WritePipeline:
         if now_ns - arrived_ns >= self.clients.monitor.threshold_ns and pending.trace is None:
             self.clients.sampler.on_slow(runs[0])
             self._trace(pending)
-        self.linger.on_answered(now_ns, arrived_ns, count, self.queue.waiting_commands)
+        if self.wave is None or (pending.awaited and not self.wave.on_answered(self.replica.key)):
+            self.linger.on_answered(now_ns, arrived_ns, count, self.queue.waiting_commands)
         if self.queue.waiting_commands and not self.held:
             self.context.dirty_groups[self.replica.key] = None
         if pending.trace is not None:

@@ -1,0 +1,123 @@
+"""Makes the shards of a busy node send their batches together.
+
+Left alone, each shard sends a batch whenever its last one is answered. The batches are then small, and each
+costs turns, frames and fsyncs of its own. In a wave, they share each frame and each WAL write.
+
+A wave only delays commands, so no guarantee depends on it.
+"""
+
+from __future__ import annotations
+
+from comity.node.groups.log.linger import MAX_LINGER_NS, Backoff
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
+
+MIN_WAVE_COMMANDS = 12
+"""Fewer commands in flight hold back no others, because the node then has time to spare."""
+WAVE_NS_PER_COMMAND, MAX_WAVE_NS = MILLISECOND_NS // 2, 25 * MILLISECOND_NS
+"""How long commands wait for other shards. A wave that takes longer is waiting for a distant or stalled node
+and not for a processor, so it suspends the waves.
+"""
+
+
+class Wave:
+    """The write batches, or the ReadIndex rounds, that this node has in flight in all shards.
+
+    Once they have enough commands, new ones wait until all are answered. They then linger until the answered
+    clients have returned, but no longer than the wave took.
+    """
+
+    def __init__(self, context: NodeContext, timer: TimerId) -> None:
+        self.context = context
+        self._timer = context.timers.register(timer, self._on_timer)
+        self.closed_ns = NEVER
+        """The time after which new commands wait, or `NEVER` if they need not."""
+        self._inflight: dict[int, int] = {}
+        """The number of commands in each group's latest unanswered batch, by scheduling key."""
+        self._held_groups: dict[int, None] = {}
+        self._answered_commands = 0
+        self._away_commands = 0
+        """The number of answered commands whose clients have not sent another."""
+        self._is_lingering = False
+        self._slow_shards, self._slow_clients = Backoff(), Backoff()
+
+    def holds(self, key: int) -> bool:
+        """Return whether a group's commands must wait. If so, the group runs when the wait ends."""
+        if self.context.now_ns <= self.closed_ns:
+            return False
+        self._held_groups[key] = None
+        return True
+
+    def on_submitted(self, count: int) -> None:
+        """Count commands that have joined the next batch of a group."""
+        if self._away_commands > count:
+            self._away_commands -= count
+        elif self._is_lingering:
+            self._slow_clients.on_success()
+            self._open()
+        else:
+            self._away_commands = 0
+
+    def on_sent(self, key: int, count: int) -> None:
+        """Count a batch that a group has put in flight."""
+        inflight = self._inflight
+        inflight[key] = count
+        if self.closed_ns != NEVER or len(inflight) < 2 or sum(inflight.values()) < MIN_WAVE_COMMANDS:
+            return
+        if self._slow_shards.skips():
+            inflight.clear()
+        else:
+            self.closed_ns = self.context.now_ns
+            self._set_timer(self._limit_ns())
+
+    def _limit_ns(self) -> int:
+        commands = sum(self._inflight.values()) + self._answered_commands
+        return self.closed_ns + min(commands * WAVE_NS_PER_COMMAND, MAX_WAVE_NS)
+
+    def on_answered(self, key: int) -> bool:
+        """Count a group's answer. Return whether the wave decides when the group sends its next batch."""
+        count = self._inflight.pop(key, 0)
+        if self.closed_ns == NEVER:
+            return False
+        self._answered_commands += count
+        self._away_commands += count
+        if count and not (self._inflight or self._is_lingering):
+            self._slow_shards.on_success()
+            if self._slow_clients.skips():
+                self._open()
+            else:
+                now_ns, self._is_lingering = self.context.now_ns, True
+                self._set_timer(now_ns + min(now_ns - self.closed_ns, MAX_LINGER_NS))
+        return True
+
+    def _on_timer(self) -> None:
+        if not self._is_lingering:
+            if self.context.now_ns < (limit_ns := self._limit_ns()):  # More batches have joined the wave.
+                self._set_timer(limit_ns)
+                return
+            self._inflight.clear()
+            self._slow_shards.on_timeout()
+        elif 2 * self._away_commands > self._answered_commands:
+            self._slow_clients.on_timeout()
+        self._open()
+
+    def _open(self) -> None:
+        self.context.dirty_groups.update(self._held_groups)
+        self._held_groups.clear()
+        self.closed_ns, self._is_lingering = NEVER, False
+        self._answered_commands = self._away_commands = 0
+        self._set_timer(NEVER)
+
+    def _set_timer(self, deadline_ns: int) -> None:
+        self._timer.set(deadline_ns)
+        self.context.on_fast_path = False  # A step does not look at the node's timers.
+
+
+class Waves:
+    """The waves of one node. Reads do not wait for writes."""
+
+    def __init__(self, context: NodeContext) -> None:
+        self.writes = Wave(context, TimerId.WRITE_WAVE)
+        self.reads = Wave(context, TimerId.READ_WAVE)

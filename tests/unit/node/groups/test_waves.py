@@ -1,0 +1,43 @@
+"""A wave holds a shard's commands only for as long as that pays."""
+
+from types import SimpleNamespace
+
+from comity.node.groups.log.waves import MAX_WAVE_NS, MIN_WAVE_COMMANDS, Waves
+from comity.node.runtime.timers import TimerQueue
+
+
+def wave_in_flight(commands):
+    context = SimpleNamespace(now_ns=0, timers=TimerQueue(), dirty_groups={})
+    wave = Waves(context).writes
+    wave.on_sent(1, commands - 1)
+    wave.on_sent(2, 1)
+    context.now_ns = 1000
+    return wave, context
+
+
+def test_few_commands_in_flight_hold_back_no_shard():
+    wave, _ = wave_in_flight(MIN_WAVE_COMMANDS - 1)
+    assert not wave.holds(3)
+
+
+def test_held_shard_runs_once_the_answered_clients_have_returned():
+    wave, context = wave_in_flight(MIN_WAVE_COMMANDS)
+    wave.on_answered(1)
+    wave.on_answered(2)
+    wave.on_submitted(MIN_WAVE_COMMANDS - 1)
+    assert wave.holds(3)
+    wave.on_submitted(1)
+    assert list(context.dirty_groups) == [3]
+    assert not wave.holds(3)
+
+
+def test_stalled_shard_releases_the_others_and_suspends_the_next_wave():
+    wave, context = wave_in_flight(MIN_WAVE_COMMANDS)
+    assert wave.holds(3)
+    context.now_ns = MAX_WAVE_NS
+    context.timers.fire_due(context.now_ns)
+    assert list(context.dirty_groups) == [3]
+    wave.on_sent(3, MIN_WAVE_COMMANDS)
+    wave.on_sent(4, 1)
+    context.now_ns += 1
+    assert not wave.holds(5)
