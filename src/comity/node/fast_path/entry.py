@@ -11,7 +11,7 @@ a call, it proceeds as after any other input event, by asking `Host.has_work`.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -153,7 +153,10 @@ class FastPath:
     def on_timer(self) -> None:
         """Do the work that is due and needs no turn. The driver must call `Host.on_timer` afterwards."""
         if self.context.on_fast_path and not self.context.dirty_groups:
-            for replica in self.replicas.values():
+            replicas: Iterable[StableReplica] = self.replicas.values()
+            if len(self.replicas) > 1:  # A turn runs the groups in the order of their deadlines.
+                replicas = sorted(replicas, key=lambda each: (each.core.deadline_ns, each.number))
+            for replica in replicas:
                 replica.on_timer()
 
     def check(self) -> None:
