@@ -430,5 +430,8 @@ class Host(Components):
             assert self.deadline_ns <= earliest_ns, "the fast path has missed a deadline"
         assert context.reconcile_due or not self.reconciler.has_unfinished_work, "the reconciler is not due"
         assert context.background_due or not (
-            context.offloaded_tasks or context.engine_calls or self.audit.lines or self.peers.links_changed
+            context.offloaded_tasks
+            or context.engine_calls
+            or self.audit.has_due_lines
+            or self.peers.links_changed
         ), "background I/O was not announced"

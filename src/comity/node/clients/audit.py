@@ -26,7 +26,7 @@ from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
 from comity.store.command_table import find_subcommand, keys_of
 from comity.store.compat.glob import matcher
-from comity.units import SECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 START, LOGIN, DENIED, ADMINISTRATION = "start", "login", "denied", "administration"
 """Kinds of line: a node's start, a login attempt, a denied request and an administrative command."""
@@ -39,6 +39,8 @@ MAX_DENIALS_PER_S = 20
 """The limit on logged denials per second and client host."""
 HEAD_INTERVAL_NS = SECOND_NS
 """The delay between writing a line and sending the head of the hash chain to the peers."""
+LOGIN_INTERVAL_NS = 50 * MILLISECOND_NS
+"""Successful logins within this time after a write share the next one, instead of taking an fsync each."""
 AUDIT_UNAVAILABLE = (
     b"-MISCONF the audit log cannot be written: nothing was done; free disk space, or see the "
     b"setting comity-audit-failure\r\n"
@@ -77,8 +79,11 @@ class AuditTrail:
     """
     _announced_line_number: int = 0
     """The line number of the last chain head that was sent to the peers."""
+    _next_login_write_ns: int = 0
+    """The time until which successful logins wait for other lines."""
 
     def __post_init__(self) -> None:
+        self._login_timer = self.context.timers.register(TimerId.AUDITED_LOGINS, self._write_soon)
         self.timer = self.context.timers.register(TimerId.AUDIT, self.on_timer)
         if self.enabled:
             self.context.settings.watch(self._configure)
@@ -94,7 +99,16 @@ class AuditTrail:
     @property
     def rejects_commands(self) -> bool:
         """Whether commands must be rejected because they cannot be audited."""
-        return bool(self.write_error) and self.context.settings.text("comity-audit-failure") == "refuse"
+        return bool(self.write_error) and self._is_required
+
+    @property
+    def _is_required(self) -> bool:
+        return self.context.settings.text("comity-audit-failure") == "refuse"
+
+    @property
+    def has_due_lines(self) -> bool:
+        """Whether this turn must hand lines to the I/O driver."""
+        return bool(self.lines) and self._login_timer.deadline_ns == NEVER
 
     # -- recording
 
@@ -140,6 +154,18 @@ class AuditTrail:
         self._has_own_lines = self._has_own_lines or kind != HEAD
         name = _printable(user)
         self.lines.append(Line(self.context.wall_ms, kind, name, address, what[:MAX_TEXT_LENGTH], allowed))
+        if (
+            kind == LOGIN
+            and allowed
+            and self.context.now_ns < self._next_login_write_ns
+            and not self._is_required
+        ):
+            self._login_timer.advance(self._next_login_write_ns)
+        else:
+            self._write_soon()
+
+    def _write_soon(self) -> None:
+        self._login_timer.set(NEVER)
         self.context.background_due = True
 
     def record_commands(self, request: ClientRequest) -> None:
@@ -187,6 +213,9 @@ class AuditTrail:
     def drain(self) -> list[Line]:
         """Remove and return the audit log lines that wait to be written."""
         lines, self.lines = self.lines, []
+        if lines:
+            self._login_timer.set(NEVER)
+            self._next_login_write_ns = self.context.now_ns + LOGIN_INTERVAL_NS
         return lines
 
     def on_written(self, count: int, head: tuple[int, str], error: str) -> None:

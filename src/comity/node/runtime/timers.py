@@ -33,6 +33,7 @@ class TimerId(IntEnum):
     PARKED_CLIENTS = auto()
     LOGINS = auto()
     AUDIT = auto()
+    AUDITED_LOGINS = auto()
     TRANSACTIONS = auto()
     LONG_SCRIPTS = auto()
     SCRIPT_STATUSES = auto()
