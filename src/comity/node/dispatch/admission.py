@@ -159,16 +159,23 @@ def is_exec_once(args: list[bytes]) -> bool:
     return len(args) == 5 and is_client_once(args) and args[4].upper() == b"EXEC"
 
 
-def client_once_error(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
-    """Return the error for a malformed CLIENT ONCE, or None if it is valid."""
-    if len(args) < 5:
-        return resp.error("ERR wrong number of arguments for 'client|once' command")
-    client, sequence, inner = args[2], args[3], args[4:]
+def request_id_error(client: bytes, sequence: bytes) -> bytes | None:
+    """Return the error for a malformed client ID or sequence number of CLIENT ONCE, or None."""
     if not 1 <= len(client) <= 128:
         return resp.error("ERR client id must be 1 to 128 bytes")
     # Check the length first: int() raises ValueError on thousands of digits.
     if len(sequence) > MAX_SEQUENCE_DIGITS or not sequence.isdigit() or not 1 <= int(sequence) < 1 << 63:
         return resp.error("ERR sequence is not an integer or out of range")
+    return None
+
+
+def client_once_error(command_index: CommandIndex, args: list[bytes]) -> bytes | None:
+    """Return the error for a malformed CLIENT ONCE, or None if it is valid."""
+    if len(args) < 5:
+        return resp.error("ERR wrong number of arguments for 'client|once' command")
+    if error := request_id_error(args[2], args[3]):
+        return error
+    inner = args[4:]
     info = command_index.find(inner[0])
     if info is None:
         return unknown_command(inner)

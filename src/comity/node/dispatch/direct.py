@@ -16,10 +16,10 @@ from collections.abc import Mapping
 from operator import attrgetter, itemgetter
 
 from comity.formats.requests import parse_single
-from comity.node.clients.command_info import READ, CommandInfo
+from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
-from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.replica import LINEARIZABLE
@@ -33,6 +33,8 @@ version and the requested consistency level.
 """
 _Arrival = tuple[Connection, list[bytes], int]
 """A command with its connection and its size in bytes."""
+_ONCE_WORDS = 4
+"""The length of `CLIENT ONCE id sequence`."""
 _connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("session_tokens")
 
 
@@ -83,9 +85,37 @@ class DirectDispatch:
                 and self._admits(group, info, length, level, arrivals)
             ):
                 self._submit_alike(group, info, level, arrivals, declined)
+            elif info is not None and info.name == "client" and length > _ONCE_WORDS + 1:
+                self._submit_once(info, length - _ONCE_WORDS, requested, arrivals, declined)
             else:
                 declined += [(connection.number, args) for connection, args, _ in arrivals]
         return declined
+
+    def _submit_once(
+        self, info: CommandInfo, length: int, requested: str, arrivals: list[_Arrival], declined: Declined
+    ) -> None:
+        """Submit each CLIENT ONCE that wraps a command of `length` words which could be submitted itself."""
+        admission, tables = self.admission, self.router.tables
+        sorts: dict[tuple[GroupHandle, bytes], list[_Arrival]] = defaultdict(list)
+        for arrival in arrivals:
+            connection, args, _ = arrival
+            if is_client_once(args) and request_id_error(args[2], args[3]) is None:
+                table = tables[connection.database]
+                sorts[table.sole_owner or table.route_key(args[5]), args[4]].append(arrival)
+            else:
+                declined.append((connection.number, args))
+        for (group, name), alike in sorts.items():
+            inner, level = admission.command_index.find(name), requested or group.level
+            if (
+                inner is not None
+                and group.takes_direct_commands
+                and not group.validates_commands
+                and self._admits(group, inner, length, level, alike)
+                and admission.command_rejection(group, info, level) is None
+            ):
+                self._submit_alike(group, info, level, alike, declined)
+            else:
+                declined += [(connection.number, args) for connection, args, _ in alike]
 
     def _admits(
         self, group: GroupHandle, info: CommandInfo, length: int, level: str, arrivals: list[_Arrival]
@@ -114,7 +144,7 @@ class DirectDispatch:
         self, group: GroupHandle, info: CommandInfo, level: str, arrivals: list[_Arrival], declined: Declined
     ) -> None:
         """Submit the admitted commands that their users may run, and add the others to `declined`."""
-        clients, now_ns, name, kind = self.clients, self.context.now_ns, info.name, info.kind
+        clients, now_ns, name, kind = self.clients, self.context.now_ns, info.name, info.kind or LOG
         requests = []
         for connection, args, size in arrivals:
             if connection.needs_acl_check and not self._is_permitted(connection, info, args):

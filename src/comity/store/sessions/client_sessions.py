@@ -179,10 +179,11 @@ class SessionTable:
         return row.receipts
 
     def _touch_session(self, client: bytes) -> ClientRow:
-        row = self.rows.pop(client, None) or ClientRow()
-        self.rows[client] = row
-        self.lru_clock += 1
-        row.last_used_tick = self.lru_clock
+        if (row := self.rows.get(client)) is None:
+            row = self.rows[client] = ClientRow()
+        else:
+            self.rows.move_to_end(client)
+        row.last_used_tick = self.lru_clock = self.lru_clock + 1
         self.changed_clients[client] = None
         return row
 

@@ -16,6 +16,8 @@ KEYED = (
     *["SET {} value", "set {} 7", "GET {}", "get {}"] * 4,
     *("INCR {}", "DEL {}", "EXISTS {}", "SET {} 1 EX 100", "TTL {}", "STRLEN {}", "MGET {} {}", "DEL {} {}"),
     *("LPUSH {}l a b", "RPOP {}l", "LLEN {}l", "HSET {}h f v", "HGET {}h f", "HGETALL {}h", "DUMP {}"),
+    *("CLIENT ONCE me {n} SET {} once", "client once me {n} incr {}", "CLIENT ONCE you {n} GET {}"),
+    *("CLIENT ONCE me {n} DEL {} {}", "CLIENT ONCE me {n} MOVE {} 1", "CLIENT ONCE me {n} GET {} extra"),
 )
 RARE = (
     *(
@@ -52,7 +54,7 @@ def run_clients(seed, keyspaces, follower):
 
     def request():
         template = rng.choice(RARE if rng.random() < 0.1 else KEYED)
-        return encode(template.format(rng.choice(keys), rng.choice(keys)).split())
+        return encode(template.format(rng.choice(keys), rng.choice(keys), n=rng.randrange(40)).split())
 
     for _ in range(120):
         host.set_time(cluster.now_ns, cluster.wall_ms)
@@ -152,3 +154,24 @@ def test_a_single_request_is_parsed_as_by_the_parser_or_not_at_all():
             assert (parser.feed(bytes(data)), parser.pending_bytes, parser.error) == ([args], 0, None)
             accepted += 1
     assert accepted > 500
+
+
+@pytest.mark.parametrize(
+    ("text", "is_direct"),
+    [
+        ("CLIENT ONCE me 1 SET other:k v", True),
+        ("CLIENT ONCE me 1 GET k", True),
+        ("CLIENT ONCE me 0 SET k v", False),
+        ("CLIENT TWICE me 1 SET k v", False),
+        ("CLIENT ONCE me 1 MSET k v other:k v", False),
+        ("CLIENT ONCE me 1 FLUSHALL SYNC", False),
+        ("CLIENT ONCE me 1 EVAL script 0", False),
+    ],
+)
+def test_client_once_skips_the_queue_only_around_a_command_that_could(text, is_direct):
+    cluster = Cluster(keyspaces=("default", "other"))
+    node = cluster.elect()
+    cluster.call(node, ("SET", "other:k", 1), ("SET", "k", 1))
+    client = cluster.connect(node)
+    declined = cluster.hosts[node].client_input.direct.submit({client: encode(text.split())})
+    assert (not declined) == is_direct
