@@ -504,17 +504,83 @@ def test_6_4_follower_read_needs_no_round_if_it_and_the_leader_are_a_quorum(
     assert bool(sent(cluster, ReadIndexReply, 1, 2)) != needs_round
 
 
-def test_6_4_deposed_leader_rejects_pending_follower_reads() -> None:
-    cluster = cluster_with_leader(5)
-    pending = cluster.read(2)
+def answers_at_once(cluster: Cluster, sender: int) -> bool:
+    """Return whether leader 1 grants a ReadIndex request of its term without a heartbeat round."""
+    cluster.receive(1, sender, ReadIndex(cluster[1].term, 7))
+    return any(not reply.refused for reply in sent(cluster, ReadIndexReply, 1, sender))
+
+
+def test_6_4_read_index_request_of_a_learner_confirms_nothing() -> None:
+    cluster = with_learner()
+    assert not answers_at_once(cluster, 4)
+    assert answers_at_once(cluster, 2)
+
+
+def test_6_4_read_index_request_must_complete_both_majorities_of_a_joint_configuration() -> None:
+    cluster = with_learner()
+    cluster.administer(1, ReplaceMembers((1, 2, 4)))
+    assert cluster[1].members.joint
+    assert [answers_at_once(cluster, sender) for sender in (2, 3, 4)] == [True, False, False]
+
+
+def test_6_4_leader_that_is_being_removed_does_not_count_itself_for_a_read() -> None:
+    cluster = with_learner()
+    cluster.administer(1, ReplaceMembers((2, 3, 4)))
+    assert cluster[1].members.joint
+    assert not answers_at_once(cluster, 2)
+
+
+def test_6_4_read_index_request_waits_for_a_commit_in_the_current_term() -> None:
+    cluster = cluster_with_leader()
+    cluster.propose(1, b"a")
+    cluster[1].as_leader.first_index = cluster[1].log.last  # As if that entry had begun the term.
+    assert not answers_at_once(cluster, 2)
+
+
+def test_6_4_read_index_request_from_an_earlier_term_confirms_nothing() -> None:
+    cluster = cluster_with_leader()
+    for successor, leader in ((2, 1), (1, 2)):
+        cluster.administer(leader, TransferLeadership(successor))
+        cluster.settle()
+    cluster.receive(1, 3, ReadIndex(1, 7))
+    assert [reply.refused for reply in sent(cluster, ReadIndexReply, 1, 3)] == [True]
+
+
+def test_6_4_delayed_read_index_request_serves_no_read_after_its_sender_has_voted() -> None:
+    cluster = cluster_with_leader()
+    earlier = cluster.read(2)
+    (delayed,) = sent(cluster, ReadIndex, 2, 1)
+    cluster.network.clear()
+    cluster.receive(3, 1, TimeoutNow(1))
+    cluster.partition([1], [2, 3])
+    cluster.settle()
+    cluster.propose(3, b"a")
+    cluster.settle()
+    later = cluster.read(2)
+    cluster.heal()
+    cluster.receive(1, 2, delayed)
+    (stale,) = sent(cluster, ReadIndexReply, 1, 2)
+    assert (stale.refused, stale.index) == (False, 1)
+    cluster.receive(2, 1, stale)
+    assert rejection_reason(cluster, 2, earlier) == REASON_NO_LEADER
+    assert cluster.outcome(2, later) is None
+    cluster.settle()
+    assert cluster.outcome(2, later) == ReadAt(3)
+    cluster.check()
+
+
+@pytest.mark.parametrize("reader", [2, 4], ids=["one of five voters", "learner of three voters"])
+def test_6_4_deposed_leader_rejects_pending_follower_reads(reader: int) -> None:
+    cluster = with_learner() if reader == 4 else cluster_with_leader(5)
+    pending = cluster.read(reader)
     packets = list(cluster.network)
     cluster.network.clear()
     for packet in packets:
         cluster.deliver(packet)
     cluster.receive(1, 3, AppendReply(9, 0))
-    assert sent(cluster, ReadIndexReply, 1, 2)[0].refused
+    assert sent(cluster, ReadIndexReply, 1, reader)[0].refused
     cluster.settle()
-    assert rejection_reason(cluster, 2, pending) == REASON_NO_LEADER
+    assert rejection_reason(cluster, reader, pending) == REASON_NO_LEADER
     cluster.check()
 
 

@@ -29,6 +29,7 @@ RULES = {
     "acknowledgement after fsync": ("gate-open", 1, 5),
     "own copy after fsync": ("own-ack-before-fsync", 0, 0),
     "confirmed reads": ("deposed-leader-reads", 5, 11),
+    "reads that a follower's request confirms": ("any-follower-confirms", 0, 11),
 }
 """For each rule: its mutant, and a seed that catches it without the fast path and one that does with it."""
 SEARCHED_SEEDS = 60

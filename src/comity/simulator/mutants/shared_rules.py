@@ -11,6 +11,7 @@ from comity.formats.wal import LogRecord
 from comity.node import WriteAheadLog
 from comity.protocols.raft.configurations import Configurations
 from comity.protocols.raft.elections import LEADER, Elections
+from comity.protocols.raft.leader import RaftLeader
 from comity.replica import NodeId, SeededRng
 from comity.replica.logged import DurableLog
 from comity.simulator.faults.write_bursts import WRITE_BURST
@@ -72,6 +73,14 @@ def hide_new_term(faults: Sequence[Fault]) -> tuple[Delay, ...]:
         Delay(kind="loss", node=1, peers=(3,), from_ms=start_ms, to_ms=replaced_ms),
         Delay(kind="loss", node=3, peers=(1,), from_ms=start_ms, to_ms=replaced_ms),
         Delay(kind="loss", node=1, peers=(3,), message="Append", from_ms=replaced_ms, to_ms=end_ms),
+    )
+
+
+def leader_keeps_one_follower(stream: SeededRng, nodes: int, duration_ms: int) -> World:
+    """Node 1 leads, and is cut off together with node 2, while the others elect a new leader."""
+    return quick(options={"check_quorum": False}, listeners=False), (
+        Fault(at_ms=100, kind="transfer", nodes=(1,)),
+        Fault(at_ms=300, kind="split", nodes=(1, 2), duration_ms=duration_ms),
     )
 
 
@@ -144,6 +153,15 @@ MUTANTS: tuple[Mutant, ...] = (
         delays=hide_new_term,
         nodes=3,
         duration_ms=1_000,
+        per_second=150,
+    ),
+    Mutant(
+        name="any-follower-confirms",
+        wrong="a leader takes any follower's ReadIndex request as proof that it still leads",
+        rule="a quorum must confirm the leader after a read has begun (Raft thesis 6.4)",
+        replacements=((RaftLeader, "is_confirmed_by", lambda role, sender: role.may_serve_reads()),),
+        plan=leader_keeps_one_follower,
+        duration_ms=2_000,
         per_second=150,
     ),
     Mutant(
