@@ -23,7 +23,7 @@ from comity.store.state.context import CommandContext
 from comity.store.types.elements import HASH_BYTES, SMALL_COLLECTION_ELEMENTS, Span, small_span
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
-from comity.store.values.value import SET, Value
+from comity.store.values.value import Value
 
 MAX_ADOPTED_ELEMENTS = 128
 """A collection without an order gets one at an insertion, unless it has more elements than this. Redis has
@@ -80,7 +80,7 @@ def arranged(ctx: CommandContext, value: Value | None, whole: Span) -> Span:
         return whole
     if value.order:
         return by_insertion(value.order, *whole)
-    return (integers_ascending(ctx, whole[0]), []) if value.kind is SET else whole
+    return (integers_ascending(ctx, whole[0]), []) if value.kind.sorts_integers else whole
 
 
 def listed(ctx: CommandContext, value: Value, tree: Tree | UnexpiredFields) -> Iterable[Span]:
@@ -108,18 +108,18 @@ def note_inserted(ctx: CommandContext, value: Value, places: Sequence[bytes]) ->
         is_wasteful = len(order) > HASH_BYTES * (2 * count + SPARE_HASHES)
         value.order = compacted(order, value.trees[0].span_keys()) if is_wasteful else order
     elif count - len(places) <= MAX_ADOPTED_ELEMENTS and ctx.format >= WITH_INSERTION_ORDER:
-        if value.kind is SET and all(map(_is_integer, places)):
+        if value.kind.sorts_integers and all(map(_is_integer, places)):
             return
         if count > len(places):
             new = set(places)
             places = [*(place for place in value.trees[0].span_keys() if place not in new), *places]
-        value.order = b"".join(map(_hash_of, as_added(ctx, places) if value.kind is SET else places))
+        value.order = b"".join(map(_hash_of, as_added(ctx, places) if value.kind.sorts_integers else places))
 
 
 def with_order(ctx: CommandContext, value: Value, places: Sequence[bytes]) -> Value:
     """Give a newly filled collection the order of its tree keys `places`, unless it is a set of integers."""
     is_kept = len(places) <= SMALL_COLLECTION_ELEMENTS and ctx.format >= WITH_INSERTION_ORDER
-    if is_kept and not (value.kind is SET and all(map(_is_integer, places))):
+    if is_kept and not (value.kind.sorts_integers and all(map(_is_integer, places))):
         value.order = b"".join(map(_hash_of, places))
     return value
 

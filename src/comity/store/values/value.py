@@ -42,11 +42,13 @@ class Kind(NamedTuple):
     """Whether entries can expire. `field_ttl` then owns the metadata, and all trees but the first."""
     is_string: bool = False
     """Whether it is only another way to store a string; see `paged_string`."""
+    sorts_integers: bool = False
+    """Whether a small value that has only integers is listed in ascending order; see `types.small_order`."""
 
 
 HASH = Kind(2, b"hash", (True, True, False), 1, WITH_COLLECTIONS, has_field_ttls=True)
 LIST = Kind(3, b"list", (True,), 1, WITH_COLLECTIONS, is_sequence=True)
-SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS)
+SET = Kind(4, b"set", (False,), 1, WITH_COLLECTIONS, sorts_integers=True)
 SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS)
 STREAM = Kind(6, b"stream", (True, True), 2, WITH_COLLECTIONS, may_be_empty=True)
 BLOOM_FILTER = Kind(7, b"MBbloom--", (True,), 1, WITH_BLOOM_FILTERS, may_be_empty=True)
