@@ -33,12 +33,6 @@ UNORDERED = frozenset(
 )
 
 
-NEGATIVE_LAG = b"$3\r\nlag\r\n:-"
-"""The negative lag that Valkey reports when XGROUP SETID claims more entries than were added. comity follows
-Redis 7.2.11 instead.
-"""
-
-
 def same_number(text: Any) -> Any:
     """Parse long numbers as floats, because Redis prints about one double in a thousand with excess
     digits.
@@ -145,8 +139,6 @@ def compare(port: int, kind: str, protocol: int, entries: int, batches: int, see
             for _ in range(25)
         ]
         for args, left, right in zip(commands, theirs.run(commands), ours.run(commands), strict=True):
-            if NEGATIVE_LAG in left:
-                continue
             assert comparable(args, left) == comparable(args, right), (
                 f"{args}: redis {left!r}, ours {right!r}"
             )

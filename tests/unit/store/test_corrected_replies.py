@@ -24,6 +24,7 @@ CASES = [
     (f"{STREAM}; XCLAIM x g c 0 1 FORCE JUSTID; {PENDING}", (0, 3), 0, 1),
     (f"{STREAM}; {READ_ONE} STREAMS x >; XDEL x 1; {READ_ONE} STREAMS x 0; {PENDING}", (0, 3), 2, 1),
     (f"{STREAM}; {READ_ONE} STREAMS x >; XDEL x 1 2; XINFO GROUPS x", (0, 11), 2, None),
+    (f"{STREAM}; XGROUP SETID x g 3 ENTRIESREAD 4; XINFO GROUPS x", (0, 11), 0, -1),
     (f"{STREAM}; {READ_ONE} NOACK STREAMS x >; XINFO CONSUMERS x g", (0, 7), 0, -1),
     (f"{STREAM}; XCLAIM x g c 0 1 FORCE RETRYCOUNT -1; XPENDING x g", (0,), 0, 1),
     (f"{STREAM}; XDEL x 1; XSETID x 3 MAXDELETEDID 0; XINFO STREAM x", (9,), b"0-0", b"1-0"),

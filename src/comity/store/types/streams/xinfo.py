@@ -38,14 +38,17 @@ def _map_reply(fields: Fields, ctx: CommandContext) -> bytes:
 
 
 def _lag_reply(tree: Tree, metadata: StreamMetadata, group: Group, ctx: CommandContext) -> bytes:
-    """Return the number of entries that a group has yet to read as a reply, or null if that is unknown."""
+    """Return the number of entries that a group has yet to read as a reply, or null if that is unknown.
+
+    As in Valkey, it is negative if ENTRIESREAD has claimed more entries than were ever added.
+    """
     read = group.read
     if not metadata.added:
         return number(0)
-    has_deletions = has_deletions_from(tree, metadata, group.last)
-    if has_deletions and ctx.format < WITH_CORRECTED_REPLIES:
-        has_deletions = tree.at(0)[0] <= metadata.deleted
-    if read == UNKNOWN_READ_COUNT or read > metadata.added or has_deletions:
+    is_unreliable = has_deletions_from(tree, metadata, group.last)
+    if ctx.format < WITH_CORRECTED_REPLIES:
+        is_unreliable = read > metadata.added or (is_unreliable and tree.at(0)[0] <= metadata.deleted)
+    if read == UNKNOWN_READ_COUNT or is_unreliable:
         read = entries_up_to(tree, metadata, group.last)
     return ctx.null if read == UNKNOWN_READ_COUNT else number(metadata.added - read)
 
