@@ -93,24 +93,18 @@ class ClusterCommands(Commands):
         return owned
 
     def _replicas_by_owner(self) -> dict[int, list[int]]:
-        """Return, for each slot owner, the nodes that replicate its slots and own none themselves.
-
-        Redis Cluster clients expect a node to be either a master or a replica, never both.
-        """
-        owned = self._ranges_by_owner()
-        found: dict[int, list[int]] = {node: [] for node in owned}
+        """Return, for each slot owner, the nodes that replicate its slots and own none themselves."""
+        found: dict[int, list[int]] = {node: [] for node in self._ranges_by_owner()}
         for _, _, nodes in self.slots.ranges:
-            for node in nodes[1:]:
-                if node not in owned and node not in found[nodes[0]]:
+            for node in self.slots.listed(nodes)[1:]:
+                if node not in found[nodes[0]]:
                     found[nodes[0]].append(node)
         return found
 
     def _slots(self, connection: Connection, args: list[bytes]) -> bytes:
-        owned = self._ranges_by_owner()
         rows = []
         for first, last, nodes in self.slots.ranges:
-            listed = [node for at, node in enumerate(nodes) if not at or node not in owned]
-            described = [self._encode_endpoint(connection, node) for node in listed]
+            described = [self._encode_endpoint(connection, node) for node in self.slots.listed(nodes)]
             rows.append(resp.array([resp.integer(first), resp.integer(last), *described]))
         return resp.array(rows)
 

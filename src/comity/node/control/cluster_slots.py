@@ -65,6 +65,8 @@ class SlotMap:
     """The ranges of slots, in order, each with the nodes that serve it."""
     _owners: list[tuple[int, ...]] = field(default_factory=list)
     """The nodes that serve each slot, indexed by slot, with the owner first."""
+    _masters: frozenset[int] = frozenset()
+    """The nodes that own slots."""
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
     """The admission epoch and the catalogue version at the last `refresh`."""
     _catalogue_version: int = -1
@@ -92,6 +94,7 @@ class SlotMap:
             self.context.catalogue_version,
         )
         self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
+        self._masters = frozenset(slot_range.nodes[0] for slot_range in self.ranges)
         self._owners = []
         for slot_range in self.ranges:
             self._owners += [slot_range.nodes] * (slot_range.last + 1 - slot_range.first)
@@ -118,6 +121,12 @@ class SlotMap:
         """Return the nodes that serve a slot, with the owner first."""
         self.refresh()
         return self._owners[slot]
+
+    def listed(self, nodes: tuple[int, ...]) -> tuple[int, ...]:
+        """Return the nodes of a slot that clients are told about: its owner, and the replicas that own no
+        slots. Redis Cluster clients expect a node to be either a master or a replica, never both.
+        """
+        return nodes[0], *(node for node in nodes[1:] if node not in self._masters)
 
     def redis_node_id(self, node: int) -> bytes:
         """Return the stable Redis Cluster node ID of a node."""
@@ -153,13 +162,14 @@ class SlotMap:
     def _empty_reply(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Denial | None:
         """Return the empty reply to a command on all keys, or None if this node must run the command.
 
-        The owner of `_answering_slot` runs it. So does any node inside MULTI, or for a SCAN that has already
-        started.
+        The owner of `_answering_slot` runs it, and a read also runs on the nodes that are listed as its
+        replicas. So does any node inside MULTI, or for a SCAN that has already started.
         """
         started = info.name == "scan" and args[1] != b"0"
         if started or connection.multi_commands is not None:
             return None
-        if self.owners(_answering_slot(info, args))[0] == self.context.node:
+        nodes = self.owners(_answering_slot(info, args))
+        if self.context.node in (self.listed(nodes) if _is_read_only(connection, info) else nodes[:1]):
             return None
         return Denial(READY_REPLY, EMPTY_REPLIES[info.name])
 

@@ -279,6 +279,23 @@ def test_pattern_without_a_hash_tag_is_answered_by_the_owner_of_slot_0(cluster: 
     assert Client(cluster, owner(cluster, ""))("SCAN", 0, "MATCH", "{a}*", "COUNT") == "ERR syntax error"
 
 
+@pytest.mark.slow
+def test_listed_replica_reads_all_keys_as_its_owner_does() -> None:
+    cluster = Cluster(3, clustered=True)
+    cluster.elect()
+    cluster.run(1500)
+    assert cluster.call(1, ("KEYSPACE", "ALTER", "default", "SHARDS", 2), within_ms=20_000) == OK
+    cluster.run(3000)
+    assert cluster.call(1, ("SET", "k", 1)) == OK
+    _, _, *listed = Client(cluster, 1)("CLUSTER", "SLOTS")[0]
+    master, replica = (int(host.removeprefix(b"host")) for host, *_ in listed)
+    assert Client(cluster, replica)("FLUSHALL") == b"OK"  # Only the owner flushes.
+    for node in (1, 2, 3):
+        keys = [b"k"] * (node in (master, replica))
+        found = Client(cluster, node).all(("DBSIZE",), ("KEYS", "*"), ("SCAN", 0, "COUNT", 1000))
+        assert found == [len(keys), keys, [b"0", keys]]
+
+
 def library(result: int) -> str:
     return f"#!lua name=shared\nredis.register_function('shared', function() return {result} end)"
 
