@@ -8,7 +8,6 @@ from __future__ import annotations
 import re
 
 NAMES = "`OBJECT ENCODING` depends only on the current value, not on its history"
-ORDER = "Hash fields are ordered by hash, not by insertion"
 
 SKIPPED = (
     ("PFSELFTEST|self test", "`PFSELFTEST` is not supported"),
@@ -18,7 +17,6 @@ SKIPPED = (
 """Patterns of tests that are skipped because their failure disturbs all later tests, with the reasons."""
 
 REASONS = (
-    ("ziplist of various encodings", ORDER),
     ("should update encoding from raw to int|SETRANGE against integer-encoded|APPEND modifies the", NAMES),
     ("List listpack -> quicklist encoding|SINTER with same integer elements|acts on SET and ZSET", NAMES),
     ("hll-sparse-max-bytes", "`hll-sparse-max-bytes` has no effect; it is always 3,000"),
