@@ -12,6 +12,7 @@ from comity.store.scripts.effects import encode_effects
 STREAM = "XGROUP CREATE x g 0 MKSTREAM; XADD x 1 a 1; XADD x 2 a 1; XADD x 3 a 1"
 READ_ONE = "XREADGROUP GROUP g c COUNT 1"
 PENDING = "XPENDING x g - + 1"
+INFINITE = "ZADD y inf a; ZADD z inf a; ZINTER 2 y z WEIGHTS"
 
 CASES = [
     # The commands, the path to an item of the last reply, and that item before and after.
@@ -31,6 +32,10 @@ CASES = [
     ("RPUSH l a; EXPIRE l 100; RPOPLPUSH l l; TTL l", (), -1, 100),
     ("RPUSH l a; LMOVE l l LEFT LEFT; LRANGE l 0 -1", (), [b"a"], [b"a"]),
     ("ZADD y 0.1 a 0 b; ZADD z 1 a; ZINTER 3 y y z WITHSCORES", (1,), b"1.2", b"1.2000000000000002"),
+    (f"{INFINITE} 1 0 WITHSCORES", (1,), b"inf", b"0"),
+    (f"{INFINITE} 0 1 WITHSCORES", (1,), b"inf", b"inf"),
+    (f"{INFINITE} 1 0 AGGREGATE MIN WITHSCORES", (1,), b"0", b"inf"),
+    (f"{INFINITE} -1 0 AGGREGATE MAX WITHSCORES", (1,), b"0", b"-inf"),
     ("ZADD z 1e400 a; ZCARD z", (), 1, 0),
     ("ZINCRBY z 1e-400 a; ZCARD z", (), 1, 0),
     (f"ZADD z 1 a; ZADD z 1 b; ZADD z 1 c; ZADD z {'9' * 309} d; ZADD z 1 e; ZCARD z", (), 5, 4),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial, reduce
-from math import isnan
+from math import isnan, nan
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import (
@@ -55,18 +55,20 @@ def _count(left: float, right: float) -> float:
 _AGGREGATES: Mapping[bytes, Aggregate] = {b"SUM": _sum, b"MIN": min, b"MAX": max, b"COUNT": _count}
 
 
-def _weighted(scores: Iterable[float | None], weight: float) -> list[float]:
-    """Return each score times a weight. A member of a plain set has no score, which counts as 1."""
+def _weighted(scores: Iterable[float | None], weight: float, undefined: float = 0.0) -> list[float]:
+    """Return each score times a weight, and `undefined` for infinity times 0. A member of a plain set has no
+    score, which counts as 1.
+    """
     weighted = [(1.0 if score is None else score) * weight for score in scores]
-    return [0.0 if isnan(score) else score for score in weighted] if isnan(sum(weighted)) else weighted
+    return [undefined if isnan(score) else score for score in weighted] if isnan(sum(weighted)) else weighted
 
 
-def _scores(tree: Tree, places: list[bytes], weight: float) -> list[float]:
+def _scores(tree: Tree, places: list[bytes], weight: float, undefined: float = 0.0) -> list[float]:
     """Return the weighted scores of members of an input, given their sorted tree keys."""
     scores: list[float] = []
     for at in range(0, len(places), STEP_MEMBERS):
         some = places[at : at + STEP_MEMBERS]
-        scores += _weighted(map((tree.lookup(some) if tree.has_values else {}).get, some), weight)
+        scores += _weighted(map((tree.lookup(some) if tree.has_values else {}).get, some), weight, undefined)
     return scores
 
 
@@ -109,7 +111,11 @@ def _intersection(ctx: CommandContext, trees: Inputs, weights: list[float], aggr
     check_bytes(ctx, places)
     if aggregate is _count or not places:
         return places, [reduce(_sum, weights)] * len(places)
-    inputs = (_scores(tree, places, weight) for tree, weight in zip(trees, weights, strict=True) if tree)
+    # As in Redis, infinity times 0 is 0 in the first input. Later, it zeroes a sum; MIN and MAX skip it.
+    undefined = nan if ctx.format >= WITH_CORRECTED_REPLIES else 0.0
+    inputs = (
+        _scores(tree, places, weights[at], undefined if at else 0.0) for at, tree in enumerate(trees) if tree
+    )
     return places, reduce(lambda left, right: list(map(aggregate, left, right)), inputs)
 
 
