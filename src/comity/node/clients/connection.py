@@ -148,6 +148,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover only this node, see COMITY.SCOPE."""
     reads_replicas: bool = False
     """Whether the client has sent READONLY, to read slots that other nodes own."""
+    switches: frozenset[bytes] = frozenset()
+    """Which of CLIENT NO-EVICT and NO-TOUCH are on. Only the flags of CLIENT LIST depend on them."""
     level: str = ""
     """The requested consistency level, or an empty string for the keyspace's default."""
     read_quorum: int = 0

@@ -51,12 +51,12 @@ class ClientCommands(Commands):
                 tips=NONDETERMINISTIC_TIP),
             subcommand(f"CLIENT LIST [{_FILTER_SYNTAX}]...", -2, ADMIN_FLAGS, self._list, "2.4.0",
                 "List the connections to all nodes", tips=NONDETERMINISTIC_TIP),
-            subcommand("CLIENT NO-EVICT ON|OFF", 3, ADMIN_FLAGS, _accept_and_ignore, "7.0.0",
+            subcommand("CLIENT NO-EVICT ON|OFF", 3, ADMIN_FLAGS, _switch, "7.0.0",
                 "No effect: comity does not evict clients"),
             subcommand("CLIENT PAUSE timeout [WRITE|ALL]", -3, ADMIN_FLAGS, self._pause, "3.0.0",
                 "Suspend commands on keys at this node for a number of milliseconds"),
             subcommand("CLIENT UNPAUSE", 2, ADMIN_FLAGS, self._unpause, "6.2.0", "Resume paused clients"),
-            subcommand("CLIENT NO-TOUCH ON|OFF", 3, CLIENT_FLAGS, _accept_and_ignore, "7.2.0",
+            subcommand("CLIENT NO-TOUCH ON|OFF", 3, CLIENT_FLAGS, _switch, "7.2.0",
                 "No effect: reads always count for eviction"),
             subcommand("CLIENT KILL {ip:port|{{" + _FILTER_SYNTAX + "}...}}", -3, ADMIN_FLAGS,
                 self._kill_or_unblock, "2.4.0", "Close connections on any node"),
@@ -86,6 +86,9 @@ class ClientCommands(Commands):
             "R": tracking is not None and tracking.redirect_broken,
             "B": tracking is not None and bool(tracking.prefixes),
             "O": connection.number in self.clients.monitor.monitors,
+            "r": connection.reads_replicas,
+            "e": b"NO-EVICT" in connection.switches,
+            "T": b"NO-TOUCH" in connection.switches,
         }
         return {
             "id": connection.client_id,
@@ -258,10 +261,12 @@ def _count_reply(args: list[bytes], count: int, missing: list[int]) -> bytes:
     return resp.error("ERR No such client") if _is_kill_by_address(args) else resp.integer(count)
 
 
-def _accept_and_ignore(connection: Connection, args: list[bytes]) -> bytes:
-    """Accept CLIENT NO-EVICT and CLIENT NO-TOUCH for compatibility; they have no effect."""
-    if args[2].upper() not in (b"ON", b"OFF"):
+def _switch(connection: Connection, args: list[bytes]) -> bytes:
+    """CLIENT NO-EVICT and CLIENT NO-TOUCH: set a flag that CLIENT LIST shows, and that has no effect."""
+    name, state = args[1].upper(), args[2].upper()
+    if state not in (b"ON", b"OFF"):
         raise syntax_error()
+    connection.switches = connection.switches | {name} if state == b"ON" else connection.switches - {name}
     return resp.OK
 
 

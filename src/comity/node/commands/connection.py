@@ -102,7 +102,7 @@ class ConnectionCommands(Commands):
         connection.protocol, connection.suppressed_replies = 2, 0
         connection.name, connection.database = b"", 0
         connection.level = ""
-        connection.reads_replicas = False
+        connection.reads_replicas, connection.switches = False, frozenset()
         connection.has_node_scope = connection.on_cluster_port
         connection.session_tokens.clear()
         connection.written.clear()

@@ -74,7 +74,7 @@ class SaveCommands(Commands):
         return None
 
     def _bgsave(self, connection: Connection, args: list[bytes]) -> bytes:
-        options = [word.upper() for word in args[1:]] if self.exports.directory else []
+        options = [word.upper() for word in args[1:]]
         if options == [b"CANCEL"]:
             if self._export is None:
                 raise CommandError(b"ERR Background saving is currently not in progress or scheduled")

@@ -357,9 +357,9 @@ class Dispatcher:
             error = unknown_command(args)
         if connection.multi_commands is not None:
             connection.multi_failed = True
-            if info is not None and info.name == "exec":
-                connection.discard_transaction()
-                error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
+        if info is not None and info.name == "exec":
+            connection.discard_transaction()
+            error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
         return error
 
 

@@ -33,6 +33,18 @@ def names(client, filters=""):
     return "".join(fields["name"] for fields in listed(client, filters))
 
 
+def test_flags_show_no_evict_and_no_touch_until_reset(cluster):
+    client = MemoryClient(cluster, 1, "10.0.0.1:5000")
+    for command, flags in [
+        ("CLIENT no-touch on", "T"),
+        ("CLIENT NO-EVICT ON", "eT"),
+        ("CLIENT NO-TOUCH OFF", "e"),
+        ("RESET", "N"),
+    ]:
+        client.call(command)
+        assert f" flags={flags} " in client.call("CLIENT INFO")
+
+
 def test_client_ids_differ_between_nodes_and_starts_and_are_exact_as_doubles():
     cases = [
         (n, start, number) for n in (1, 2, 1 << 20) for start in (1, 2, 1 << 41) for number in (1, 10**7)

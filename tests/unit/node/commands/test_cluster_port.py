@@ -296,6 +296,12 @@ def test_listed_replica_reads_all_keys_as_its_owner_does() -> None:
         assert found == [len(keys), keys, [b"0", keys]]
 
 
+def test_flags_show_readonly(cluster: Cluster) -> None:
+    replies = Client(cluster, 1).all(("READONLY",), ("CLIENT", "INFO"), ("READWRITE",), ("CLIENT", "INFO"))
+    assert b" flags=r " in replies[1]
+    assert b" flags=N " in replies[3]
+
+
 def library(result: int) -> str:
     return f"#!lua name=shared\nredis.register_function('shared', function() return {result} end)"
 
