@@ -2,7 +2,8 @@
 
 comity has three nodes, and gets the load at its leader unless a row says otherwise. `kvrocks` and
 `valkey-server` take part if they are on PATH: one node each, with an fsync for every write. In rows marked *,
-they run with their plain configuration. The systems take turns on each row, in a different order each round.
+they run with their plain configuration, except that Valkey has TLS and the user in the production rows. The
+systems take turns on each row, in a different order each round.
 
 Each figure is the median of the rounds. Columns:
   CPU        microseconds per operation, summed over all server processes
@@ -82,7 +83,8 @@ def run(options: argparse.Namespace) -> dict[Row, list[dict[str, Sample]]]:
                 for number, (name, program) in enumerate(builds.items())
             }
             if not options.no_peers:
-                servers |= {server.name: server for server in start_peers(stack, options.base_port)}
+                peers = start_peers(stack, options.base_port, like=servers["comity"])
+                servers |= {server.name: server for server in peers}
             for server in servers.values():
                 server.fill()
                 settle(server, 20)

@@ -67,6 +67,20 @@ def check_and_set(server: Server, client: int, done: int) -> Steps:
     yield [("MULTI",), ("SET", key, VALUE), ("EXEC",)]
 
 
+def web_mix(server: Server, client: int, done: int) -> Steps:
+    """Send one request of a web application's mix: mostly reads, then writes, counters and transactions."""
+    key, field = server.key(), f"field{done % 10}"
+    choices: Sequence[tuple[int, Sequence[Command]]] = (
+        (60, [("GET", key)]),
+        (5, [("MGET", *[server.key() for _ in range(10)])]),
+        (10, [("HGETALL", key + ":session")]),
+        (15, [("SET", key, VALUE, "EX", 3600)]),
+        (5, [("HSET", key + ":session", field, done)]),
+        (5, [("MULTI",), ("INCR", key + ":hits"), ("EXPIRE", key + ":hits", 3600), ("EXEC",)]),
+    )
+    yield random.choices([commands for _, commands in choices], [share for share, _ in choices])[0]
+
+
 def push_and_pop(server: Server, client: int, done: int) -> Steps:
     """Pass a job through a list."""
     yield [("LPUSH", "queue", VALUE)]

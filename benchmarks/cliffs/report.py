@@ -11,7 +11,10 @@ from benchmarks.cliffs.rows import MAX_REGRESSION, Row
 Rounds = Sequence[Mapping[str, Sample]]
 """The samples of one row: for each round, those of the systems that completed it."""
 
-HEADING = ("Row", "CPU", "range", "busiest", "per s", "Kvrocks", "x Kvrocks", "goal", "Valkey", "x before")
+HEADING = (
+    *("Row", "CPU", "range", "busiest", "per s"),
+    *("Kvrocks", "x Kvrocks", "goal", "Valkey", "its per s", "x before"),
+)
 
 
 def ratio(rounds: Rounds, other: str) -> float | None:
@@ -50,6 +53,7 @@ def _cells(row: Row, rounds: Rounds) -> list[str]:
         times("kvrocks"),
         f"{row.goal:g}" if row.goal else "",
         middle("valkey"),
+        middle("valkey", "per_second"),
         times("before"),
     ]
 

@@ -60,6 +60,7 @@ ROWS = (
         clients=4,
         goal=40,
     ),
+    Row("production: web mix", operations.web_mix, cluster=production),
     *_set_and_get("16 shards", (2.5, 3.5), cluster=sharded),
     Row("16 shards: MGET 100", operations.mget, cluster=sharded, peers_as="MGET 100", goal=3),
     Row(

@@ -130,13 +130,17 @@ def comity(program: Program, port: int, nodes: int = 3, *, secure: bool = False)
         yield server
 
 
+def _add_user(server: Server) -> None:
+    rules = ("on", ">secret", "~key:*", "+@all", "-@admin", "-@dangerous")
+    wait_for(lambda: server.admin("ACL", "SETUSER", "app", *rules), "the user")
+    server.greeting = [("AUTH", "app", "secret")]
+
+
 @contextmanager
 def production(program: Program, port: int) -> Iterator[Server]:
     """Run comity with TLS, encryption at rest, a restricted user, and a backup, whose CPU time counts."""
     with comity(program, port, secure=True) as server:
-        rules = ("on", ">secret", "~key:*", "+@all", "-@admin", "-@dangerous")
-        wait_for(lambda: server.admin("ACL", "SETUSER", "app", *rules), "the user")
-        server.greeting = [("AUTH", "app", "secret")]
+        _add_user(server)
         backup = server.spawn(
             *(*program, "backup", "run", f"file://{server.home}/backup"),
             *("--encryption-key", "env:BACKUP_KEY", "--verify-every", "never", "--spool", "spool"),
@@ -159,19 +163,27 @@ def sharded(program: Program, port: int) -> Iterator[Server]:
 
 
 @contextmanager
-def peer(name: str, port: int) -> Iterator[Server]:
-    """Run one of `PEERS`."""
+def peer(name: str, port: int, like: Server | None = None) -> Iterator[Server]:
+    """Run one of `PEERS`. If the cluster `like` has TLS, Valkey gets its certificate and a user."""
     with Server(name, [port]) as server:
-        options = ("--bind", "127.0.0.1", "--port", port, "--dir", server.home)
-        server.pids = [server.spawn(*PEERS[name], *options)]
+        options: tuple[object, ...] = ("--port", port)
+        if name == "valkey" and like and like.tls:
+            server.tls, certificate = like.tls, min(like.home.glob("data/**/node.crt"))
+            options = (
+                *("--port", 0, "--tls-port", port, "--tls-auth-clients", "no"),
+                *("--tls-cert-file", certificate, "--tls-key-file", certificate.with_suffix(".key")),
+            )
+        server.pids = [server.spawn(*PEERS[name], "--bind", "127.0.0.1", "--dir", server.home, *options)]
         wait_for(lambda: server.admin("PING"), name)
+        if server.tls:
+            _add_user(server)
         yield server
 
 
-def start_peers(stack: ExitStack, base_port: int) -> list[Server]:
+def start_peers(stack: ExitStack, base_port: int, like: Server | None = None) -> list[Server]:
     """Start the peers that are on PATH, on ports that a cluster at `base_port` leaves free."""
     return [
-        stack.enter_context(peer(name, base_port + 50 + number))
+        stack.enter_context(peer(name, base_port + 50 + number, like))
         for number, (name, command) in enumerate(PEERS.items())
         if shutil.which(command[0])
     ]
