@@ -37,7 +37,7 @@ def test_row_misses_only_the_goals_that_it_exceeds() -> None:
 
 def test_table_marks_systems_that_did_not_run() -> None:
     last = report.table({ZRANGE: [round_of(comity=200, kvrocks=100)]}).splitlines()[-1]
-    assert [cell.strip() for cell in last.split("|")[-5:-1]] == ["2.00", "2.5", "-", "-", "-"]
+    assert [cell.strip() for cell in last.split("|")[-6:-1]] == ["2.00", "2.5", "-", "-", "-"]
 
 
 def test_peers_run_only_rows_of_their_plain_configuration() -> None:
