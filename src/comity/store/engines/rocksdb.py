@@ -26,6 +26,7 @@ from rocksdict import (
     Options,
     Rdict,
     RdictIter,
+    ReadOptions,
     WriteBatch,
     WriteOptions,
 )
@@ -297,7 +298,9 @@ class RocksEngine:
 
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
-        return self.scan_iterator(self._require_database().iter(), start, end)
+        options = ReadOptions()
+        options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
+        return self.scan_iterator(self._require_database().iter(options), start, end)
 
     def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration

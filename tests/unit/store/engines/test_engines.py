@@ -415,3 +415,17 @@ def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: 
         add_file()
     wait_until(lambda: len(engine._require_database().live_files()) < LEVEL_ZERO_FILES, 30, "the compaction")
     engine.close()
+
+
+def test_rocksdb_scan_gives_the_iterator_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without that bound, RocksDB steps over all deleted keys between the range and the next key."""
+    engine = RocksEngine(str(tmp_path))
+    engine.write([(b"a", b"1"), (b"b", None), (b"c", b"3")])
+    monkeypatch.setattr(engine, "scan_iterator", lambda iterator, start, end: iterator)
+    iterator = engine.scan(b"a", b"b")
+    iterator.seek(b"a")
+    assert iterator.key() == b"a"
+    iterator.next()
+    assert not iterator.valid()
+    del iterator
+    engine.close()
