@@ -6,8 +6,11 @@ import msgspec
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
+from comity.formats.versions import WITH_EXACT_WATCHES
 from comity.store.commands.transactions import encode_exec
-from comity.store.state.context import WATCH_BUCKETS
+from comity.store.state import deletions
+from comity.store.state.context import MAX_RECORDED_FLUSH_KEYS
+from comity.store.state.deletions import WATCH_BUCKETS
 
 
 @pytest.fixture
@@ -162,3 +165,74 @@ def test_watch_versions_survive_restart_and_snapshot(replica: Replica) -> None:
     copy = Replica(replica.log)
     copy.copy_from(replica)
     assert watch(replica, *watched) == watch(copy, *watched) == watches
+
+
+COMMITTED, ABORTED = b"*0\r\n", b"*-1\r\n"
+
+
+def create_and_delete(replica: Replica, keys: list[bytes]) -> None:
+    replica.run(*([b"SET", key, b"v"] for key in keys), [b"DEL", *keys])
+
+
+def unrelated(first: int, count: int) -> list[bytes]:
+    return [b"other%d" % number for number in range(first, first + count)]
+
+
+def test_watch_tells_deleted_keys_apart_also_after_restart_and_snapshot(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(deletions, "BLOCK_KEYS", 50)
+    monkeypatch.setattr(deletions, "WATCH_BUCKETS", 1)
+    create_and_delete(replica, [*unrelated(0, 2000), b"earlier"])
+    watches = watch(replica, b"never", b"earlier", b"soon", b"late")
+    create_and_delete(replica, [b"soon"])
+    for first in range(0, 1500, 300):
+        create_and_delete(replica, unrelated(first, 300))
+        replica.flush()
+    create_and_delete(replica, [b"late"])
+    digest = replica.machine.digest()
+    replica.flush()
+    replica.sync()
+    replica.crash()
+    copy = Replica(replica.log)
+    copy.copy_from(replica)
+    for each in (replica, copy):
+        assert each.machine.digest() == digest
+        assert [each.machine.context.unchanged(*one) for one in watches] == [True, True, False, False]
+    create_and_delete(replica, unrelated(0, 2000))
+    assert exec_(replica, watches=watches[2:3]) == ABORTED, "a forgotten deletion must still abort"
+
+
+@pytest.mark.parametrize(
+    ("version", "reply"), [(WITH_EXACT_WATCHES - 1, ABORTED), (WITH_EXACT_WATCHES, COMMITTED)]
+)
+@pytest.mark.parametrize("removal", ["DEL other", "FLUSHALL", "RENAME other third", "PEXPIRE other 1"])
+def test_removing_another_key_of_the_bucket_aborts_only_in_older_formats(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch, removal: str, version: int, reply: bytes
+) -> None:
+    monkeypatch.setattr(deletions, "WATCH_BUCKETS", 1)
+    replica.log.format = version
+    replica.run(words("SET other v"))
+    watches = watch(replica, b"k")
+    replica.run(words(removal))
+    replica.log.now_ms += 10
+    assert exec_(replica, watches=watches) == reply
+
+
+def test_watch_sees_a_deletion_that_was_logged_before_the_upgrade(replica: Replica) -> None:
+    replica.log.format = WITH_EXACT_WATCHES - 1
+    create_and_delete(replica, unrelated(0, 10))
+    before = watch(replica, b"k")
+    create_and_delete(replica, [b"k"])
+    replica.log.format = WITH_EXACT_WATCHES
+    replica.run(words("SET x v"))
+    after = watch(replica, b"k", b"never")
+    create_and_delete(replica, unrelated(0, 5 * WATCH_BUCKETS))
+    assert (exec_(replica, watches=before), exec_(replica, watches=after)) == (ABORTED, COMMITTED)
+
+
+def test_flush_of_many_keys_aborts_a_watch_of_one_that_was_created(replica: Replica) -> None:
+    watches = watch(replica, b"k")
+    replica.run(*([b"SET", key, b"v"] for key in [b"k", *unrelated(0, MAX_RECORDED_FLUSH_KEYS)]))
+    replica.run(words("FLUSHALL"))
+    assert exec_(replica, watches=watches) == ABORTED

@@ -152,6 +152,15 @@ class Retries:
             )
         return None
 
+    def after_watch_check(self, txn: Transaction, reply: bytes) -> bool:
+        """Return whether to run a transaction again after a group has not confirmed its watched keys. If not,
+        it has ended. The check writes nothing, so its unknown outcome is not that of the transaction.
+        """
+        if reply.startswith(b"-INDETERMINATE"):
+            return not self.gives_up(txn)
+        self.fail(txn, reply if reply[:1] == b"-" else CHANGED)
+        return False
+
     # -- the deadline of a transaction in several groups
 
     def gives_up(self, txn: Transaction) -> bool:

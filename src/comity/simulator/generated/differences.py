@@ -264,19 +264,14 @@ def mismatch(
 def is_refused(step: Step) -> bool:
     """Return True if the manual lets comity refuse part of a step that Redis would run.
 
-    A request cannot list keys if it uses several databases and has a script, MOVE or COPY ... DB. A flush
-    aborts a transaction even if the key that it watches was missing, and so does PFDEBUG if it rewrites the
-    key. A command in CLIENT ONCE does not block, which changes the type of null that two commands return.
+    A request cannot list keys if it uses several databases and has a script, MOVE or COPY ... DB. A command
+    in CLIENT ONCE does not block, which changes the type of null that two commands return.
     """
     match step:
         case Pipeline(steps):
             return any(map(is_refused, steps))
         case Disconnect(inner):
             return inner is not None and is_refused(inner)
-        case Transaction(watched=[_, *_], before=before) if any(
-            words[0].upper().startswith((b"FLUSH", b"PFDEBUG")) for words in wire(Pipeline(before))
-        ):
-            return True
         case Once(Command(words)):
             return words[0].upper() in ("BLMOVE", "BRPOPLPUSH")
         case Script() | Transaction():

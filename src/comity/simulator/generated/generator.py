@@ -46,9 +46,6 @@ _WELL_FORMED = ("SPOP", "XPENDING", "XGROUP", "XINFO", "OBJECT", "MEMORY")
 stored. Redis ignores further arguments of XPENDING, and checks those of a subcommand before it queues it.
 """
 
-_UNWATCHED = ("XGROUP", "XREADGROUP", "XACK", "XCLAIM", "XAUTOCLAIM", "XSETID")
-"""Commands that change a stream, which WATCH notices in comity and not in Redis."""
-
 
 def setup(features: Features) -> list[Step]:
     """Return the steps that one client runs before the workload starts."""
@@ -262,7 +259,7 @@ class Generator:
         if read.words[0] in self._features.without:
             read = command("EXISTS", key)
         others = self._commands(2) * random.chance(0.3)
-        before = [read, *(each for each in others if each.words[0].upper() not in _UNWATCHED)]
+        before = [read, *others]
         watched = (key, *[self._values.key(kind)] * random.chance(0.2))
         return Transaction(self._body(body), watched, tuple(before))
 

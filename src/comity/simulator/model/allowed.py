@@ -5,8 +5,8 @@ or "unknown". The manual's other differences are in the steps of the model that 
 
 - Across shards, MGET, EXISTS, TOUCH, DEL, UNLINK, flushes and listings are not atomic, and a pipeline's plain
   commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
-- EXEC may fail without a change if a watched key migrates, is swapped or flushed, or shares its bucket with a
-  deleted key. See `search`.
+- EXEC may fail without a change if a watched key migrates or is swapped, or during an upgrade. With several
+  groups, it may also notice a change of consumer groups. See `search`.
 - Flushes spare named keyspaces, and a transaction's listing may leave them out. See `server`.
 - Each database has its own `maxmemory`, so one that does not exist yet is not full. See `actions`.
 """

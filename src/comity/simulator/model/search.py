@@ -12,18 +12,15 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
-from xxhash import xxh3_64_intdigest
-
 from comity.formats import resp
 from comity.simulator.generated.differences import mismatch
 from comity.simulator.model import allowed
 from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of
-from comity.simulator.model.data import LIBRARIES, Data, Key
+from comity.simulator.model.data import Data, Key
 from comity.simulator.model.explanation import describe_round
 from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import NULLS, Model, Outcome, Request
-from comity.store.state.context import WATCH_BUCKETS
 
 MAX_STATES = 30_000
 """The most states that the search of one round visits before it gives up without a verdict."""
@@ -75,7 +72,7 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
     search = _Search(model, history, actions)
     if search.run(reorders_all=False):
         return None
-    # Keys also meet in ways that `Action.names` leaves out, such as in a bucket of WATCH.
+    # Keys also meet in ways that `Action.names` leaves out.
     with suppress(Undecided):
         if search.run(reorders_all=True):
             return None
@@ -218,9 +215,9 @@ class _Search:
 
     def _apply(self, outcome: Outcome, data: Data, notes: dict[int, int]) -> Data:
         """Return the data after an outcome, and mark the watched keys that it changes in `notes`."""
-        if not (outcome.writes or outcome.emptied):
+        if not (outcome.writes or outcome.swapped):
             return data
-        self._mark_watches(notes, outcome, data)
+        self._mark_watches(notes, outcome)
         return {key: value for key, value in {**data, **outcome.writes}.items() if value is not None}
 
     def _outcomes(self, number: int, state: _State) -> list[Outcome]:
@@ -259,34 +256,24 @@ class _Search:
     def _after_watch(self, number: int, state: _State) -> Iterator[_State]:
         """Yield the states after a WATCH. A TTL that has ended before it is not a change."""
         watch = self._actions[number]
-        level = _MAY_ABORT if self._may_abort_anyway(watch, state.data) else _UNCHANGED
+        is_exact = self._history.causes.isdisjoint({allowed.MIGRATION, allowed.UPGRADE})
+        level = _UNCHANGED if is_exact else _MAY_ABORT
         lookup = Request([[b"EXISTS", watch.commands[0][1]]], watch.request.database)
         for outcome in self._model.outcomes(lookup, state.data, self._history.rules):
             notes = dict(state.notes)
             yield _State(state.done, self._apply(outcome, state.data, notes), notes | {number: level})
 
-    def _may_abort_anyway(self, watch: Action, data: Data) -> bool:
-        """Return whether a watched key may migrate, or it or another key of its bucket may expire."""
-        name, latest_ms = watch.commands[0][1], self._history.rules.latest_ms
-        return allowed.MIGRATION in self._history.causes or any(
-            _same_bucket(key[1], name) and 0 < stored.first_expiry_ms <= latest_ms
-            for key, stored in data.items()
-        )
-
-    def _mark_watches(self, notes: dict[int, int], outcome: Outcome, data: Data) -> None:
+    def _mark_watches(self, notes: dict[int, int], outcome: Outcome) -> None:
         for number, level in notes.items():
             watch = self._actions[number]
             if watch.kind is not Kind.WATCH:
                 continue
             key: Key = watch.request.database, watch.commands[0][1]
-            if key in outcome.writes:
+            if key in outcome.unwatched:
+                # A request that runs on keys of several groups commits their new values, not its commands.
+                if not self._history.causes.isdisjoint({allowed.SHARDS, allowed.DATABASES}):
+                    notes[number] = max(level, _MAY_ABORT)
+            elif key in outcome.writes:
                 notes[number] = _CHANGED
-            elif key[0] in outcome.emptied or (
-                key not in data
-                and any(other[0] > LIBRARIES and _same_bucket(other[1], key[1]) for other in outcome.writes)
-            ):
+            elif key[0] in outcome.swapped:
                 notes[number] = max(level, _MAY_ABORT)
-
-
-def _same_bucket(one: bytes, other: bytes) -> bool:
-    return (xxh3_64_intdigest(one) - xxh3_64_intdigest(other)) % WATCH_BUCKETS == 0

@@ -94,8 +94,10 @@ class Outcome(NamedTuple):
     """The keys that were written, even with their old value, and None for those that were deleted."""
     reads: frozenset[Key] | None
     """The keys on which the outcome depends, or None if it depends on all."""
-    emptied: frozenset[int]
-    """The databases that were flushed or swapped."""
+    swapped: frozenset[int]
+    """The databases that were swapped."""
+    unwatched: frozenset[Key]
+    """The keys that were written only in ways that WATCH ignores."""
 
 
 class Model:
@@ -175,9 +177,10 @@ class _Execution:
         self._stores: dict[int, CommandContext] = {}
         self._loaded: dict[Key, None] = {}
         self._written: dict[Key, None] = {}
+        self._unwatched: dict[Key, None] = {}
         self._records: dict[Key, Stored | None] = {}
         """The changes to libraries and receipts."""
-        self._emptied: set[int] = set()
+        self._swapped: set[int] = set()
         self._reads_all = False
         self._in_script = False
 
@@ -192,11 +195,13 @@ class _Execution:
             if request.once:
                 self._records[receipt] = Stored(reply)
         writes = self._records
-        for database, name in self._written:
+        for database, name in self._written | self._unwatched:
             cell = self._stores[database].cell(name)
             writes[database, name] = cell and freeze(cell)
         reads = None if self._reads_all else frozenset(self._loaded)
-        return Outcome(reply, writes, reads, frozenset(self._emptied))
+        return Outcome(
+            reply, writes, reads, frozenset(self._swapped), frozenset(self._unwatched.keys() - self._written)
+        )
 
     # -- keys
 
@@ -302,6 +307,8 @@ class _Execution:
             cell = store.cell(word)
             if cell[1] == _WRITTEN if cell else word in existing:
                 self._written[self._database, word] = None
+            elif cell and cell[1] != _LOADED:
+                self._unwatched[self._database, word] = None
         return reply
 
     def _list_default_keyspace(self, words: Words) -> bytes:
@@ -348,7 +355,6 @@ class _Execution:
                 if not is_spared(key, self._rules) and (covered is None or key in covered):
                     self._put(key, None)
         self._reads_all = True
-        self._emptied.update(range(DATABASES) if name == b"FLUSHALL" else [self._database])
         return resp.OK
 
     def _swap(self, first: int, second: int) -> None:
@@ -357,7 +363,7 @@ class _Execution:
             self._put(key, None)
         for (database, name), stored in values.items():
             self._put((first + second - database, name), stored)
-        self._emptied.update((first, second))
+        self._swapped.update((first, second))
 
     def _copy(self, name: bytes, new_name: bytes, options: Words, moves: bool) -> bytes:
         database: int | None = self._database

@@ -61,6 +61,9 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.types.lists.drafts.READ_AHEAD_ELEMENTS": (2,),
     "store.types.lists.drafts.MAX_SEARCHED_ELEMENTS": (4,),
     "store.types.lists.drafts.MAX_REWRITTEN_ELEMENTS_PER_WRITE": (1,),
+    # WATCH. The blocks still hold more deletions than a round makes.
+    "store.state.deletions.WATCH_BUCKETS": (1, 4),
+    "store.state.deletions.BLOCK_KEYS": (8,),
     # Partial fetches
     "store.commands.patches.LARGE_BYTES": (1, 1, 500),
     "store.commands.migration.PART_BYTES": (40,),

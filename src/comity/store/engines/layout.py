@@ -9,6 +9,7 @@ forgotten .. | period u32 | trace 16 bytes        -> (empty), see expired_sessio
 fields   ... | expires_ms u64 | key               -> (empty), the earliest field expiry of each hash
 rows     ... | value u64 | row u32                -> msgpack, see values/rows.py
 order    ...                                      -> msgpack, see ordered_index.py
+deletions .. | slot u8                            -> msgpack, see state/deletions.py
 Generation 0 holds the meta record of the group, generations 1 and up its data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
 """
@@ -44,6 +45,8 @@ FAMILY_FIELDS = 7
 """The index of hashes by their earliest field expiry."""
 FAMILY_ORDER = 8
 """The root of the index of keys in byte order."""
+FAMILY_DELETIONS = 9
+"""The hashes of recently deleted keys, for WATCH."""
 
 GENERATION_META = 0
 GENERATION_FIRST = 1

@@ -30,7 +30,9 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
             state.update(encode((place, cell[1:])))
             for entry in cell[0].content():
                 state.update(encode(entry))
-    state.update(encode_buckets(context.last_deletion_by_bucket))
+    state.update(encode_buckets(context.deletions.by_bucket))
+    for _, block in context.deletions.rows():
+        state.update(block)
     state.update(encode((context.catalogue_version, context.catalogue, context.frozen_version)))
     state.update(context.txns.encode())
     for origin, row in origins.records():

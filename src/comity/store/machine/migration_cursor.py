@@ -13,6 +13,7 @@ from itertools import islice
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.state.context import CommandContext
 from comity.store.state.key_backlog import KeyBacklog
+from comity.store.state.key_versions import INDEX_MASK
 
 MAX_SCANNED = 4096
 """The maximum number of keys scanned in one step, which matters when few keys match the prefix."""
@@ -93,7 +94,7 @@ class MigrationCursor:
 
     def _newly_changed_keys(self, dirty: dict[bytes, Cell], known: int, gone: set[bytes]) -> Iterator[bytes]:
         for key, cell in dirty.items():
-            if cell[1] > known or (cell[0] is None and key not in gone):
+            if cell[1] & INDEX_MASK > known or (cell[0] is None and key not in gone):
                 yield key
 
     def requeue(self, keys: Iterable[bytes]) -> None:

@@ -321,6 +321,7 @@ class StateMachine:
         self._storage.on_emptied()
         self.changes.all_keys_changed = self.changes.enabled
         self.changes.flushes += 1
+        self._context.record_flush()
         self._context.restart(MemoryEngine())
         self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
 

@@ -15,7 +15,6 @@ from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.meta import (
     EMPTY,
     Meta,
-    decode_buckets,
     decode_meta,
     encode_buckets,
     encode_meta,
@@ -68,8 +67,8 @@ class StateStorage:
         context.now_ms = meta.stamp_ms
         context.index = meta.applied
         context.format = max(meta.version, WITH_ENGINES)
-        if meta.buckets:
-            context.last_deletion_by_bucket = decode_buckets(meta.buckets)
+        blocks = self._scan_family(prefix, layout.FAMILY_DELETIONS)
+        context.deletions.load(meta.buckets, (block for _, block in blocks))
         context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
         context.weight = meta.weight if meta.weight >= 0 else context.estimate_total_weight(meta.keys)
         context.frozen_version = meta.sealed
@@ -133,6 +132,7 @@ class StateStorage:
             clients=context.clients.begin_flush(),
             origins=self._origins.begin_flush(self._version == FIRST and may_use_format_1),
             traces=traces,
+            deletions=context.deletions.begin_flush(),
             meta_key=layout.meta_key(self.group),
             meta=encode_meta(self._meta(position)),
             clears=clears,
@@ -162,7 +162,7 @@ class StateStorage:
             keys=context.keys,
             expires=context.expiry.count,
             uses=context.clients.lru_clock,
-            buckets=encode_buckets(context.last_deletion_by_bucket),
+            buckets=encode_buckets(context.deletions.by_bucket),
             catalogue=context.catalogue,
             catalogue_version=context.catalogue_version,
             forgotten=context.clients.expired.periods(),

@@ -26,6 +26,7 @@ class FlushJob:
         "added_expiries",
         "cells",
         "clients",
+        "deletions",
         "field_expiry_changes",
         "index",
         "meta",
@@ -64,6 +65,7 @@ class FlushJob:
         rows: tuple[dict[int, Node | None], list[int]] = ({}, []),
         fields: tuple[dict[Entry, None], dict[Entry, None]] = ({}, {}),
         order: bytes | None = None,
+        deletions: Iterable[tuple[bytes, bytes]] = (),
     ) -> None:
         self._engine = engine
         self.index = index
@@ -85,6 +87,8 @@ class FlushJob:
         self.origins = origins
         """The changed batch deduplication records, by proposing node. None deletes a record."""
         self.session_tombstone_keys = traces
+        self.deletions = deletions
+        """The changed blocks of deleted keys; see `Deletions.rows`."""
         self.meta_key = meta_key
         self.meta = meta
         self.ranges_to_clear = clears
@@ -131,4 +135,6 @@ class FlushJob:
         )
         yield ((layout.origin_key(self.prefix, origin), row) for origin, row in self.origins)
         yield zip(self.session_tombstone_keys, repeat(b""))
+        family = layout.family_prefix(self.prefix, layout.FAMILY_DELETIONS)
+        yield [(family + slot, block) for slot, block in self.deletions]
         yield [(self.meta_key, self.meta)]

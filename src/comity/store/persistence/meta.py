@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from collections.abc import Iterable
 from sys import byteorder
 
 import msgspec
@@ -95,7 +96,7 @@ def decode_meta(data: bytes, group: int) -> Meta:
     return meta
 
 
-def encode_buckets(buckets: list[int]) -> bytes:
+def encode_buckets(buckets: Iterable[int]) -> bytes:
     """Encode the WATCH buckets' log indexes as big-endian u64 values."""
     words = array("Q", buckets)
     if byteorder == "little":
@@ -105,7 +106,12 @@ def encode_buckets(buckets: list[int]) -> bytes:
 
 def decode_buckets(data: bytes) -> list[int]:
     """Decode the output of `encode_buckets`."""
+    return decode_words(data).tolist()
+
+
+def decode_words(data: bytes) -> array[int]:
+    """Decode big-endian u64 values."""
     words = array("Q", data)
     if byteorder == "little":
         words.byteswap()
-    return words.tolist()
+    return words

@@ -27,9 +27,7 @@ from comity.store.scripts.listings import LISTING, is_listing_current
 from comity.store.state.context import CommandContext
 
 Read = tuple[bytes, int, int]
-"""A key that was read, for validation at commit: (key, version, log index of the last deletion in its hash
-bucket).
-"""
+"""A key that was read, for validation at commit: (key, version, last deletion). See `state.deletions`."""
 
 ANY_DELETION = -1
 """In place of a `Read`'s last deletion: the key only has to be missing, whatever happened to it in between.

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from itertools import repeat
+from itertools import islice, repeat
 from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
 from comity.formats.versions import (
     SUPPORTED,
+    WITH_EXACT_WATCHES,
     WITH_HIDDEN_PROBE_KEYS,
     WITH_LARGE_COLLECTIONS,
     WITH_PAGED_STRINGS,
@@ -18,7 +19,7 @@ from comity.formats.versions import (
 )
 from comity.store.compat import replies
 from comity.store.engines import Engine
-from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, Cell
+from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, HASH_BYTES, Cell
 from comity.store.errors import CommandError, LimitError
 from comity.store.limits import (
     ELEMENTS_SETTING,
@@ -29,7 +30,9 @@ from comity.store.limits import (
     REPLY_BYTES_PER_SCANNED_KEY,
 )
 from comity.store.sessions.client_sessions import SessionTable
+from comity.store.state.deletions import Deletions
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
+from comity.store.state.key_versions import INDEX_MASK, WATCHED, unwatched_version, watched_index
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.txn_table import TxnTable
@@ -38,10 +41,8 @@ from comity.store.values.field_ttl import drop_expired, first_expiry_ms
 from comity.store.values.paged_string import MAX_WHOLE_BYTES, PagedString, String, new_paged_string
 from comity.store.values.value import Kind, Value, new_value
 
-WATCH_BUCKETS = 1024
-"""WATCH tracks deletions per hash bucket. If a watched key is absent, deleting another key in its bucket
-aborts the transaction needlessly, about once in this many deletions.
-"""
+MAX_RECORDED_FLUSH_KEYS = 1000
+"""A flush of more keys than this does not record them, and so aborts every WATCH of a missing key."""
 
 WRONG_TYPE = b"WRONGTYPE Operation against a key holding the wrong kind of value"
 
@@ -99,6 +100,7 @@ class CommandContext(WriteBackCache):
         "catalogue",
         "catalogue_version",
         "clients",
+        "deletions",
         "encoding_limits",
         "evicted_key_count",
         "execute",
@@ -116,7 +118,6 @@ class CommandContext(WriteBackCache):
         "is_budget_spent",
         "keys",
         "keys_in",
-        "last_deletion_by_bucket",
         "limits",
         "logged_max_elements",
         "now_ms",
@@ -145,8 +146,7 @@ class CommandContext(WriteBackCache):
         self.expiry = ExpiryIndex(engine, prefix)
         self.field_expiry = ExpiryIndex(engine, prefix, FAMILY_FIELDS)
         """An index of hashes by the expiry time of their earliest field."""
-        self.last_deletion_by_bucket = [0] * WATCH_BUCKETS
-        """For each of the `WATCH_BUCKETS` hash buckets, the log index of the last deletion of a key in it."""
+        self.deletions = Deletions()
         self.catalogue = b""
         self.catalogue_version = 0
         self.frozen_version = 0
@@ -363,7 +363,7 @@ class CommandContext(WriteBackCache):
             old = self._remove(key)
             if data.__class__ is not bytes and data is not old[0]:
                 self.discard(data)
-            self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+            self.deletions.record(key, self.index, self.index, self.format)
             return
         if len(data) > MAX_WHOLE_BYTES and data.__class__ is bytes and self.can_page_strings:
             data = new_paged_string(data, self.rows)
@@ -439,7 +439,7 @@ class CommandContext(WriteBackCache):
         if not (root.values or root.keys or value.kind.may_be_empty):
             self._free_value(key, value)
             self._remove(key, forgets=False)
-            self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+            self.deletions.record(key, self.index, self.index, self.format)
             return
         if value.kind.has_field_ttls and len(value.trees) > 1:
             self._update_field_expiry_index(key, value, first_expiry_ms(value))
@@ -462,6 +462,17 @@ class CommandContext(WriteBackCache):
         self.dirty_bytes += size - value.size
         self.weight += value.weight - value.charged_weight
         value.size, value.charged_weight = size, value.weight
+
+    def save_unwatched(self, key: bytes, value: Value) -> None:
+        """Like `save`, for a change that WATCH ignores unless it creates the key."""
+        before = self.cell(key)
+        self.save(key, value)
+        self.hide_from_watch(key, before)
+
+    def hide_from_watch(self, key: bytes, before: Cell | None) -> None:
+        """Make WATCH ignore the write that has just replaced a key's record `before`."""
+        if before is not None and self.format >= WITH_EXACT_WATCHES and (cell := self.dirty.get(key)):
+            self.dirty[key] = cell[0], unwatched_version(before[1], self.index), cell[2]
 
     def _update_field_expiry_index(self, key: bytes, value: Value, first_ms: int) -> None:
         """Update a hash's entry in `field_expiry` to `first_ms`, its earliest field expiry (0 for none)."""
@@ -488,7 +499,7 @@ class CommandContext(WriteBackCache):
         cell = self._remove(key, forgets=False)
         if cell[0].__class__ is Value and cell[0].kind.has_field_ttls and cell[0].metadata:
             self.field_expiry.remove(cell[0].metadata, key)
-        self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+        self.deletions.record(key, self.index, self.index, self.format)
         return cell
 
     def _remove(self, key: bytes, forgets: bool = True) -> Cell:
@@ -516,7 +527,7 @@ class CommandContext(WriteBackCache):
         old = self._remove(key)
         if old[0] is None:
             return False
-        self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS] = self.index
+        self._record_deletion(key, old)
         return not 0 < old[2] <= self.now_ms
 
     def reclaim_expired_keys(self, limit: int) -> int:
@@ -538,14 +549,14 @@ class CommandContext(WriteBackCache):
 
     def _delete_expired(self, keys: list[bytes]) -> None:
         """Delete expired keys that have already been taken out of the expiry index."""
-        deletions, index = self.last_deletion_by_bucket, self.index
         for key in keys:
-            data = self.store(key, ABSENT)[0]
+            old = self.store(key, ABSENT)
+            data = old[0]
             if data.__class__ is not bytes:
                 self._free_value(key, data)
                 if data.kind.may_be_empty:
                     self.signal_ready(key)  # Wake clients blocked on the deleted stream.
-            deletions[xxh3_64_intdigest(key) % WATCH_BUCKETS] = index
+            self._record_deletion(key, old)
         if self.ordered_index is not None:
             for key in keys:
                 self.ordered_index.remove(key)
@@ -586,7 +597,19 @@ class CommandContext(WriteBackCache):
         self.keys = 0
         if self.ordered_index is not None:
             self.ordered_index = OrderedIndex(self.rows)
-        self.last_deletion_by_bucket = [self.index] * WATCH_BUCKETS
+
+    def record_flush(self) -> None:
+        """Record for WATCH that all keys are about to be deleted."""
+        if self.format < WITH_EXACT_WATCHES or self.keys > MAX_RECORDED_FLUSH_KEYS:
+            self.deletions.record_all(self.index)
+            return
+        for place, cell in islice(self.walk(), self.keys):
+            self._record_deletion(place[HASH_BYTES:], cell)
+
+    def _record_deletion(self, key: bytes, old: Cell) -> None:
+        """Record for WATCH that a key's record `old` was deleted. That is no change if it had expired."""
+        changed_at = old[1] & INDEX_MASK if 0 < old[2] <= self.now_ms else self.index
+        self.deletions.record(key, self.index, changed_at, self.format)
 
     def complete_flush(self, engine: Engine) -> None:
         """Finish a flush, and read from `engine` from now on. It must hold exactly the flushed state."""
@@ -600,15 +623,14 @@ class CommandContext(WriteBackCache):
     def version(self, key: bytes) -> tuple[int, int]:
         """Return the (version, last deletion) pair that WATCH compares.
 
-        The version is 0 for a missing key. The last deletion is the log index of the latest one in the key's
-        bucket.
+        The version is 0 for a missing key. The last deletion is its stamp in `deletions`.
         """
         cell = self.dirty.get(key) or self.load(key)
-        deleted = self.last_deletion_by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS]
+        deleted = self.deletions.stamp(key, self.format)
         if cell[0] is None:
             return 0, deleted
         if 0 < cell[2] <= self.now_ms:
-            return 0, max(deleted, cell[1])
+            return 0, max(deleted, cell[1] & INDEX_MASK)
         return cell[1], deleted
 
     def unchanged(self, key: bytes, version: int, deleted: int) -> bool:
@@ -617,8 +639,16 @@ class CommandContext(WriteBackCache):
         """
         if version:
             cell = self.dirty.get(key) or self.load(key)
-            return bool(cell[1] == version and cell[0] is not None and not 0 < cell[2] <= self.now_ms)
-        return self.version(key) == (0, deleted)
+            is_same = cell[1] == version or (
+                deleted == WATCHED and watched_index(cell[1]) == watched_index(version)
+            )
+            return bool(is_same and cell[0] is not None and not 0 < cell[2] <= self.now_ms)
+        if (current := self.version(key)) == (0, deleted):
+            return True
+        if self.format < WITH_EXACT_WATCHES or current[0] or not 0 <= deleted < current[1]:
+            return False
+        expired_version = (self.dirty.get(key) or self.load(key))[1] & INDEX_MASK
+        return expired_version <= deleted and not self.deletions.may_have_changed(key, deleted)
 
 
 def _as_paged_string(value: Value) -> PagedString:

@@ -15,10 +15,11 @@ from functools import partial
 
 import msgspec
 
+from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.dispatch.databases import Databases
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import read_from_groups
+from comity.node.groups.internal_requests import read_from_groups, submit_or_fail
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Parts
@@ -34,9 +35,11 @@ from comity.store.commands import excerpts, migration
 from comity.store.commands.two_phase import CHANGED
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.scripts.database_overlay import DatabaseOverlay
+from comity.store.scripts.effects import Read, encode_effects
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome
 from comity.store.scripts.listings import Listing, decode_listed_keys, encode_list_keys
 from comity.store.scripts.overlay import OUTGROWN
+from comity.store.state.key_versions import has_changed
 
 MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
@@ -61,6 +64,8 @@ class Attempt(msgspec.Struct, eq=False):
     fetched_bytes: int = 0
     fetch_rounds: int = 0
     """How often the attempt has fetched further keys that the arguments did not name."""
+    confirmed_watches: set[DatabaseKey] = set()
+    """The missing watched keys that their groups have found unchanged since the fetch."""
 
 
 @dataclass(eq=False)
@@ -188,10 +193,10 @@ class FetchedKeysExecutor(Stage):
         if self.context.catalogue_version != attempt.catalogue_version:
             self._start(txn)  # A key may have migrated to a group with its own version numbers.
             return
-        if read_sets.has_swapped_watches(self.router, txn) or any(
-            fetched[database].version(read[0]) != read[1:] for database, read in txn.watches
-        ):
+        if read_sets.has_swapped_watches(self.router, txn):
             self.retries.fail(txn, CHANGED)
+            return
+        if not self._confirm_watches(attempt):
             return
         if not txn.is_long:
             overlay, outcomes = self._run(attempt)
@@ -211,6 +216,37 @@ class FetchedKeysExecutor(Stage):
                 self._conclude(attempt, *runs[0])
 
         self.long_scripts.start(LongScript(None, lambda: runs.append(self._run(attempt)), on_finished))
+
+    def _confirm_watches(self, attempt: Attempt) -> bool:
+        """Return True if the watched keys were unchanged when they were fetched. Otherwise fail the
+        transaction, or ask a group about the keys that are in doubt.
+        """
+        doubtful: dict[tuple[int, GroupHandle], list[Read]] = {}
+        for database, watch in attempt.txn.watches:
+            key = watch[0]
+            if is_changed := has_changed(watch, attempt.fetched[database].version(key)):
+                self.retries.fail(attempt.txn, CHANGED)
+                return False
+            if is_changed is None and (database, key) not in attempt.confirmed_watches:
+                group = self.router.tables[database].route_key(key)
+                doubtful.setdefault((database, group), []).append(watch)
+        if not doubtful:
+            return True
+        (database, group), watches = doubtful.popitem()
+        self._ask_group(attempt, database, group, watches)
+        return False
+
+    def _ask_group(self, attempt: Attempt, database: int, group: GroupHandle, watches: list[Read]) -> None:
+        """Let a group validate watched keys, as a commit without writes, and then execute the transaction."""
+
+        def on_reply(replies: list[bytes]) -> None:
+            if replies[0] == resp.OK:
+                attempt.confirmed_watches.update((database, watch[0]) for watch in watches)
+                self._execute(attempt)
+            elif self.retries.after_watch_check(attempt.txn, replies[0]):
+                self._start(attempt.txn)
+
+        submit_or_fail(group, [encode_effects(watches, [], 0)], on_reply)
 
     def _run(self, attempt: Attempt) -> Run:
         txn, connection = attempt.txn, attempt.txn.request.connection

@@ -35,6 +35,7 @@ from comity.store.commands.two_phase import CHANGED
 from comity.store.scripts.database_overlay import DatabaseOverlay
 from comity.store.scripts.lua import sha_of
 from comity.store.scripts.overlay import Overlay
+from comity.store.state.key_versions import WATCHED
 
 ABORTED = b"-EXECABORT Transaction discarded because of previous errors.\r\n"
 DISCARDED_BECAUSE = b"-EXECABORT Transaction discarded because of: "
@@ -149,7 +150,10 @@ class ExecRouter(Stage):
             return rejection
         groups = [group_of_queued(self, *each) for each in placed]
         if watched:
-            txn.watches = [(router.database_of(number), (key, *at)) for (number, key), at in watched.items()]
+            txn.watches = [
+                (router.database_of(number), (key, version, WATCHED if version else deleted))
+                for (number, key), (version, deleted) in watched.items()
+            ]
             if has_swapped_watches(router, txn):
                 return CHANGED
             groups += [router.tables[database].route_key(read[0]) for database, read in txn.watches]

@@ -25,6 +25,7 @@ from comity.store.commands.two_phase import (
     encode_versions_reply,
 )
 from comity.store.machine.lock_checks import key_accesses
+from comity.store.state.key_versions import has_changed
 
 Versions = dict[int, tuple[Sequence[bytes], bytes]]
 """The keys that were read and the encoded reply with their versions, by group number."""
@@ -56,8 +57,10 @@ class LockFreeReads(Stage):
         def done() -> None:
             if len(found) < len(keys):
                 lock()  # Some keys are locked or have moved; the coordinator handles both.
-            elif _watched_key_changed(plan, found):
+            elif True in (changes := _changes_to_watches(plan, found)):
                 self.retries.fail(plan.txn, CHANGED)
+            elif None in changes:
+                lock()
             else:
                 self._validate(plan, found, partial(self.begin, plan, tries - 1))
 
@@ -118,15 +121,15 @@ class LockFreeReads(Stage):
         read_from_groups(reads, on_read, plan.txn.request.connection.protocol)
 
 
-def _watched_key_changed(plan: CommitPlan, found: Versions) -> bool:
-    """Return True if a watched key has changed since WATCH."""
+def _changes_to_watches(plan: CommitPlan, found: Versions) -> set[bool | None]:
+    """Return the results of `has_changed` for the watched keys."""
+    changes: set[bool | None] = set()
     for number, part in plan.parts.items():
         if part.watches:
             keys, encoded = found[number]
             versions = dict(zip(keys, decode_versions_reply(encoded), strict=True))
-            if any(versions[key] != (version, deleted) for key, version, deleted in part.watches):
-                return True
-    return False
+            changes.update(has_changed(watch, versions[watch[0]]) for watch in part.watches)
+    return changes
 
 
 def _keys_by_group(plan: CommitPlan) -> dict[int, list[bytes]] | None:

@@ -56,7 +56,10 @@ def of_fetched_keys(
     for number in sorted(overlay.flushed_groups):
         parts.of(router.serving_handle(number)).commands.append([b"FLUSHDB"])
     # The watched keys are validated at the commit too, even if no command has read them.
-    accesses = [(database, read[0], read, list[list[bytes]]()) for database, read in txn.watches]
+    accesses = [
+        (database, key, (key, *fetched[database].version(key)), list[list[bytes]]())
+        for database, (key, _, _) in txn.watches
+    ]
     accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
     needs_memory = overlay.needs_memory or txn.request.info.admission_class == ADDS
     for database, key, read, commands in accesses:

@@ -303,7 +303,7 @@ def xsetid(ctx: CommandContext, args: list[bytes]) -> bytes:
         metadata.groups,
         metadata.numbers,
     )
-    ctx.save(args[1], value)
+    ctx.save_unwatched(args[1], value)
     return OK
 
 

@@ -104,7 +104,7 @@ def _create(ctx: CommandContext, args: list[bytes]) -> bytes:
     value = ctx.for_update(args[2], STREAM)
     metadata = metadata._replace(numbers=metadata.numbers + 1)
     value.metadata = with_group(metadata, args[3], Group(metadata.numbers, place, read, {}))
-    ctx.save(args[2], value)
+    ctx.save_unwatched(args[2], value)
     return OK
 
 
@@ -125,7 +125,7 @@ def _set_id(ctx: CommandContext, args: list[bytes]) -> bytes:
     value.metadata = with_group(
         metadata, args[3], group._replace(last=_parse_group_position(metadata, args[4]), read=read)
     )
-    ctx.save(args[2], value)
+    ctx.save_unwatched(args[2], value)
     return OK
 
 
@@ -138,7 +138,7 @@ def _destroy(ctx: CommandContext, args: list[bytes]) -> bytes:
     value, metadata, group = _writable_group(ctx, args)
     PendingEntries(value, group).clear()
     value.metadata = with_group(metadata, args[3], None)
-    ctx.save(args[2], value)
+    ctx.save_unwatched(args[2], value)
     ctx.signal_ready(args[2])  # Wake the group's blocked consumers, so that they get an error.
     return ONE
 
@@ -148,7 +148,7 @@ def _create_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
     if args[4] in group.consumers:
         return ZERO
     value.metadata, _ = with_consumer(metadata, args[3], args[4], ctx.now_ms, active=False)
-    ctx.save(args[2], value)
+    ctx.save_unwatched(args[2], value)
     return ONE
 
 
@@ -162,7 +162,7 @@ def _delete_consumer(ctx: CommandContext, args: list[bytes]) -> bytes:
     gone = pel.remove_consumer(consumer)
     consumers = {name: held for name, held in group.consumers.items() if name != args[4]}
     value.metadata = with_group(metadata, args[3], group._replace(consumers=consumers))
-    ctx.save(args[2], value)
+    ctx.save_unwatched(args[2], value)
     return count_of(gone)
 
 
@@ -212,7 +212,7 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
             shown = _deliver_idle_and_new(ctx, value, name, consumer_name, wanted, claims.pop(key, []))
         elif news := _deliver_new(ctx, value, name, consumer_name, wanted.limit, wanted.no_ack):
             shown = _delivered_reply(ctx, news)
-        ctx.save(key, value)
+        ctx.save_unwatched(key, value)
         if shown is not None:
             found.append((key, shown))
     return streams_reply(ctx, found)

@@ -62,7 +62,7 @@ def xack(ctx: CommandContext, args: list[bytes]) -> bytes:
     pel = PendingEntries(value, found[1].groups[args[2]])
     done = sum([pel.acknowledge(place) for place in places])
     if done:
-        ctx.save(args[1], value)
+        ctx.save_unwatched(args[1], value)
     return number(done)
 
 
@@ -187,7 +187,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         replies.append(bulk(format_id(place)) if just_id else entry_reply(place, tree.get(place), ctx))
     if replies:
         value.metadata, _ = with_consumer(metadata_of(value), args[2], args[3], ctx.now_ms, active=True)
-    ctx.save(args[1], value)
+    ctx.save_unwatched(args[1], value)
     return array(replies)
 
 
@@ -228,7 +228,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
             gone += places
         else:
             pel.deliver_all(places, consumer, ctx.now_ms, [each + (not just_id) for each in times])
-    ctx.save(args[1], value)
+    ctx.save_unwatched(args[1], value)
     shown = [
         bulk(format_id(place)) if just_id else entry_reply(place, fields, ctx) for place, fields, _ in claimed
     ]

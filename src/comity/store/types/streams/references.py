@@ -112,7 +112,7 @@ def _delete(ctx: CommandContext, args: list[bytes], group_name: bytes | None) ->
     places, metadata = [parse_id(text) for text in ids], found[1]
     charge_removal(ctx, check_removal(ctx, len(places) * len(metadata.groups) // LOOKUPS_PER_VISIT))
     value = ctx.for_update(args[1], STREAM)
-    references = References(value)
+    references, length = References(value), len(value.trees[0])
     own = None if group_name is None else PendingEntries(value, metadata.groups[group_name])
     results, changed, highest_deleted = [], False, metadata.deleted
     for place in places:
@@ -130,7 +130,7 @@ def _delete(ctx: CommandContext, args: list[bytes], group_name: bytes | None) ->
         results.append(DELETED if existed or own is not None else NOT_FOUND)
     if changed:
         value.metadata = metadata._replace(deleted=highest_deleted)
-        ctx.save(args[1], value)
+        (ctx.save if len(value.trees[0]) < length else ctx.save_unwatched)(args[1], value)
     return array([number(result) for result in results])
 
 

@@ -264,7 +264,9 @@ def pfdebug(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR Unknown PFDEBUG subcommand '%b'" % args[1][:128])
     registers = _registers(data)
     if is_sparse:
+        before = ctx.cell(args[2])
         _save(ctx, args[2], _encode_dense(registers))
+        ctx.hide_from_watch(args[2], before)
     return array([number(rank) for rank in registers]) if name == b"GETREG" else number(int(is_sparse))
 
 

@@ -1,0 +1,156 @@
+"""A group's record of deleted keys, with which WATCH notices that a missing key has existed in between.
+
+WATCH takes a *stamp* of a missing key: a log index that is at least that of the key's last write, and below
+that of any later one. Stamps are kept for buckets of keys, so a stamp that is still the same proves that
+nothing has happened. Otherwise, from format 10 on, the hashes of the recently deleted keys tell whether it
+was this key. Only if they no longer reach back to the stamp does a transaction abort without a need.
+
+All of this is replicated state, because every replica must decide an EXEC alike.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+import msgspec
+from xxhash import xxh3_64_intdigest
+
+from comity.formats.versions import WITH_EXACT_WATCHES
+from comity.store.persistence.meta import decode_buckets, decode_words, encode_buckets
+
+WATCH_BUCKETS = 1024
+BLOCK_KEYS = 8192
+"""The number of different keys in a full block. A flush writes only the blocks that have changed."""
+FULL_BLOCKS = 32
+"""The number of full blocks that are kept. All but one of them can be newer than a stamp."""
+
+
+class StoredBlock(msgspec.Struct, array_like=True):
+    """A block of deleted keys in the storage engine."""
+
+    number: int
+    index: int
+    """The log index at which the block became full. The newest block has `Deletions._forgotten` here."""
+    hashes: bytes
+    """The hash of each key, as big-endian u64 values."""
+    writes: bytes
+    """The log index at which each key last changed, in the same form."""
+
+
+class _FullBlock(NamedTuple):
+    """A `StoredBlock` in memory, sorted by hash."""
+
+    number: int
+    filled_at: int
+    hashes: array[int]
+    writes: array[int]
+
+
+_decode = msgspec.msgpack.Decoder(StoredBlock).decode
+
+
+class Deletions:
+    """The last deletion in each bucket of keys, and the keys that were deleted most recently."""
+
+    __slots__ = ("_flushed_blocks", "_forgotten", "_full", "_is_changed", "_min_stamp", "_open", "by_bucket")
+
+    def __init__(self) -> None:
+        self.by_bucket = [0] * WATCH_BUCKETS
+        """The log index of the last deletion in each hash bucket."""
+        self._open: dict[int, int] = {}
+        """The newest block: the log index at which each key last changed, by its hash."""
+        self._full: list[_FullBlock] = []
+        self._forgotten = 0
+        """The log index up to which deletions may be missing from the blocks."""
+        self._min_stamp = 0
+        """Keeps the stamps of quiet buckets within reach of the blocks."""
+        self._flushed_blocks = 0
+        """The number of the first block that was not full at the last flush."""
+        self._is_changed = False
+
+    def load(self, buckets: bytes, rows: Iterable[bytes]) -> None:
+        """Restore the state from the meta record's `buckets` and the stored blocks."""
+        if buckets:
+            self.by_bucket = decode_buckets(buckets)
+        blocks = sorted(map(_decode, rows), key=lambda block: block.number)
+        if not blocks:
+            self._forgotten = self._min_stamp = max(self.by_bucket)
+            return
+        *full, newest = blocks
+        self._full = [
+            _FullBlock(each.number, each.index, decode_words(each.hashes), decode_words(each.writes))
+            for each in full
+        ]
+        self._open = dict(zip(decode_words(newest.hashes), decode_words(newest.writes), strict=True))
+        self._forgotten, self._flushed_blocks = newest.index, newest.number
+        self._min_stamp = max(newest.index, full[-1].index if full else 0)
+
+    def record(self, key: bytes, index: int, changed_at: int, cluster_format: int) -> None:
+        """Record a deletion in the log entry `index`. The key last changed in the entry `changed_at`, which
+        is an earlier one if it had expired.
+        """
+        hashed = xxh3_64_intdigest(key)
+        self.by_bucket[hashed % WATCH_BUCKETS] = index
+        self._is_changed = True
+        if cluster_format < WITH_EXACT_WATCHES:
+            self._forgotten = self._min_stamp = index
+            return
+        self._open[hashed] = changed_at
+        if len(self._open) >= BLOCK_KEYS:
+            hashes = sorted(self._open)
+            writes = array("Q", map(self._open.__getitem__, hashes))
+            self._full.append(_FullBlock(self._open_number, index, array("Q", hashes), writes))
+            self._open, self._min_stamp = {}, index
+            if len(self._full) > FULL_BLOCKS:
+                self._forgotten = max(self._forgotten, self._full.pop(0).filled_at)
+
+    def record_all(self, index: int) -> None:
+        """Record that the log entry `index` may have deleted any key."""
+        self.by_bucket = [index] * WATCH_BUCKETS
+        self._forgotten = self._min_stamp = index
+        self._is_changed = True
+
+    def stamp(self, key: bytes, cluster_format: int) -> int:
+        """Return the stamp of a key."""
+        last = self.by_bucket[xxh3_64_intdigest(key) % WATCH_BUCKETS]
+        return last if last >= self._min_stamp or cluster_format < WITH_EXACT_WATCHES else self._min_stamp
+
+    def may_have_changed(self, key: bytes, stamp: int) -> bool:
+        """Return whether a key that has changed after `stamp` may have been deleted."""
+        hashed = xxh3_64_intdigest(key)
+        if self.by_bucket[hashed % WATCH_BUCKETS] <= stamp:
+            return False
+        if self._forgotten > stamp or self._open.get(hashed, 0) > stamp:
+            return True
+        for _, filled_at, hashes, writes in reversed(self._full):
+            if filled_at <= stamp:
+                break
+            at = bisect_left(hashes, hashed)
+            if at < len(hashes) and hashes[at] == hashed:
+                return writes[at] > stamp
+        return False
+
+    @property
+    def _open_number(self) -> int:
+        return self._full[-1].number + 1 if self._full else 0
+
+    def rows(self, first: int = 0) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the blocks from the number `first` on, each with the suffix of its engine key. The suffixes
+        form a ring, so a new block overwrites the one that it displaces.
+        """
+        if not (self._open or self._full):
+            return
+        newest = self._open_number, self._forgotten, self._open.keys(), self._open.values()
+        for number, index, hashes, writes in (*self._full, newest):
+            if number >= first:
+                block = StoredBlock(number, index, encode_buckets(hashes), encode_buckets(writes))
+                yield bytes([number % (FULL_BLOCKS + 1)]), msgspec.msgpack.encode(block)
+
+    def begin_flush(self) -> list[tuple[bytes, bytes]]:
+        """Return the `rows` that have changed since the last call."""
+        changed = list(self.rows(self._flushed_blocks)) if self._is_changed else []
+        self._flushed_blocks, self._is_changed = self._open_number, False
+        return changed
