@@ -451,6 +451,9 @@ class Components:
             ),
             messages.KIND_COPIES_QUERY: decoding_handler(messages.CopiesQuery, self.waits.on_query),
             messages.KIND_COPIES_REPORT: decoding_handler(messages.CopiesReport, self.waits.on_report),
+            messages.KIND_ACCESS_REPORT: decoding_handler(
+                messages.AccessReport, keyspaces.memory_limits.access_reports.on_report
+            ),
             messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
             messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),
             messages.KIND_STATUS_REQUEST: decoding_handler(

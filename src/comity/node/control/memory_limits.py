@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterator, Sequence
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.migrations import COPYING, METADATA_SHARDS
+from comity.node.groups.access_reports import AccessReports
 from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import Replica
@@ -26,6 +27,7 @@ class MemoryLimits:
     def __init__(self, context: NodeContext, router: KeyRouter) -> None:
         self.context = context
         self.router = router
+        self.access_reports = AccessReports(context, router)
         self.deadline_ns = NEVER
         """The time of the next eviction poll."""
         self._lifted = False
@@ -74,6 +76,7 @@ class MemoryLimits:
             else:
                 continue
             eviction.configure(budget)
+            self.access_reports.set_policy(replica, "noeviction" if budget is None else budget.policy)
             if budget is not None and self.router.serving_handle(number) is replica:
                 budget.local_shards.append(eviction)
         self.deadline_ns = (

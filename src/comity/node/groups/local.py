@@ -31,6 +31,7 @@ from comity.replica import (
 )
 from comity.store.leaderless.keyed_store import KeyedStore
 from comity.store.leaderless.scan import MAX_EXACT_COUNT
+from comity.store.machine.access_tracker import AccessTracker
 from comity.store.machine.state_machine import StateMachine
 
 MAX_SKEW_MS = 5_000
@@ -48,6 +49,8 @@ class LocalReplica(ActiveGroup):
     """The log entries that are committed but not yet applied."""
     traced_entries: Collection[int] = ()
     """The indexes of the log entries that belong to a traced request."""
+    access_tracker: AccessTracker | None = None
+    """Records key accesses, if the keyspace evicts by LRU or LFU."""
     is_lagging = False
     """Whether the replica is installing a snapshot, or has so many committed entries to apply that clients
     would wait a long time.

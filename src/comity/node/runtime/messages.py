@@ -95,6 +95,8 @@ KIND_COPIES_QUERY = 100
 """A `CopiesQuery`. Only for nodes that read format 10, like the next one."""
 KIND_COPIES_REPORT = 101
 """The response to a `CopiesQuery`: a `CopiesReport`."""
+KIND_ACCESS_REPORT = 110
+"""An `AccessReport`, since cluster format 10."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -275,6 +277,13 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     token: bytes
     written: dict[tuple[int, str, int], int] | None = None
     """Where the commands have written; see `Connection.written`. Earlier releases leave it out."""
+
+
+class AccessReport(msgspec.Struct, frozen=True, array_like=True):
+    """The reads that a replica has served since its last report, for LRU and LFU eviction."""
+
+    counts: dict[int, Natural]
+    """The number of reads by the 64-bit XXH3 hash of the key."""
 
 
 class CopiesQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -674,7 +683,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
-        LargeRequest,
+        *(LargeRequest, AccessReport),
         *(CopiesQuery, CopiesReport),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse),

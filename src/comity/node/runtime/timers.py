@@ -47,6 +47,7 @@ class TimerId(IntEnum):
     TIMEOUT_EXTENSION = auto()
     WRITE_WAVE = auto()
     READ_WAVE = auto()
+    ACCESS_REPORTS = auto()
 
 
 class Timer:

@@ -1,50 +1,119 @@
-"""Tracks recent key accesses for LRU and LFU eviction. Each replica sees only its own reads."""
+"""Tracks recent key accesses for LRU and LFU eviction.
+
+The log index of a key's last write is part of its record. Reads change no replicated state, so each replica
+remembers them here, in memory. Keys are kept as 64-bit hashes, whatever their length.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+
+from xxhash import xxh3_64_intdigest
+
+from comity.store.command_table import INTERNAL, TABLE, arity_fits, keys_of
+from comity.store.commands.excerpts import FETCH
+from comity.store.commands.migration import READ_KEYS
+from comity.store.commands.transactions import decode_exec
+from comity.store.commands.two_phase import PREPARE, decode_prepare
 
 MIN_GENERATION_KEYS = 1000
-"""The initial value of `AccessTracker.generation_keys`."""
+"""The number of distinct keys that a generation holds in a small shard. Otherwise it is half of all keys."""
+MAX_REPORTED_KEYS = 20_000
+"""The limit on `AccessTracker.unreported`. Reads of further keys count only on this replica."""
+
+_INSPECTING = b"EXISTS TYPE TTL PTTL EXPIRETIME PEXPIRETIME OBJECT MEMORY WATCH".split()
+"""The commands that do not count as a use of a key, as in Redis."""
+_REPLACING = b"SET SETEX PSETEX MSET DEL UNLINK".split()
+"""The commands whose keys need no tracking. A cache that is being filled would forget its reads otherwise."""
+_COUNTED_COMMANDS = {
+    name: command
+    for name, command in {**TABLE, FETCH: INTERNAL[FETCH], READ_KEYS: INTERNAL[READ_KEYS]}.items()
+    if command.first_key and name not in (*_INSPECTING, *_REPLACING)
+}
+
+Moment = tuple[int, int]
+"""A log index, and a counter that orders the accesses at that index."""
+_NEVER: Moment = (0, 0)
+
+
+def used_keys(commands: Iterable[list[bytes]]) -> Iterator[bytes]:
+    """Yield the keys that commands use, including those of nested commands. The effects of a script have
+    none, because its keys are counted where it runs.
+    """
+    for args in commands:
+        for each in (args,) if args and args[0] in _COUNTED_COMMANDS else _unwrapped(args):
+            command = _COUNTED_COMMANDS.get(each[0].upper()) if each else None
+            if command is not None and arity_fits(command, len(each)):
+                yield from keys_of(command, each)
+
+
+def _unwrapped(args: list[bytes]) -> list[list[bytes]]:
+    """Return the commands inside a logged CLIENT ONCE, EXEC or prepare request, or else the command."""
+    if args and args[0].upper() == b"CLIENT":
+        args = args[4:]
+    name = args[0].upper() if args else b""
+    if name == b"EXEC":
+        return decode_exec(args)[1]
+    if name == PREPARE and arity_fits(INTERNAL[PREPARE], len(args)) and (prepared := decode_prepare(args)):
+        return prepared[2]
+    return [args]
 
 
 class AccessTracker:
-    """Read counts and last reads per key, for the current period and the one before it. A new period
-    (generation) starts when enough distinct keys have been read, and the counts of the oldest one are then
-    dropped.
+    """Access counts and last accesses per key, for the current period and the one before it. A new period
+    (generation) starts when enough distinct keys have been used, and the oldest one is then dropped.
+
+    `key_count` returns the number of keys in the shard, and `applied` the replica's log index.
+    `on_unreported` is called when `unreported` stops being empty.
     """
 
-    __slots__ = ("generation_keys", "older_indexes", "older_reads", "recent_indexes", "recent_reads")
+    def __init__(
+        self, key_count: Callable[[], int], applied: Callable[[], int], on_unreported: Callable[[], None]
+    ) -> None:
+        self._key_count = key_count
+        self._applied = applied
+        self._on_unreported = on_unreported
+        self.unreported: Counter[int] = Counter()
+        """The accesses that the other replicas have not seen, by key hash. The node sends and clears them."""
+        self._recent_counts: Counter[int] = Counter()
+        self._older_counts: Counter[int] = Counter()
+        self._recent_moments: dict[int, Moment] = {}
+        self._older_moments: dict[int, Moment] = {}
+        self._sequence = 0
 
-    def __init__(self) -> None:
-        self.recent_reads: dict[bytes, int] = {}
-        self.older_reads: dict[bytes, int] = {}
-        self.generation_keys = MIN_GENERATION_KEYS
-        """A new generation starts when more distinct keys than this have been read."""
-        self.recent_indexes: dict[bytes, int] = {}
-        self.older_indexes: dict[bytes, int] = {}
-        """For each generation, the log index at which each key was last read."""
+    def record_local(self, keys: Iterable[bytes]) -> None:
+        """Count accesses that only this replica sees."""
+        if not (hashes := list(map(xxh3_64_intdigest, keys))):
+            return
+        if not self.unreported:
+            self._on_unreported()
+        self.unreported.update(hashes[: MAX_REPORTED_KEYS - len(self.unreported)])
+        self.record(hashes)
 
-    def record_reads(self, commands: Sequence[list[bytes]], index: int) -> None:
-        """Count the keys of read commands that were executed at log index `index`: all keys of MGET, and the
-        first argument of any other command.
-        """
-        recent = self.recent_reads
-        for args in commands:
-            for key in args[1:] if args[0].upper() == b"MGET" else args[1:2]:
-                recent[key] = recent.get(key, 0) + 1
-                self.recent_indexes[key] = index
-        if len(recent) > self.generation_keys:
-            self.older_reads, self.recent_reads = recent, {}
-            self.older_indexes, self.recent_indexes = self.recent_indexes, {}
+    def record_logged(self, commands: Iterable[list[bytes]]) -> None:
+        """Count the accesses of commands that every replica executes."""
+        if hashes := list(map(xxh3_64_intdigest, used_keys(commands))):
+            self.record(hashes)
 
-    def lru_rank(self, key: bytes, written: int) -> tuple[int, int]:
+    def record(self, hashes: list[int] | dict[int, int]) -> None:
+        """Count one access for each key hash of a list, or the counts that another replica has reported."""
+        self._sequence += 1
+        self._recent_counts.update(hashes)
+        self._recent_moments.update(dict.fromkeys(hashes, (self._applied(), self._sequence)))
+        size = len(self._recent_moments)
+        if size > MIN_GENERATION_KEYS and size > self._key_count() // 2:
+            self._older_counts, self._recent_counts = self._recent_counts, Counter()
+            self._older_moments, self._recent_moments = self._recent_moments, {}
+
+    def lru_rank(self, key: bytes, written: int) -> Moment:
         """Return a sort key that puts the least recently used key first. `written` is the index of its last
         write.
         """
-        read = self.recent_indexes.get(key) or self.older_indexes.get(key, 0)
-        return max(written, read), read
+        hashed = xxh3_64_intdigest(key)
+        return max((written, 0), self._recent_moments.get(hashed) or self._older_moments.get(hashed, _NEVER))
 
     def lfu_rank(self, key: bytes, written: int) -> tuple[int, int]:
         """Return a sort key that puts the least frequently used key first."""
-        return 2 * self.recent_reads.get(key, 0) + self.older_reads.get(key, 0), written
+        hashed = xxh3_64_intdigest(key)
+        return 2 * self._recent_counts.get(hashed, 0) + self._older_counts.get(hashed, 0), written

@@ -29,7 +29,7 @@ from comity.store.execution import (
     read_all,
 )
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
-from comity.store.machine.access_tracker import AccessTracker
+from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
 from comity.store.machine.lock_checks import touches_locked
@@ -105,7 +105,7 @@ class StateMachine:
         """The number of commands that the last COMMAND entry executed."""
         self._read_counter = 0
         self.access_tracker: AccessTracker | None = None
-        """Records reads, if the keyspace evicts by LRU or LFU."""
+        """Records key accesses, if the keyspace evicts by LRU or LFU."""
         self.blocked_keys: set[bytes] = set()
         """Keys on which clients of this node are blocked. The node maintains this set."""
         self.migration_cursors: list[MigrationCursor] = []
@@ -266,6 +266,8 @@ class StateMachine:
                     self._execute_with_prepares(context, commands, replies)
                 else:
                     execute_batch(context, commands, replies, self._on_command_failure)
+                if self.access_tracker is not None:
+                    self.access_tracker.record_logged(commands[: len(replies) - len(keys)])
                 if len(replies) < count:
                     self._carry_over(row, batch, replies)
             # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
@@ -409,7 +411,7 @@ class StateMachine:
         left = max_bytes if max_bytes is not None else sys.maxsize
         answers = read_all(context, commands, left, self._on_command_failure)
         if self.access_tracker is not None:
-            self.access_tracker.record_reads(commands, self.applied)
+            self.access_tracker.record_local(used_keys(commands[: len(answers)]))
         self._last_batch_cache_misses += context.misses
         if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()

@@ -18,7 +18,6 @@ from comity.node.groups.log.eviction import EVICT_ONE_IN
 from comity.node.groups.memory_budget import MemoryBudget
 from comity.store.compat.replies import ONE
 from comity.store.leaderless.keyed_store import CLIENT
-from comity.store.machine.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.write_back_cache import weight_of
 from comity.units import MILLISECOND_NS
@@ -65,8 +64,6 @@ class LeaderlessEviction:
     def configure(self, budget: MemoryBudget | None) -> None:
         """Set the memory budget to enforce. None disables eviction."""
         self.budget, self._bytes_to_evict = budget, 0
-        ranked = budget is not None and budget.policy.endswith(("lru", "lfu"))
-        self.replica.access_tracker = (self.replica.access_tracker or AccessTracker()) if ranked else None
 
     def poll(self, now_ns: int, reachable: Collection[int]) -> int:
         """If it is time, scan the next stored records to measure the shard, and evict some if it is over its
@@ -140,7 +137,6 @@ class LeaderlessEviction:
             return
         keys = list(weights)
         if (uses := replica.access_tracker) is not None:
-            uses.generation_keys = max(MIN_GENERATION_KEYS, len(replica.machine) // 4)
             rank = uses.lru_rank if budget.policy.endswith("lru") else uses.lfu_rank
             keys.sort(key=lambda key: rank(key, replica.machine.written_at(CLIENT + key)))
         victims: list[bytes] = []

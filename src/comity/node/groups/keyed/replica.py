@@ -54,7 +54,7 @@ from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
 from comity.store.leaderless.registers import padded_length
 from comity.store.leaderless.semantics import KEY_TOO_LONG, Semantics
 from comity.store.limits import FORMAT_1_REQUEST_BYTES
-from comity.store.machine.access_tracker import AccessTracker
+from comity.store.machine.access_tracker import used_keys
 
 BATCH_BUDGET_DIVISOR = 32
 """The values and replies of one batch may take at most `NodeLimits.register_bytes` divided by this number,
@@ -98,8 +98,6 @@ class KeyedReplica(KeyedReplicaBase):
 
     validates_commands = True
     takes_direct_commands = True
-    access_tracker: AccessTracker | None = None
-    """Recent accesses to keys, while an LRU or LFU eviction policy needs them."""
 
     def __init__(
         self,
@@ -246,7 +244,7 @@ class KeyedReplica(KeyedReplicaBase):
             return
         connection.add_outstanding(LOG, self.number, request.count)
         if self.access_tracker is not None and request.finish is None:
-            self.access_tracker.record_reads(request.commands, self.machine.applied)
+            self.access_tracker.record_local(used_keys(request.commands))
         request.size = sum([sum(map(len, args)) for args in request.commands])
         self.waiting_bytes += request.size
         quorums = (connection.read_quorum, connection.write_quorum)

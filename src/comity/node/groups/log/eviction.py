@@ -15,7 +15,6 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.store.commands.eviction import NAME
 from comity.store.engines.layout import HASH_BYTES, Cell
-from comity.store.machine.access_tracker import MIN_GENERATION_KEYS, AccessTracker
 from comity.store.state.expiry import Entry, ExpiryIndex
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
 from comity.store.state.write_back_cache import weight_of
@@ -53,9 +52,6 @@ class Eviction:
         """Set the memory budget and its eviction policy. None disables eviction."""
         self.budget = budget
         self.policy = "noeviction" if budget is None else budget.policy
-        self.machine.access_tracker = (
-            (self.machine.access_tracker or AccessTracker()) if self.policy.endswith(("lru", "lfu")) else None
-        )
         if budget is not None:
             self.context.dirty_groups[self.replica.key] = None
 
@@ -95,10 +91,6 @@ class Eviction:
         """Propose an eviction if the shard is over its budget. Only the leader calls this."""
         if self._in_flight or self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             return
-        if self.machine.access_tracker is not None:
-            self.machine.access_tracker.generation_keys = max(
-                MIN_GENERATION_KEYS, self.machine.context.keys // 4
-            )
         args = [NAME]
         for _ in range(MAX_SAMPLES):
             for key, cell in self._sample_victims():
@@ -121,8 +113,10 @@ class Eviction:
         self._samples_taken += 1
         context = self.machine.context
         start = xxh3_64_intdigest(b"%d" % self._samples_taken) if context.keys > SAMPLE_KEYS else 0
-        walk = without_probe_keys(context.walk(start))
-        found = [(place[HASH_BYTES:], cell) for place, cell in islice(walk, SAMPLE_KEYS)]
+        cells = dict(islice(without_probe_keys(context.walk(start)), SAMPLE_KEYS))
+        if start and len(cells) < SAMPLE_KEYS:  # A short sample could consist of hot keys only.
+            cells.update(islice(without_probe_keys(context.walk(0)), SAMPLE_KEYS - len(cells)))
+        found = [(place[HASH_BYTES:], cell) for place, cell in cells.items()]
         if self.policy.startswith("volatile"):
             found = [(key, cell) for key, cell in found if cell[2]]
             if not found and (first := _first_client_entry(context.expiry)) is not None:

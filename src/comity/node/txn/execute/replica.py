@@ -159,7 +159,7 @@ class ReplicaExecutor(Stage):
             if txn in readers and self.runner.work <= max_work:
                 # No log entry will check the time of this run, so it must be the replica's own.
                 overlay = overlay or Overlay(group.machine.context)
-                _execute_on_overlay(txn, overlay)
+                _execute_on_overlay(group, txn, overlay)
                 if overlay.effects or overlay.abort_reason:
                     overlay = None
                 else:
@@ -233,7 +233,7 @@ class ReplicaExecutor(Stage):
                 txn = following
             else:
                 continue
-            _execute_on_overlay(txn, overlay)
+            _execute_on_overlay(group, txn, overlay)
             if overlay.abort_reason in (OUTGROWN, *DIVERSIONS):
                 if txn.is_pipelined:
                     self.retries.fail(txn, HELD)
@@ -347,7 +347,7 @@ class ReplicaExecutor(Stage):
 
         def execute() -> None:
             if overlay is not None and not script.interruption:
-                _execute_on_overlay(txn, overlay)
+                _execute_on_overlay(group, txn, overlay)
                 script.end_slice()  # Encoding the writes takes a slice of its own.
 
         def on_finished(interruption: bytes) -> None:
@@ -400,7 +400,7 @@ class ReplicaExecutor(Stage):
         self._schedule(group.number)
 
 
-def _execute_on_overlay(txn: Transaction, overlay: Overlay) -> None:
+def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overlay) -> None:
     """Execute a request speculatively and store its reply. If a watched key has changed, skip the execution
     and store a null reply, as EXEC does.
     """
@@ -410,6 +410,8 @@ def _execute_on_overlay(txn: Transaction, overlay: Overlay) -> None:
         txn.watches, txn.execute = (), lambda _: resp.null_array(txn.request.connection.protocol)
     listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
     txn.reply = txn.execute(overlay)
+    if group.access_tracker is not None:
+        group.access_tracker.record_local(overlay.touched_keys)
     if overlay.listing_count > listing_count and overlay.listings is None and not txn.is_replica_current:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA
     if overlay.script_flushed_all and not txn.is_caught_up:
