@@ -6,12 +6,15 @@ cost per command, which predicts the effect of a move.
 
 Measurements are noisy, so planning starts only when one node is clearly busier than another. All steps are
 then planned from the same measurements, until further ones gain too little.
+
+Before that, replicas that share a location without need are moved apart, whatever the load.
 """
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import islice
 from math import hypot
 from typing import NamedTuple
 
@@ -88,6 +91,8 @@ def plan(
     between two nodes exceeds `threshold`.
     """
     costs = _Costs(groups, busy)
+    if spreading := list(islice(_spreading_steps(groups, busy, costs, machines), MAX_STEPS)):
+        return spreading
     load = {
         node: hypot(part, costs.idle_replica_cost * costs.replica_counts[node]) for node, part in busy.items()
     }
@@ -128,6 +133,34 @@ class _Costs:
         A node whose cost per command was not measured gets the median cost.
         """
         return commands * self._command_cost_by_node.get(node, self._median_command_cost)
+
+
+def _spreading_steps(
+    groups: Sequence[GroupLoad], takers: Collection[int], costs: _Costs, machines: Mapping[int, Machine]
+) -> Iterator[Step]:
+    """Yield a move to one of `takers` for each group whose replicas would then share fewer labels. Such a
+    group was placed before the labels were known, or while a location had no usable node.
+    """
+    counts = costs.replica_counts.copy()
+    at_their_best: set[tuple[frozenset[int], tuple[int, ...]]] = set()
+    for group in groups:
+        placement = frozenset(group.nodes), group.allowed_nodes
+        if placement in at_their_best or not (shared := _shared_labels(group.nodes, machines)):
+            continue
+        better = [
+            step
+            for node in reversed(group.nodes)  # Among equals, the leader stays.
+            for step in _candidate_steps(group._replace(has_leader=False), node, takers, costs)
+            if _shared_labels(step.nodes, machines) < shared
+        ]
+        if not better:
+            at_their_best.add(placement)
+            continue
+        step = min(better, key=lambda each: (_shared_labels(each.nodes, machines), counts[each.target]))
+        counts.update({step.source: -1, step.target: 1})
+        yield step._replace(
+            reason=f"moved a replica from node {step.source} to node {step.target}, which shares fewer labels"
+        )
 
 
 def _best_step(

@@ -5,7 +5,7 @@ across nodes.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from itertools import permutations
 from types import MappingProxyType
 
@@ -28,6 +28,25 @@ NO_MACHINES: Mapping[int, Machine] = MappingProxyType({})
 def shared_labels(one: Machine, other: Machine) -> int:
     """Return the number of labels that two machines share, a measure of their proximity."""
     return len(one.labels.items() & other.labels.items())
+
+
+def with_absent_locations(
+    present: Sequence[int], everyone: Sequence[int], replicas: int, machines: Mapping[int, Machine]
+) -> list[int]:
+    """Return the candidate nodes for a new group: those that are `present`, and if they are in fewer than
+    `replicas` locations, one node of each further location. A replica that catches up later is safer than two
+    in one location, provided that the absent ones are a minority.
+    """
+
+    def location(node: int) -> Hashable:
+        return frozenset(machines.get(node, UNLABELLED).labels.items()) or node
+
+    locations = set(map(location, present))
+    missing = replicas - len(locations)
+    if not 0 < 2 * missing < replicas:
+        return list(present)
+    absent = {location(node): node for node in everyone if location(node) not in locations}
+    return [*present, *list(absent.values())[:missing]]
 
 
 class Layout:

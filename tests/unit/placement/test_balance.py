@@ -11,6 +11,7 @@ import pytest
 from comity.keyspaces.catalogue import choose_nodes
 from comity.placement import Layout, Machine
 from comity.placement.balance import GroupLoad, Step, plan
+from comity.placement.machines import with_absent_locations
 
 PLACES = [("a", "A"), ("a", "A"), ("a", "B"), ("b", "C"), ("b", "C"), ("c", "D")]
 """The zone and machine of each node."""
@@ -141,3 +142,20 @@ def test_idle_overhead_does_not_make_new_node_look_slow() -> None:
     groups += [GroupLoad(f"shard{at}", (1, 2, 3, 1, 2)[at % 3 :][:3], all_nodes, 100.0) for at in range(12)]
     steps = plan(groups, {1: 0.3, 2: 0.3, 3: 0.3, 4: 0.02}, {})
     assert sum(step.target == 4 for step in steps) >= 3
+
+
+@pytest.mark.parametrize(
+    ("zones", "present", "added"),
+    [
+        ("aabbcc", [1, 2, 3, 4], [6]),
+        ("aabbcd", [1, 2, 3, 4], [5]),
+        ("aabbcc", [1, 2, 3, 5], []),
+        ("aaaabc", [1, 2, 3, 4], []),
+    ],
+)
+def test_absent_nodes_are_candidates_only_for_a_minority_of_replicas_in_missing_locations(
+    zones: str, present: list[int], added: list[int]
+) -> None:
+    machines = {node: Machine({"zone": zone}) for node, zone in enumerate(zones, 1)}
+    assert with_absent_locations(present, list(machines), 3, machines) == present + added
+    assert with_absent_locations(present, list(machines), 3, {}) == present

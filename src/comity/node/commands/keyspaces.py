@@ -53,7 +53,7 @@ from comity.node.dispatch.local import (
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.errors import HELD
-from comity.placement import RANGE, WHOLE
+from comity.placement import RANGE, WHOLE, Layout
 from comity.replica import LINEARIZABLE
 
 HELP = (
@@ -356,6 +356,8 @@ class KeyspaceCommands(Commands):
             kept = [
                 node for node in current if node in members and node in group.nodes and node in allowed_nodes
             ]
+            if len(kept) > after.replicas:  # Give up those first that share a location.
+                kept[1:] = Layout(layout.machines).choose(kept[1:], len(kept), kept[:1])
             others = [node for node in allowed_nodes if node not in kept]
             # Avoid unreachable nodes: the change completes only when every new replica has caught up.
             others = layout.choose(others, len(others), kept)

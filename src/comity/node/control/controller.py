@@ -39,7 +39,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeReport, Position
 from comity.node.runtime.timers import TimerId
-from comity.placement import UNLABELLED
+from comity.placement.machines import UNLABELLED, with_absent_locations
 from comity.replica import NEVER, Members, SeededRng, View
 from comity.replica.logged import next_aligned_ns
 from comity.units import MILLISECOND_NS
@@ -369,11 +369,13 @@ class Controller:
 
     def candidate_nodes(self, replicas: int) -> list[int]:
         """Return the candidate nodes for a new group: the healthy, connected voters of the metadata group, or
-        all its voters if fewer than `replicas` are healthy.
+        all its voters if fewer than `replicas` are healthy. See also `with_absent_locations`.
         """
         voters = self.metadata.members.voters
         present = [node for node in voters if self._is_reachable(node) and node not in self.degraded_nodes]
-        return present if len(present) >= replicas else list(voters)
+        if len(present) < replicas:
+            return list(voters)
+        return with_absent_locations(present, voters, replicas, self.metadata.catalogue.machines)
 
     def unconfirmed_nodes(self, version: int | None = None) -> list[int]:
         """Return the members that have not reported adopting a catalogue version, by default the newest."""

@@ -1,0 +1,88 @@
+"""With several nodes on each of three machines, no two replicas of a shard share a machine."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from tests.support.memory_cluster import Cluster
+
+from comity.keyspaces.catalogue import Catalogue
+
+pytestmark = pytest.mark.slow
+
+MACHINES = "aabbcc"
+
+
+def started(machines: str = MACHINES) -> Cluster:
+    cluster = Cluster(len(machines), zones=machines)
+    cluster.elect()
+    cluster.run(1500)
+    return cluster
+
+
+def change(cluster: Cluster, command: str) -> None:
+    assert cluster.call(1, tuple(command.split()), within_ms=20_000)[:1] == b"+"
+    for _ in range(100):
+        cluster.run(200)
+        if not (catalogue(cluster).migrations or catalogue(cluster).desired):
+            return
+    pytest.fail("the migration did not end")
+
+
+def catalogue(cluster: Cluster) -> Catalogue:
+    return cluster.hosts[1].metadata_group.catalogue
+
+
+def placements(cluster: Cluster, keyspace: str) -> list[str]:
+    """Return the machines of each shard's replicas."""
+    groups = catalogue(cluster).groups_of(keyspace)
+    return ["".join(sorted(cluster.zones[node - 1] for node in group.nodes)) for group in groups]
+
+
+def test_shards_are_spread_over_machines_and_evenly_over_their_nodes() -> None:
+    cluster = started("aaaabbbbcccc")
+    change(cluster, "KEYSPACE ALTER default SHARDS 12 REPLICAS 3")
+    assert placements(cluster, "default") == ["abc"] * 12
+    groups = catalogue(cluster).groups_of("default")
+    assert set(Counter(node for group in groups for node in group.nodes).values()) == {3}
+    assert len({group.nodes[0] for group in groups}) == 12
+
+
+def test_database_on_all_nodes_keeps_one_replica_on_each_machine() -> None:
+    cluster = started()
+    cluster.call(1, ("SELECT", 1), ("SET", "k", "v"))
+    cluster.run(2000)
+    assert placements(cluster, ":db1") == [MACHINES]
+    change(cluster, "KEYSPACE ALTER :db1 REPLICAS 3")
+    assert placements(cluster, ":db1") == ["abc"]
+
+
+@pytest.mark.parametrize("replication", ["raft", "chain", "primary-backup", "quorum"])
+def test_shards_made_while_a_machine_is_down_work_and_leave_it_a_replica(replication: str) -> None:
+    cluster = started()
+    assert cluster.call(1, ("SET", "k:old", "v")) == b"+OK\r\n"
+    cluster.kill(5)
+    cluster.kill(6)
+    cluster.run(3000)
+    change(cluster, f"KEYSPACE CREATE k REPLICATION {replication} SHARDS 4 REPLICAS 3")
+    assert placements(cluster, "k") == ["abc"] * 4
+    assert cluster.call(1, ("GET", "k:old"), within_ms=3000) == b"$1\r\nv\r\n"
+    for number in range(12):
+        assert cluster.call(1, ("SET", f"k:{number}", "v"), within_ms=3000) == b"+OK\r\n"
+
+
+def test_replicas_that_share_a_machine_move_apart_once_they_may() -> None:
+    cluster = started()
+    change(cluster, "KEYSPACE CREATE k SHARDS 2 REPLICAS 3 NODES 1,2,3")
+    assert cluster.call(1, ("SET", "k:1", "v")) == b"+OK\r\n"
+    cluster.run(20_000)
+    assert placements(cluster, "k") == ["aab"] * 2
+    change(cluster, "KEYSPACE ALTER k NODES any")
+    cluster.run(20_000)
+    assert placements(cluster, "k") == ["abc"] * 2
+    assert "shares fewer labels" in str(catalogue(cluster).decisions)
+    cluster.kill(1)
+    cluster.kill(2)
+    cluster.run(3000)
+    assert cluster.call(3, ("GET", "k:1"), within_ms=3000) == b"$1\r\nv\r\n"
