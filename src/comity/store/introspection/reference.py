@@ -86,6 +86,8 @@ The commands of a pipeline go to all shards in parallel. Commands on the same ke
   numbers. During a rolling upgrade from format 8 or earlier, they have 64 bits until it is finalized.
 - `SCAN 0` without `COUNT` examines 128 keys, so it returns a small database in one call. `HSCAN`, `SSCAN` and
   `ZSCAN` return a collection of up to 512 elements and 80 kB in one call, whatever the `COUNT`.
+- Such a collection is listed in Redis's order: by insertion, ascending for a set of integers, and by score in
+  `ZSCAN`. `gossip` keyspaces and data from before format 10 have no order of insertion.
 - `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot. Inside `MULTI`, they
   cover only `default`, which must then have one shard.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
