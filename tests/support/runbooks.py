@@ -43,16 +43,16 @@ def commands(page: str, heading: str) -> Iterator[tuple[int, str]]:
 
 
 class Site:
-    """An administration machine and four nodes."""
+    """An administration machine and some nodes."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, nodes: int = 4) -> None:
         self.directory = directory
-        self.ports = dict(zip(("6379", "6479", "6579"), free_ports(3), strict=True))
+        self.ports = dict(zip(("6379", "6479", "6579", "6380", "6480", "6580"), free_ports(6), strict=True))
         self.placeholders: dict[str, str] = {}
         self.exported: dict[str, str] = {}
         """The variables that the commands have exported on the administration machine."""
         self.servers: dict[int, subprocess.Popen[bytes]] = {}
-        for machine in range(5):
+        for machine in range(nodes + 1):
             for name in ("etc/comity-secrets", "var/lib/comity"):
                 (self.root(machine) / name).mkdir(parents=True)
 
@@ -62,7 +62,7 @@ class Site:
     def rewrite(self, machine: int, text: str) -> str:
         text = re.sub(r"10\.0\.0\.(\d):/", lambda found: f"../machine-{found[1]}/", text)
         text = re.sub(r"(?<![\w-])/(etc|var)/", lambda found: f"{self.root(machine)}{found[0]}", text)
-        text = re.sub(r":(6[345]79)\b", lambda found: f":{self.ports[found[1]]}", text)
+        text = re.sub(r":(6[345](?:79|80))\b", lambda found: f":{self.ports[found[1]]}", text)
         text = text.replace("10.0.0.", "127.0.0.").replace("$PWD", str(self.root(machine)))
         return re.sub(r"\b[A-Z_]+\b", lambda found: self.placeholders.get(found[0], found[0]), text)
 
