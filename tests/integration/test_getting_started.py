@@ -46,6 +46,7 @@ NOT_RUN = {
     "make up": ("installs packages and stays in the foreground", "tests/integration/test_make_up.py"),
     "make test": ("runs the test suite itself", ".ci/run"),
     "comity serve --gateway ": ("stays in the foreground", "tests/integration/test_gateway.py"),
+    "python -c 'from glide_sync ": ("needs a package index", "tests/integration/test_glide.py"),
 }
 SOURCE_PORT = 7004
 """Before redirection, the port of the Redis server that stands in for `old-host`."""
