@@ -25,7 +25,7 @@ help:
 	@echo "make test           run the unit tests, one seed per replication mode, and a smoke test (under 4 minutes)"
 	@echo
 	@echo "make test-all       also run the slow tests: simulations, real processes, earlier releases"
-	@echo "make test-install   install the wheel and the git URL without the lock file, and use them"
+	@echo "make test-install   install the wheel and the git URL with the newest and oldest dependencies"
 	@echo "make setup          install the development tools into $(VENV)"
 	@echo "make lint           run ruff, mypy --strict, import-linter and the import cycle check"
 	@echo "make docs           build the manual as a searchable site in site/; make docs-serve also serves it"

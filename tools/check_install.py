@@ -1,15 +1,15 @@
 """Check that comity works after a plain `pip install`: python tools/check_install.py
 
 The wheel of the work tree and the git URL of HEAD are each installed into new environments without the lock
-file: once with the newest dependencies, and once with the oldest redis-py and typer beside arq. In each one,
-outside the checkout, `comity up` starts three nodes and `count_across_failover.py` runs against them.
+file: once with the newest dependencies, and once with every dependency at its lower bound, beside arq. In
+each one, outside the checkout, `comity up` starts three nodes and `count_across_failover.py` runs against
+them. The wheel's oldest environment also has the oldest extras, and runs `use_dependencies.py`.
 """
 
 from __future__ import annotations
 
 import argparse
 import os
-import re
 import shutil
 import socket
 import subprocess
@@ -19,10 +19,13 @@ import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent
-PROGRAM = ROOT / "tools" / "count_across_failover.py"
+FAILOVER = ROOT / "tools" / "count_across_failover.py"
+DEPENDENCIES = ROOT / "tools" / "use_dependencies.py"
+ARQ = "arq==0.28.*"
 STEP_TIMEOUT_S = 300
 ENVIRONMENT = {
     name: value for name, value in os.environ.items() if not name.startswith(("PYTHON", "COMITY_"))
@@ -53,11 +56,14 @@ def run(*command: str | Path, cwd: Path) -> str:
     return text
 
 
-def oldest(package: str) -> str:
-    """Return the requirement for the oldest version of a dependency that pyproject.toml allows."""
-    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    (floor,) = re.findall(rf"^{package}>=([\d.]+)", "\n".join(dependencies), re.MULTILINE)
-    return f"{package}=={floor}"
+def oldest(with_extras: bool) -> list[str]:
+    """Return requirements for the oldest version of each dependency that pyproject.toml allows."""
+    project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
+    extras = chain.from_iterable(project["optional-dependencies"].values()) if with_extras else ()
+    requirements = [*project["dependencies"], *extras]
+    if unbounded := [each for each in requirements if ">=" not in each.partition(";")[0]]:
+        raise CheckError(f"pyproject.toml has no lower bound for {', '.join(unbounded)}")
+    return [each.replace(">=", "==", 1) for each in requirements]
 
 
 def free_base_port(first: int) -> int:
@@ -73,18 +79,22 @@ def free_base_port(first: int) -> int:
     raise CheckError(f"no free ports from {first} on")
 
 
-def check(python: str, requirements: list[str], directory: Path, first_port: int) -> str:
-    """Install into a new environment, run the program against a new cluster, and return its report."""
+def check(python: str, requirements: list[str], directory: Path, first_port: int, has_extras: bool) -> str:
+    """Install into a new environment, run the programs against new clusters, and return their reports."""
     directory.mkdir()
     run(python, "-m", "venv", "--without-pip", "venv", cwd=directory)
     installed, comity = directory / "venv/bin/python", directory / "venv/bin/comity"
     pip = (sys.executable, "-m", "pip", "--python", installed)
     run(*pip, "install", "--quiet", "--no-compile", *requirements, cwd=directory)
     run(*pip, "check", cwd=directory)
-    program, port = shutil.copy(PROGRAM, directory), str(free_base_port(first_port))
+    reports = []
+    if has_extras:
+        program = shutil.copy(DEPENDENCIES, directory)
+        reports.append(run(installed, program, str(free_base_port(first_port)), cwd=directory).strip())
+    program, port = shutil.copy(FAILOVER, directory), str(free_base_port(first_port))
     try:
         run(comity, "up", "--detach", "--no-restart", "--base-port", port, cwd=directory)
-        return run(installed, program, port, cwd=directory).strip()
+        return "; ".join([run(installed, program, port, cwd=directory).strip(), *reports])
     except CheckError as error:
         log = directory / "comity-data/up.log"
         raise CheckError(f"{error}\n{log.read_text()[-4000:] if log.exists() else ''}") from None
@@ -103,14 +113,17 @@ def main() -> int:
         folder = Path(name)
         run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", ROOT, cwd=folder)
         (wheel,) = folder.glob("comity-*.whl")
-        sources = {"wheel": str(wheel), "git URL": f"git+{ROOT.as_uri()}"}
-        beside = {"newest": [], "oldest, with arq": [oldest("redis"), oldest("typer"), "arq==0.28.*"]}
-        checks = {}
-        for source, requirement in sources.items():
-            for versions, others in beside.items():
-                at = len(checks)
-                arguments = (python, [requirement, *others], folder / str(at), 17001 + 300 * at)
-                checks[f"{source}, {versions}"] = pool.submit(check, *arguments)
+        url = f"git+{ROOT.as_uri()}"
+        installations = {  # The first takes longest.
+            "wheel, oldest, with arq and extras": ([str(wheel), *oldest(True), ARQ], True),
+            "wheel, newest": ([str(wheel)], False),
+            "git URL, oldest, with arq": ([url, *oldest(False), ARQ], False),
+            "git URL, newest": ([url], False),
+        }
+        checks = {
+            title: pool.submit(check, python, requirements, folder / str(at), 17001 + 300 * at, has_extras)
+            for at, (title, (requirements, has_extras)) in enumerate(installations.items())
+        }
         for title, result in checks.items():
             try:
                 print(f"ok      {title}: {result.result()}", flush=True)
