@@ -8,8 +8,8 @@ from itertools import chain, islice
 import msgspec
 
 from comity.store.machine.batch_dedup import BatchDedupTable
-from comity.store.persistence.meta import encode_buckets
 from comity.store.state.context import CommandContext
+from comity.store.state.deletions import encode_words
 
 DIGEST_BYTES = 32
 MAX_SAMPLED_ITEMS, SAMPLED_BYTES = 100, 1 << 20
@@ -30,7 +30,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
             state.update(encode((place, cell[1:])))
             for entry in cell[0].content():
                 state.update(encode(entry))
-    state.update(encode_buckets(context.deletions.by_bucket))
+    state.update(encode_words(context.deletions.by_bucket))
     for _, block in context.deletions.rows():
         state.update(block)
     state.update(encode((context.catalogue_version, context.catalogue, context.frozen_version)))

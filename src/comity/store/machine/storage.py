@@ -16,13 +16,13 @@ from comity.store.persistence.meta import (
     EMPTY,
     Meta,
     decode_meta,
-    encode_buckets,
     encode_meta,
 )
 from comity.store.persistence.snapshots import SnapshotReceiver, SnapshotSender
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
+from comity.store.state.deletions import encode_words
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.txn_table import TxnTable
 
@@ -162,7 +162,7 @@ class StateStorage:
             keys=context.keys,
             expires=context.expiry.count,
             uses=context.clients.lru_clock,
-            buckets=encode_buckets(context.deletions.by_bucket),
+            buckets=encode_words(context.deletions.by_bucket),
             catalogue=context.catalogue,
             catalogue_version=context.catalogue_version,
             forgotten=context.clients.expired.periods(),

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-from array import array
-from collections.abc import Iterable
-from sys import byteorder
-
 import msgspec
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_COLLECTIONS, WITH_SHARDS, WITH_TRANSACTIONS
@@ -94,24 +90,3 @@ def decode_meta(data: bytes, group: int) -> Meta:
     if reason := SUPPORTED.unsupported_reason(meta.version, "the stored state of a shard"):
         raise StateError(reason)
     return meta
-
-
-def encode_buckets(buckets: Iterable[int]) -> bytes:
-    """Encode the WATCH buckets' log indexes as big-endian u64 values."""
-    words = array("Q", buckets)
-    if byteorder == "little":
-        words.byteswap()
-    return words.tobytes()
-
-
-def decode_buckets(data: bytes) -> list[int]:
-    """Decode the output of `encode_buckets`."""
-    return decode_words(data).tolist()
-
-
-def decode_words(data: bytes) -> array[int]:
-    """Decode big-endian u64 values."""
-    words = array("Q", data)
-    if byteorder == "little":
-        words.byteswap()
-    return words

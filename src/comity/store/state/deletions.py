@@ -13,13 +13,13 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator
+from sys import byteorder
 from typing import NamedTuple
 
 import msgspec
 from xxhash import xxh3_64_intdigest
 
 from comity.formats.versions import WITH_EXACT_WATCHES
-from comity.store.persistence.meta import decode_buckets, decode_words, encode_buckets
 
 WATCH_BUCKETS = 1024
 BLOCK_KEYS = 8192
@@ -52,6 +52,22 @@ class _FullBlock(NamedTuple):
 _decode = msgspec.msgpack.Decoder(StoredBlock).decode
 
 
+def encode_words(numbers: Iterable[int]) -> bytes:
+    """Encode log indexes or hashes as big-endian u64 values."""
+    words = array("Q", numbers)
+    if byteorder == "little":
+        words.byteswap()
+    return words.tobytes()
+
+
+def decode_words(data: bytes) -> array[int]:
+    """Decode the output of `encode_words`."""
+    words = array("Q", data)
+    if byteorder == "little":
+        words.byteswap()
+    return words
+
+
 class Deletions:
     """The last deletion in each bucket of keys, and the keys that were deleted most recently."""
 
@@ -74,7 +90,7 @@ class Deletions:
     def load(self, buckets: bytes, rows: Iterable[bytes]) -> None:
         """Restore the state from the meta record's `buckets` and the stored blocks."""
         if buckets:
-            self.by_bucket = decode_buckets(buckets)
+            self.by_bucket = decode_words(buckets).tolist()
         blocks = sorted(map(_decode, rows), key=lambda block: block.number)
         if not blocks:
             self._forgotten = self._min_stamp = max(self.by_bucket)
@@ -146,7 +162,7 @@ class Deletions:
         newest = self._open_number, self._forgotten, self._open.keys(), self._open.values()
         for number, index, hashes, writes in (*self._full, newest):
             if number >= first:
-                block = StoredBlock(number, index, encode_buckets(hashes), encode_buckets(writes))
+                block = StoredBlock(number, index, encode_words(hashes), encode_words(writes))
                 yield bytes([number % (FULL_BLOCKS + 1)]), msgspec.msgpack.encode(block)
 
     def begin_flush(self) -> list[tuple[bytes, bytes]]:

@@ -18,7 +18,8 @@ from comity.store.execution import INTERNAL_ERROR
 from comity.store.limits import StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import MIN_COMPACT_COMMANDS
-from comity.store.persistence.meta import decode_buckets, decode_meta, encode_buckets, encode_meta
+from comity.store.persistence.meta import decode_meta, encode_meta
+from comity.store.state.deletions import decode_words, encode_words
 from comity.store.state.write_back_cache import ABOVE_ALL_HASHES
 
 
@@ -129,8 +130,8 @@ def test_unknown_or_unreadable_state_format_is_rejected() -> None:
 
 
 def test_buckets_are_written_big_endian() -> None:
-    assert encode_buckets([1, 258]) == bytes([0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 2])
-    assert decode_buckets(encode_buckets([0, 7, 1 << 60])) == [0, 7, 1 << 60]
+    assert encode_words([1, 258]) == bytes([0, 0, 0, 0, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0, 1, 2])
+    assert decode_words(encode_words([0, 7, 1 << 60])).tolist() == [0, 7, 1 << 60]
 
 
 @pytest.mark.parametrize("kind", ["memory", "rocksdb"])
