@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from operator import attrgetter
 
 from comity.node import Host, Job, Turn, WalWrite
 from comity.node.fast_path import StepOutput
+from comity.node.runtime.turn import LongTask
 from comity.server.audit import AuditLog
 from comity.server.clients import ClientPort
 from comity.server.cluster_key import ClusterKeyFile
@@ -26,6 +28,8 @@ ENGINE_WRITE_BYTES = 1 << 20
 counts as a large write, so the engine never gets the last part of the ballast, which is kept for votes and
 startup.
 """
+READ_THREADS = 2
+"""The number of long reads that run at a time, which bounds their memory. Further ones wait."""
 WORKER_STOP_S = 5.0
 SPACE_CHECK_BYTES = 256 << 10
 """Free and preallocated disk space are checked each time the WAL has grown by this much. They are also
@@ -62,6 +66,7 @@ class AsyncioDriver(HostLoop):
         """Whether `close` has stopped every thread that uses the storage engine or the WAL files."""
         self._wal_worker = Worker(self.loop, "comity-journal")
         self._task_worker = Worker(self.loop, "comity-checks")
+        self._read_workers = [Worker(self.loop, "comity-reads") for _ in range(READ_THREADS)]
         self._audit_worker = Worker(self.loop, "comity-audit")
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
@@ -138,7 +143,8 @@ class AsyncioDriver(HostLoop):
         for job in turn.jobs:
             self._submit_job(job)
         for number, work in turn.tasks:
-            self._task_worker.submit(work, partial(self._on_work_done, number))
+            workers = self._read_workers if isinstance(work, LongTask) else [self._task_worker]
+            min(workers, key=attrgetter("pending_tasks")).submit(work, partial(self._on_work_done, number))
         for call in turn.engine_calls:
             self._engine_calls.submit(call)
         if turn.audit and self._audit is not None:
@@ -311,7 +317,13 @@ class AsyncioDriver(HostLoop):
             self._timer.cancel()
         self._closed = True  # A queued or retried write must not reopen the files.
         self._halted = True  # A turn that is already scheduled must not read the closed storage engine.
-        workers = (self._wal_worker, self._engine_worker, self._task_worker, self._audit_worker)
+        workers = (
+            self._wal_worker,
+            self._engine_worker,
+            self._task_worker,
+            self._audit_worker,
+            *self._read_workers,
+        )
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
         self.workers_stopped = all(ended)
         if self.workers_stopped:

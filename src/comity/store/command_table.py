@@ -188,6 +188,11 @@ def _store_destination(args: list[bytes]) -> list[bytes]:
     return found
 
 
+def stores_nothing(args: list[bytes]) -> bool:
+    """Return whether a command with the flag "stores" is certain to be only a read."""
+    return {b"STORE", b"STOREDIST"}.isdisjoint(map(bytes.upper, args))
+
+
 def unknown_command(args: list[bytes]) -> bytes:
     """Return Redis's error reply for an unknown command."""
     shown = b""

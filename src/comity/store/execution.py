@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 
 from comity.formats.versions import WITH_INTERNAL_ARITY_ERRORS, WITH_WHOLE_REQUESTS
 from comity.store.command import Apply, Command, node_only
@@ -12,6 +13,7 @@ from comity.store.command_table import (
     arity_fits,
     find,
     keys_of,
+    stores_nothing,
     unknown_command,
     wrong_arity,
 )
@@ -49,6 +51,10 @@ _DispatchEntry = tuple[Apply, int, int, bool]
 """(handler, minimum argument count, maximum argument count, whether the command writes)."""
 
 
+class ReadAbandoned(BaseException):
+    """Raised from `Rows.on_progress` to stop a read. It is no error, so no handler of errors catches it."""
+
+
 def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _DispatchEntry]:
     found = {}
     for name, command in commands:
@@ -62,14 +68,24 @@ def _dispatch_table(commands: list[tuple[bytes, Command]]) -> dict[bytes, _Dispa
     return found
 
 
+def _without_storing(command: Command) -> Command:
+    """Return a command such as SORT with a handler that rejects the forms that write."""
+
+    def apply(ctx: CommandContext, args: list[bytes]) -> bytes:
+        return command.apply(ctx, args) if stores_nothing(args) else _NOT_A_READ % args[0].lower()
+
+    return replace(command, apply=apply)
+
+
 _UNKNOWN: _DispatchEntry = (node_only, 0, 0, False)
 """Stands in for a name that is not in a table. Its handler is never called."""
 LOG_DISPATCH = _dispatch_table([*TABLE.items(), *INTERNAL.items()])
 """The handlers of all commands that a log entry may contain, by each common spelling of the name."""
 READ_DISPATCH = _dispatch_table(
     [item for item in (*TABLE.items(), *INTERNAL.items()) if "readonly" in item[1].flags]
+    + [(name, _without_storing(entry)) for name, entry in TABLE.items() if "stores" in entry.flags]
 )
-"""The handlers of the commands with the flag "readonly", by each common spelling of the name."""
+"""The handlers of the commands that can run as reads, by each common spelling of the name."""
 
 
 _NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {
@@ -102,12 +118,15 @@ def execute_batch(
 
 
 def read_all(
-    ctx: CommandContext, commands: Sequence[list[bytes]], left: int, failed: FailureHandler
-) -> list[bytes]:
-    """Execute read commands and return their replies. Stop early once the reply bytes, plus a byte equivalent
-    for each key scanned, reach the limit `left`.
+    ctx: CommandContext,
+    commands: Sequence[list[bytes]],
+    left: int,
+    failed: FailureHandler,
+    answers: list[bytes],
+) -> None:
+    """Execute read commands and append their replies to `answers`. Stop early once the reply bytes, plus a
+    byte equivalent for each key scanned, reach the limit `left`.
     """
-    answers: list[bytes] = []
     append = answers.append
     entry_of = READ_DISPATCH.get
     for args in commands:
@@ -125,7 +144,6 @@ def read_all(
         left -= len(answer)
         if left <= ctx.scanned_count * REPLY_BYTES_PER_SCANNED_KEY:
             break
-    return answers
 
 
 def execute(ctx: CommandContext, args: list[bytes]) -> bytes:

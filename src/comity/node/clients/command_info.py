@@ -42,6 +42,7 @@ class CommandInfo:
         "max_args",
         "may_block",
         "may_name_database",
+        "may_store",
         "min_args",
         "name",
         "node_subcommands",
@@ -60,9 +61,9 @@ class CommandInfo:
         self.first_key = command.first_key
         self.reads_patterns = "reads_any_key" in command.flags
         """Whether the command may read the keys that match a pattern among its arguments."""
-        alone = command.last_key == command.first_key and not (
-            "stores" in command.flags or self.reads_patterns
-        )
+        self.may_store = "stores" in command.flags
+        """Whether the command writes only if it has an option such as STORE."""
+        alone = command.last_key == command.first_key and not (self.may_store or self.reads_patterns)
         self.is_range_command = command.tips == (RANGE_SCAN_TIP,)
         """Whether the command operates on a range of keys."""
         self.single_key = command.first_key > 0 and alone and not self.is_range_command
@@ -107,6 +108,7 @@ class CommandInfo:
             and self.kind != LOCAL
             and not (self.may_block or self.runs_script or self.may_name_database or self.is_range_command)
             and command.name != b"DUMP"  # It may have to extend the timeouts first.
+            and not self.may_store  # It may turn out to be a read.
         )
         """Whether the command starts with a key and needs only its group, as `DirectDispatch` requires."""
 

@@ -88,6 +88,8 @@ class Tracking(msgspec.Struct, eq=False):
     """The keys that the client's script has read, kept until the script is answered."""
     redirect_broken: bool = False
     """Whether the redirect target has disconnected."""
+    has_stale_reply: bool = False
+    """Whether the keys of the reply that is being delivered have changed since they were read."""
 
 
 class Connection(msgspec.Struct, eq=False):

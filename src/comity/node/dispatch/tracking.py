@@ -92,6 +92,7 @@ class TrackingTable:
         for args in commands:
             self._track(connection, tracking, keys_read(args), caching)
             caching = None
+        tracking.has_stale_reply = False
 
     def _track(
         self, connection: Connection, tracking: Tracking, keys: Collection[bytes], caching: bool | None
@@ -100,7 +101,7 @@ class TrackingTable:
         if not keys:
             return
         observed = self.router.serving_handle(connection.group_id).observes_changes
-        if not observed:
+        if not observed or tracking.has_stale_reply:
             self._invalidate(tracking, list(keys))
         elif not tracking.prefixes and (tracking.mode != "optin" if caching is None else caching):
             for key in keys:

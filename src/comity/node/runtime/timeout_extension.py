@@ -53,6 +53,8 @@ class TimeoutExtension:
         self._until_ns = self._announced_until_ns = 0
         self._check_ns = NEVER
         """The time at which `_check` is due. Its lateness measures how long the node stalled."""
+        self._waits: dict[object, int] = {}
+        """The start time of each task for which a peer waits, oldest first."""
         self._now_ns = now_ns
         self._announce = announce
         """Sends an extension to all peers: at once if the second argument is true, or else after the turn."""
@@ -66,7 +68,20 @@ class TimeoutExtension:
 
         The node notifies its peers at the end of this turn, if the cluster format has that message.
         """
-        needed_ns = min(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE, MAX_EXTENSION_NS)
+        return self._expect(arguments * NS_PER_ARGUMENT + size * NS_PER_BYTE)
+
+    def begin_wait(self, task: object) -> None:
+        """Keep the timeouts of all nodes ahead of the duration of a task, until `end_wait`."""
+        self._waits[task] = self._now_ns()
+        if self._check_ns == NEVER:
+            self._schedule_check(self._now_ns())
+
+    def end_wait(self, task: object) -> None:
+        """End `begin_wait`, if it was called for this task."""
+        self._waits.pop(task, None)
+
+    def _expect(self, duration_ns: int) -> bool:
+        needed_ns = min(duration_ns, MAX_EXTENSION_NS)
         if needed_ns < MIN_EXTENSION_NS or self._is_announced(needed_ns, self._now_ns()):
             return False
         self.extend(needed_ns)
@@ -100,7 +115,8 @@ class TimeoutExtension:
             self._schedule_check(now_ns)
 
     def _schedule_check(self, now_ns: int) -> None:
-        self._check_ns = min(self._until_ns, now_ns + STALL_CHECK_NS) if self.ns else NEVER
+        due_ns = now_ns + STALL_CHECK_NS
+        self._check_ns = min(self._until_ns, due_ns) if self.ns else due_ns if self._waits else NEVER
         self._timer.set(self._check_ns)
 
     def _check(self) -> None:
@@ -111,4 +127,6 @@ class TimeoutExtension:
             self.extend(needed_ns)
         elif now_ns >= self._until_ns:
             self.ns = 0
+        if self._waits:
+            self._expect(now_ns - next(iter(self._waits.values())))
         self._schedule_check(now_ns)

@@ -42,6 +42,16 @@ class Job:
     run: Callable[[], None]
 
 
+@dataclass(slots=True, frozen=True)
+class LongTask:
+    """A function in `Turn.tasks` that may take seconds, and so must not delay the others."""
+
+    run: Callable[[], None]
+
+    def __call__(self) -> None:
+        self.run()
+
+
 class EngineCall(NamedTuple):
     """A call to the external backend at `url`, which the I/O driver makes off the event loop.
 

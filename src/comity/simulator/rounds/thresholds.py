@@ -51,6 +51,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.machine.state_machine.PREFETCH_THRESHOLD_MISSES": (0,),
     "store.values.tree.MIN_BATCH_ENTRIES": (1, 2),
     "store.values.tree.MAX_BATCH_SPREAD": (2,),
+    "store.values.rows.STEPS_PER_REPORT": (0, 1),
     "store.values.value.REBUILD_RATIO": (0, 1),
     "store.types.large_sort.RUN_ITEMS": (2,),
     "store.types.large_sort.SAMPLES_PER_RUN": (1,),

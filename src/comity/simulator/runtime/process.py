@@ -12,7 +12,7 @@ from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
-from comity.node.runtime.turn import Envelope, Job, Turn
+from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
 from comity.protocols.raft import RaftCore
@@ -31,6 +31,8 @@ from comity.simulator.settings import DelayKind
 from comity.store.engines.memory import MemoryEngine
 from comity.units import MICROSECOND_NS, MILLISECOND_NS
 
+LONG_TASK_DELAYS_US = (1, 300, 3000, 30_000)
+"""How long a read on another thread may take."""
 DISK_RETRY_NS = 1_000 * MILLISECOND_NS
 """Time until a WAL write that found the disk full is retried, and until a freed disk regains its reserve."""
 IMMEDIATE_WRITE_SHARE = 0.25
@@ -514,6 +516,10 @@ class Process:
         for job in turn.jobs:
             self._begin_job(job)
         for number, work in turn.tasks:
+            if isinstance(work, LongTask):  # It runs late, so that it has to withstand the changes meanwhile.
+                delay_ns = self.stream.pick(LONG_TASK_DELAYS_US) * MICROSECOND_NS
+                self.world.after(delay_ns, self._run_long_task, self.generation, number, work)
+                continue
             work()
             assert self.host is not None
             self.world.after(MICROSECOND_NS, self.deliver, self.generation, self.host.on_task_done, number)
@@ -522,6 +528,11 @@ class Process:
             self.environment.backend_link.send(call, partial(self.deliver, self.generation), faulty=faulty)
         if turn.links is not None:
             self.environment.network.set_peers(self.number, list(turn.links))
+
+    def _run_long_task(self, generation: int, number: int, task: LongTask) -> None:
+        if generation == self.generation and self.host is not None:
+            task()
+            self.deliver(generation, self.host.on_task_done, number)
 
     def _perform_some_and_crash(self, turn: Turn) -> None:
         """Perform a random subset of a turn's effects in random order, then crash, as a real I/O driver

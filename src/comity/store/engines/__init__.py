@@ -48,8 +48,8 @@ class Engine(Protocol):
         """Yield the (key, value) pairs with start <= key < end in byte order. Later writes may be visible."""
 
     def view(self) -> EngineView:
-        """Return a view of the current content that later writes do not affect. No write may be in
-        progress.
+        """Return a view of the current content that later writes do not affect. It may include a part of
+        a write in progress.
         """
 
     def sync(self) -> None:

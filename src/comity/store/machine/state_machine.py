@@ -23,6 +23,7 @@ from comity.store.execution import (
     ENVIRONMENT_ERRORS,
     INTERNAL_ERROR,
     POSTPONED,
+    ReadAbandoned,
     execute_batch,
     execute_nested,
     keys_in,
@@ -33,6 +34,7 @@ from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
 from comity.store.machine.lock_checks import touches_locked
+from comity.store.machine.long_read import LongRead, can_read_view
 from comity.store.machine.migration_cursor import MigrationCursor
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
@@ -114,6 +116,13 @@ class StateMachine:
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
         self.on_progress: Callable[[int], None] = ignore_progress
         """Called during long commands; see `Rows.on_progress`."""
+        self.stopped_at_long_read = False
+        """Whether the last `read` has stopped before a command that `begin_long_read` should execute."""
+        self._abandonable: tuple[Sequence[list[bytes]], list[bytes]] | None = None
+        """The commands and the replies so far of a `read` in progress that may stop at a long command."""
+        self._reporting_position = -1
+        """The position among those commands of the last one that has reported progress."""
+        self._long_reads: list[LongRead] = []
         self._load()
         self._storage.delete_unused_generations()
 
@@ -139,6 +148,13 @@ class StateMachine:
         self._context = context
 
     def _report_progress(self, upcoming_elements: int) -> None:
+        if self._abandonable is not None:
+            commands, answers = self._abandonable
+            # The steps before a command's first report may have been those of earlier commands.
+            is_long = upcoming_elements or self._reporting_position == len(answers)
+            self._reporting_position = len(answers)
+            if is_long and can_read_view(commands[len(answers)]):
+                raise ReadAbandoned
         self.on_progress(upcoming_elements)
 
     def watch(self, changes: ChangeFeed) -> None:
@@ -388,11 +404,13 @@ class StateMachine:
         protocol: int,
         draw: int | None = None,
         max_bytes: int | None = None,
+        stops_at_long: bool = False,
     ) -> list[bytes]:
         """Execute read-only commands on the applied state, at the time `stamp_ms`, and return their replies.
 
         Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the index
         of the last COMMAND entry seed random choices; by default, each call uses a new `draw`.
+        With `stops_at_long`, it also stops before a command that turns out to be long.
         """
         context = self._context
         if context.format < _NEWEST_FORMAT:
@@ -409,13 +427,33 @@ class StateMachine:
         if many:
             context.prefetch([args[1] for args in commands if len(args) > 1])
         left = max_bytes if max_bytes is not None else sys.maxsize
-        answers = read_all(context, commands, left, self._on_command_failure)
+        answers: list[bytes] = []
+        self.stopped_at_long_read = False
+        if stops_at_long:
+            self._abandonable, self._reporting_position = (commands, answers), -1
+        try:
+            read_all(context, commands, left, self._on_command_failure, answers)
+        except ReadAbandoned:
+            self.stopped_at_long_read = True
+        finally:
+            self._abandonable = None
         if self.access_tracker is not None:
             self.access_tracker.record_local(used_keys(commands[: len(answers)]))
         self._last_batch_cache_misses += context.misses
         if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return answers
+
+    def begin_long_read(self, args: list[bytes], protocol: int) -> LongRead:
+        """Return a read on a view of the applied state. Pass it to `end_long_read` once it has run."""
+        self._read_counter += 1
+        self._long_reads.append(LongRead(self.context, args, protocol, self._read_counter))
+        return self._long_reads[-1]
+
+    def end_long_read(self, read: LongRead) -> None:
+        """Release the view of a read that has run."""
+        self._long_reads.remove(read)
+        read.close(self._on_command_failure)
 
     def versions(self, keys: Sequence[bytes]) -> list[tuple[int, int]]:
         """Return the (version, last deletion) pair of each key, which WATCH passes to the logged form of
@@ -571,4 +609,6 @@ class StateMachine:
 
     def close(self) -> None:
         """Release this group's resources. The shared engine stays open."""
+        for read in self._long_reads:
+            read.is_cancelled = True
         self._storage.sender.close()

@@ -194,7 +194,7 @@ class OutcomeRecorder:
         self._transfers: dict[bytes, tuple[bytes, Cell | None]] = {}
         """For each key that MOVE or COPY wrote, its notification event and the record written."""
         self._senders = {
-            key: PatchSender(self.overlay.copy_on_write(cell[0]), copied=True)
+            key: PatchSender(cell[0].on_rows(self.overlay.rows), copied=True)
             for key in fetched.excerpts
             if (cell := fetched.cell(key)) is not None
         }

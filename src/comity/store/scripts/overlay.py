@@ -31,9 +31,7 @@ from comity.store.scripts.hard_limits import HardLimits
 from comity.store.scripts.listings import as_read, digest_of, listing_of
 from comity.store.state.context import CommandContext
 from comity.store.values.node import Node
-from comity.store.values.rows import SHARED_EPOCH, Rows, ValueRows
-from comity.store.values.tree import Tree
-from comity.store.values.value import Value
+from comity.store.values.rows import Rows
 
 FIRST_OVERLAY_VALUE_ID = 1 << 60
 """The first ID for collections created in an overlay, higher than any in the underlying state."""
@@ -213,7 +211,7 @@ class Overlay(CommandContext):
             self.abort_reason = STALE  # The key has expired since the run began.
         if self.all_keys_deleted or cell[0] is None:
             return ABSENT
-        return cell if cell[0].__class__ is bytes else (self.copy_on_write(cell[0]), cell[1], cell[2])
+        return cell if cell[0].__class__ is bytes else (cell[0].on_rows(self.rows), cell[1], cell[2])
 
     def open_draft(self, key: bytes) -> Draft:
         """Return the draft of a key. For a new one, record the read as `ignoring_deletions` would. The
@@ -243,12 +241,6 @@ class Overlay(CommandContext):
             for args in writes:
                 execute_nested(self, args)
             self.limits, self.generated_bytes, self.scanned_count = limits, generated_bytes, scanned_count
-
-    def copy_on_write(self, value: Value) -> Value:
-        """Return a copy-on-write view of a collection in the underlying state."""
-        rows = ValueRows(self.rows, value.rows.collection_id, value.rows.last_row, value.rows.content_bytes)
-        trees = tuple([Tree(rows, tree.root, tree.has_values, tree.number) for tree in value.trees])
-        return Value(value.kind, rows, trees, value.metadata, SHARED_EPOCH, value.order)
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write a key's (value, log index, expiry time) to the overlay and return the previous one, without

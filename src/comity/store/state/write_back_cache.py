@@ -48,6 +48,13 @@ class CreatedKeys:
         place = xxh3_64_digest(key) + key
         self._buckets[place[0]].append(place)
 
+    def joined(self, other: CreatedKeys) -> CreatedKeys:
+        """Return an independent collection of the keys of both."""
+        both = CreatedKeys()
+        for number, part in chain(self._buckets.items(), other._buckets.items()):
+            both._buckets[number] += part
+        return both
+
     def hashed_keys(self) -> Iterator[bytes]:
         """Yield xxh3_64(key) || key in no particular order, possibly with duplicates."""
         return chain.from_iterable(self._buckets.values())
@@ -249,7 +256,7 @@ class WriteBackCache:
         family = self.family
         skip = len(family)
         has_unflushed, step = bool(self.dirty or self.flushing), self.rows.step
-        for engine_key, value in self.engine.scan(family + start, layout.prefix_end(family)):
+        for engine_key, value in self.scan_engine(family + start, layout.prefix_end(family)):
             step()
             below = engine_key[skip:]
             while place is not None and place < below:
@@ -270,6 +277,10 @@ class WriteBackCache:
             if cell is not None and cell[0] is not None:
                 yield place, cell
             place = next(above, None)
+
+    def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the flushed records in a range of engine keys."""
+        return self.engine.scan(start, end)
 
     def _unflushed_cell(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)

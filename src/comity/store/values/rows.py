@@ -13,7 +13,8 @@ from typing import Any
 import msgspec
 
 from comity.formats.versions import FIRST
-from comity.store.engines import Engine, layout
+from comity.store.engines import Engine, EngineView, layout
+from comity.store.engines.memory import MemoryEngine
 from comity.store.values.journal import Journal
 from comity.store.values.node import Node
 
@@ -72,7 +73,9 @@ class Rows:
         "min_leaf_entries",
         "misses",
         "on_progress",
+        "sealed",
         "steps_left",
+        "view_count",
     )
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
@@ -84,7 +87,9 @@ class Rows:
         """The last collection ID allocated. Each log entry allocates from its own range."""
         self.set_inline_limit(128)
         self.epoch = 0
-        """The number of flushes begun. Nodes from earlier epochs are copied on write."""
+        """The number of flushes begun and views taken. Nodes from earlier epochs are copied on write."""
+        self.view_count = 0
+        """The number of open `RowsView`s, which share the cached nodes."""
         self.allows_batches = True
         """Whether many entries may be edited at once, as from cluster format 10 on. That gives a tree another
         shape than single edits do, and digests depend on the shape.
@@ -123,7 +128,7 @@ class Rows:
     def step(self) -> None:
         """Count work that takes about as long as loading a node."""
         self.steps_left -= 1
-        if not self.steps_left:
+        if self.steps_left <= 0:
             self.report_progress()
 
     def set_inline_limit(self, entries: int) -> None:
@@ -139,6 +144,8 @@ class Rows:
 
     def _clear(self) -> None:
         self.dirty: dict[int, Node | None] = {}
+        self.sealed: dict[int, Node | None] = {}
+        """The unflushed nodes that a view has shared. The dictionary is replaced, never changed."""
         self.flushing: dict[int, Node | None] = {}
         self.hot: dict[int, Node] = {}
         self.cold: dict[int, Node] = {}
@@ -147,14 +154,17 @@ class Rows:
     def load(self, number: int) -> Node:
         """Return the B-tree node stored in row `number`. The caller must not modify it."""
         self.step()
-        node = self.dirty.get(number) or self.flushing.get(number) or self.hot.get(number)
+        node = (
+            self.dirty.get(number)
+            or self.sealed.get(number)
+            or self.flushing.get(number)
+            or self.hot.get(number)
+        )
         if node is None:
             node = self.cold.get(number)
             if node is None:
                 self.misses += 1
-                data = self.engine.get(layout.row_key(self.family, number))
-                assert data is not None, f"row {number} is missing"
-                node = unpack_node(decode(data), number >> ROW_BITS)
+                node = _decode_row(self.engine.get(layout.row_key(self.family, number)), number)
             if 2 * self.hot_bytes > self.cache_bytes and not self.keepers:
                 self.rotate()
             self.hot[number] = node
@@ -175,11 +185,11 @@ class Rows:
             self.keepers -= 1
 
     def load_for_update(self, number: int) -> Node:
-        """Return the node in row `number` and mark it dirty. It is copied if a flush may be writing it."""
+        """Return the node in row `number` and mark it dirty. It is copied if a flush or view shares it."""
         node = self.dirty.get(number)
         if node is None:
             node = self.load(number)
-            if number in self.flushing:
+            if number in self.flushing or self.view_count or number in self.sealed:
                 node = node.copy(self.epoch)
             else:
                 node.epoch = self.epoch
@@ -221,7 +231,8 @@ class Rows:
         before modifying it.
         """
         self.epoch += 1
-        self.flushing, self.dirty = self.dirty, {}
+        self.flushing = self.sealed | self.dirty if self.sealed else self.dirty
+        self.sealed, self.dirty = {}, {}
         self.flushing_bytes, self.dirty_bytes = self.dirty_bytes, 0
         self.flushing_deleted_collections, self.deleted_collections = self.deleted_collections, []
 
@@ -233,6 +244,8 @@ class Rows:
             # Too large to cache. Also drop the cached rows, which may be stale copies of these.
             self.hot, self.cold, self.hot_bytes = {}, {}, 0
         else:
+            if self.view_count:
+                self.hot = self.hot.copy()  # The views must not see what has been flushed.
             self.hot.update({number: node for number, node in self.flushing.items() if node is not None})
             self.hot_bytes += self.flushing_bytes
         self.flushing, self.flushing_bytes = {}, 0
@@ -243,6 +256,56 @@ class Rows:
         self.epoch += 1
         self.deleted_collections = []
         self._clear()
+
+
+class RowsView(Rows):
+    """The rows of a group at one moment. Another thread may read them while the group changes its own.
+
+    Nothing is copied in advance. The group treats every node that exists now as shared, and copies it before
+    a change. The nodes that it adds to the shared caches are unchanged since now, until a flush ends.
+    """
+
+    __slots__ = ("_source", "_stored")
+
+    def __init__(self, source: Rows, stored: EngineView) -> None:
+        """`stored` is a view of the source's engine. It may include a part of the flush in progress."""
+        super().__init__(MemoryEngine(), b"", source.cache_bytes)
+        self._source, self._stored, self.family = source, stored, source.family
+        self.set_inline_limit(source.max_inline_entries)
+        source.view_count += 1
+        source.epoch += 1
+        if source.dirty:
+            source.sealed, source.dirty = source.sealed | source.dirty, {}
+        self.sealed, self.flushing, self.hot, self.cold = (
+            source.sealed,
+            source.flushing,
+            source.hot,
+            source.cold,
+        )
+
+    def load(self, number: int) -> Node:
+        self.step()
+        node = (
+            self.dirty.get(number)
+            or self.sealed.get(number)
+            or self.flushing.get(number)
+            or self.hot.get(number)
+            or self.cold.get(number)
+        )
+        if node is None:
+            node = _decode_row(self._stored.get(layout.row_key(self.family, number)), number)
+            if node.counts is not None:
+                self.dirty[number] = node  # The view's own cache. Most leaves are needed only once.
+        return node
+
+    def close(self) -> None:
+        """Stop sharing the source's nodes. Call this once, on the source's thread, after the last read."""
+        self._source.view_count -= 1
+
+
+def _decode_row(data: bytes | None, number: int) -> Node:
+    assert data is not None, f"row {number} is missing"
+    return unpack_node(decode(data), number >> ROW_BITS)
 
 
 def pack_node(node: Node) -> Packed:

@@ -12,12 +12,13 @@ from operator import attrgetter
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.command_info import READ
+from comity.node.clients.command_info import LOCAL, READ
 from comity.node.clients.connection import APPLIED, ClientRequest
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.linger import BatchLinger
+from comity.node.groups.log.long_reads import start_long_read
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
@@ -29,6 +30,11 @@ ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
 
 _protocol_and_kind = attrgetter("connection.protocol", "info.kind")
 _commands = attrgetter("commands")
+
+
+def _needs_all_replies(run: ClientRequest) -> bool:
+    """Return whether a component of a node has sent these reads, and needs their replies at once."""
+    return run.finish is not None or run.connection.is_internal
 
 
 class ReadIndexRound(msgspec.Struct):
@@ -92,9 +98,13 @@ class ReadPipeline:
             self.awaiting_apply.append((seen, 0, [request]))
         else:
             connection.group_id = log.number
-            replies = log.machine.read(request.commands, connection.protocol, max_bytes=READ_BYTES_PER_TURN)
+            replies = log.machine.read(request.commands, connection.protocol, None, READ_BYTES_PER_TURN, True)
             self.clients.read_bytes += log.machine.visited_bytes
-            self.clients.answer_reads(connection, request.commands, replies)
+            if log.machine.stopped_at_long_read:
+                connection.add_outstanding(READ, log.number, request.count)
+                self._deliver_partly([request], replies)
+            else:
+                self.clients.answer_reads(connection, request.commands, replies)
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Queue linearizable reads for the next ReadIndex round, or execute weaker ones now. See
@@ -107,8 +117,16 @@ class ReadPipeline:
             machine, clients = self.replica.machine, self.clients
             commands = list(chain.from_iterable(map(_commands, requests)))
             budget = READ_BYTES_PER_TURN - clients.read_bytes
-            replies = machine.read(commands, requests[0].connection.protocol, max_bytes=budget)
+            replies = machine.read(commands, requests[0].connection.protocol, None, budget, True)
             clients.read_bytes += machine.visited_bytes
+            if machine.stopped_at_long_read:
+                del commands[len(replies)]
+                long = requests[len(replies)]
+                requests = [request for request in requests if request is not long]
+                long.connection.add_outstanding(READ, group_id)
+                start_long_read(self.replica, clients, long, [])
+                if not requests:
+                    return
             clients.answer_direct_reads(requests, commands, replies)
             return
         for request in requests:
@@ -225,22 +243,19 @@ class ReadPipeline:
         if len(runs) == 1 or len(set(map(_protocol_and_kind, runs))) == 1:
             self._execute_alike(runs)
             return
-        for alike in ((2, READ), (3, READ)):
-            if chosen := [run for run in runs if _protocol_and_kind(run) == alike]:
-                self._execute_alike(chosen)
-        if watches := [run for run in runs if run.info.kind != READ]:
-            self._execute_alike(watches)
+        for alike in dict.fromkeys(map(_protocol_and_kind, runs)):
+            self._execute_alike([run for run in runs if _protocol_and_kind(run) == alike])
 
     def _execute_alike(self, runs: list[ClientRequest]) -> None:
         """Execute and answer either reads that have the same RESP version, or WATCH commands."""
         machine, clients = self.replica.machine, self.clients
-        if runs[0].info.kind != READ:
+        if runs[0].info.kind == LOCAL:
             for run in runs:
                 versions = machine.versions(run.commands[0][1:])
                 clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
             return
         commands = list(chain.from_iterable(map(_commands, runs)))
-        replies = machine.read(commands, runs[0].connection.protocol, max_bytes=READ_BYTES_PER_TURN)
+        replies = machine.read(commands, runs[0].connection.protocol, None, READ_BYTES_PER_TURN, True)
         clients.read_bytes += machine.visited_bytes + sum(map(len, replies))
         if len(replies) < len(commands):
             self._deliver_partly(runs, replies)
@@ -248,19 +263,26 @@ class ReadPipeline:
             clients.deliver(runs, replies)
 
     def _deliver_partly(self, runs: list[ClientRequest], replies: list[bytes]) -> None:
-        """Deliver the replies that were produced before the per-turn size limit was reached, and requeue the
-        remaining reads.
+        """Deliver the replies that were produced before the per-turn size limit or a long read was reached.
+        Start that read, and requeue the remaining ones.
         """
-        position = 0
+        machine, position = self.replica.machine, 0
+        long_position = len(replies) if machine.stopped_at_long_read else -1
         for run in runs:
             read = replies[position : position + run.count]
+            is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
-            if (run.finish is not None or run.connection.is_internal) and len(read) < run.count:
+            if is_long and not needs_all:
+                start_long_read(self.replica, self.clients, run, read)
+                continue
+            if is_long:
+                read = machine.read(run.commands, run.connection.protocol, None, READ_BYTES_PER_TURN)
+            if needs_all and len(read) < run.count:
                 if run is runs[0]:
                     # The replies exceed the budget even on their own.
                     self.clients.deliver_error([run], OVERLOADED)
                     continue
-                self.awaiting_round.append(run)  # An internal caller needs all its replies at once.
+                self.awaiting_round.append(run)
                 self.context.dirty_groups[self.replica.key] = None
                 continue
             self.clients.requeue_reads(run.connection, run.commands[len(read) :])

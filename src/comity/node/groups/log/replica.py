@@ -31,6 +31,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED
 from comity.node.runtime.timers import TimerId
 from comity.replica import (
+    LINEARIZABLE,
     NEVER,
     Committed,
     Core,
@@ -45,6 +46,7 @@ from comity.replica import (
 )
 from comity.replica.logged import COMMAND, MEMBERS
 from comity.replica.logged.core import LoggedCore
+from comity.store.command_table import stores_nothing
 from comity.store.leaderless.scan import MAX_EXACT_COUNT
 from comity.store.machine.lock_checks import is_blocked
 from comity.store.machine.state_machine import StateMachine
@@ -128,6 +130,8 @@ class LogReplica(LogReplicaBase):
         if request.info.name == "dump" and not self.installing_snapshot:
             # The checksum of the largest values takes about as long as an election timeout.
             self.context.timeout_extension.expect_request(0, self.key_size(request.commands[0][1]))
+        if request.info.may_store and self._can_skip_log(request):
+            request.mode, request.level = READ, LINEARIZABLE
         is_read = request.mode == READ
         (self.reads if is_read else self.writes.queue).submit(request)
         if not is_read and self.writes.wave is not None:
@@ -135,6 +139,15 @@ class LogReplica(LogReplicaBase):
         # The event that held commands wait for schedules a turn.
         if not (self.reads if is_read else self.writes).held:
             self.context.dirty_groups[self.key] = None
+
+    def _can_skip_log(self, request: ClientRequest) -> bool:
+        """Return whether a request is one command such as SORT that stores nothing, and follows no write."""
+        return (
+            request.count == 1
+            and not request.connection.outstanding
+            and LINEARIZABLE in self.guarantees.levels
+            and stores_nothing(request.commands[0])
+        )
 
     @property
     def can_read_at_once(self) -> bool:

@@ -1,0 +1,51 @@
+"""Runs a replica's long reads on other threads, while the event loop serves the other clients.
+
+A read takes effect when its view is taken, so nothing that happens later can make its reply wrong. The
+interpreter divides its time between the threads in slices of under a millisecond.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import msgspec
+
+from comity.node.clients.connection import NO_GROUP, ClientRequest
+from comity.node.clients.manager import ClientManager
+from comity.node.groups.local import LogReplicaBase
+from comity.node.runtime.turn import LongTask
+from comity.store.machine.long_read import LongRead
+
+
+def start_long_read(
+    replica: LogReplicaBase, clients: ClientManager, request: ClientRequest, replies: list[bytes]
+) -> None:
+    """Continue an outstanding request whose first commands have `replies`, and whose next one is long. The
+    commands after that one are dispatched again once it is answered.
+    """
+    context, connection = replica.context, request.connection
+    args, later = request.commands[len(replies)], request.commands[len(replies) + 1 :]
+    read = replica.machine.begin_long_read(args, connection.protocol)
+    if later:
+        clients.requeue_commands(connection, later)
+    if replies:
+        answered = request.commands[: len(replies)]
+        clients.deliver([msgspec.structs.replace(request, commands=answered, count=len(replies))], replies)
+    request.commands, request.count = [args], 1
+    request.info = clients.command_index.by_name[args[0].upper()]
+    if connection.proxied_group != NO_GROUP and not connection.is_subrequest:
+        context.timeout_extension.begin_wait(request)  # Or else the proxying node would give up.
+    task = LongTask(partial(read.run, lambda: connection.closed))
+    context.offload(task, partial(_finish, replica, clients, request, read))
+    context.on_fast_path, context.dirty_groups[replica.key] = False, None
+
+
+def _finish(replica: LogReplicaBase, clients: ClientManager, request: ClientRequest, read: LongRead) -> None:
+    replica.context.timeout_extension.end_wait(request)
+    replica.machine.end_long_read(read)
+    if read.reply is None:
+        clients.requeue([request])
+        return
+    if (tracking := request.connection.tracking) is not None:
+        tracking.has_stale_reply = replica.installing_snapshot or not read.is_current(replica.machine.context)
+    clients.deliver([request], [read.reply])

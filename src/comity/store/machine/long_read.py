@@ -1,0 +1,72 @@
+"""A read that takes too long for the event loop, and runs on another thread instead.
+
+No command estimates its cost. A read starts on the applied state like any other, and is abandoned once its
+reports of progress show that it is long. The same handler then starts again on a view of that state.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.store.command_table import TABLE, keys_of
+from comity.store.execution import FailureHandler, ReadAbandoned, read_all
+from comity.store.state.context import CommandContext
+from comity.store.state.view import KeysView
+from comity.store.values.rows import ignore_progress
+
+_ANY_KEY_FLAGS = frozenset({"lists_keys", "reads_any_key"})
+
+
+def can_read_view(args: list[bytes]) -> bool:
+    """Return whether a read needs only what `KeysView` has. The others limit their own work."""
+    command = TABLE.get(args[0].upper())
+    return command is not None and not command.name.startswith(b"COMITY.")
+
+
+class LongRead:
+    """One command with its view. Only `run` may be called on another thread."""
+
+    def __init__(self, source: CommandContext, args: list[bytes], protocol: int, draw: int) -> None:
+        command = TABLE[args[0].upper()]
+        self._args, keys = args, keys_of(command, args)
+        self._versions = {key: source.version(key)[0] for key in keys}
+        self._view = view = KeysView(source, keys if _ANY_KEY_FLAGS.isdisjoint(command.flags) else None)
+        view.set_protocol(protocol)
+        view.random_counter = draw << 32
+        self.reply: bytes | None = None
+        """The result of `run`, or None if it was cancelled or has failed."""
+        self.error: Exception | None = None
+        """An unexpected exception of `run`."""
+        self.is_cancelled = False
+
+    def run(self, is_unwanted: Callable[[], bool]) -> None:
+        """Execute the command, unless it is cancelled or `is_unwanted` returns True in the meantime."""
+
+        def check(upcoming_elements: int) -> None:
+            if self.is_cancelled or is_unwanted():
+                raise ReadAbandoned
+
+        def failed(args: list[bytes], error: Exception) -> bytes:
+            self.error = None if self.is_cancelled else error
+            raise ReadAbandoned
+
+        self._view.rows.on_progress = check
+        replies: list[bytes] = []
+        try:
+            check(0)
+            read_all(self._view, [self._args], 1, failed, replies)
+        except ReadAbandoned:
+            return
+        finally:
+            self._view.rows.on_progress = ignore_progress
+        self.reply = replies[0]
+
+    def is_current(self, source: CommandContext) -> bool:
+        """Return whether the command's keys are the same in `source` as in the view."""
+        return all(source.version(key)[0] == version for key, version in self._versions.items())
+
+    def close(self, failed: FailureHandler) -> None:
+        """Release the view after `run` has returned, and let `failed` turn an exception into the reply."""
+        self._view.close()
+        if self.error is not None:
+            self.reply = failed(self._args, self.error)

@@ -1,0 +1,56 @@
+"""An immutable view of a group's keys, on which a long read runs while the group applies later entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from comity.store.engines.layout import ABSENT, Cell, cell_key
+from comity.store.engines.memory import MemoryEngine
+from comity.store.state.context import CommandContext
+from comity.store.values.records import decode_cell
+from comity.store.values.rows import RowsView
+
+
+class KeysView(CommandContext):
+    """A context for reads, with the state of another at one moment. It is created and closed on the thread of
+    that context, and may be used on one other thread in between.
+    """
+
+    __slots__ = ("_rows_view", "_scanned", "_stored")
+
+    def __init__(self, source: CommandContext, keys: Sequence[bytes] | None) -> None:
+        """`keys` are the only keys that will be read. None allows any, and copies the unflushed records."""
+        super().__init__(MemoryEngine(), source.prefix, source.cache_bytes, source.clients)
+        self._stored = source.engine.view()
+        # A lookup would disturb a scan of the same view.
+        self._scanned = self._stored if keys is not None else source.engine.view()
+        self.rows = self._rows_view = RowsView(source.rows, self._stored)
+        if keys is None:
+            self.flushing = source.flushing | source.dirty
+            self.created_keys = source.created_keys.joined(source.flushing_created)
+        else:
+            self.flushing = {key: source.dirty.get(key) or source.load(key) for key in keys}
+        self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index
+        self.format, self.has_fixed_format = source.format, source.has_fixed_format
+        self.limits, self.encoding_limits = source.limits, dict(source.encoding_limits)
+
+    def load(self, key: bytes) -> Cell:
+        cell = self.flushing.get(key)
+        if cell is None:
+            record = self._stored.get(cell_key(self.family, key))
+            return ABSENT if record is None else decode_cell(record, self.rows)
+        if cell[0] is None or cell[0].__class__ is bytes:
+            return cell
+        return cell[0].on_rows(self.rows), cell[1], cell[2]
+
+    def prefetch(self, keys: Sequence[bytes]) -> None:
+        """Do nothing, because a view caches no keys."""
+
+    def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+        return self._scanned.scan(start, end)
+
+    def close(self) -> None:
+        """Release what the view pins in the source and its engine."""
+        self._rows_view.close()
+        self._stored.close()
+        self._scanned.close()

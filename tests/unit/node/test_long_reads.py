@@ -1,0 +1,111 @@
+"""A node serves other clients during a long read, whose reply shows the state at its start."""
+
+import pytest
+from tests.support.memory_cluster import Cluster
+from tests.support.settled_cluster import settled_cluster
+
+from comity.formats import resp
+from comity.node.runtime.turn import LongTask
+from comity.store.values import rows
+
+OK = b"+OK\r\n"
+READ = ("LRANGE", "big", 0, -1)
+REPLY = resp.array([resp.bulk(b"%d" % n) for n in range(1000)])
+
+
+class SlowReads(Cluster):
+    """Runs long reads only when a test says so."""
+
+    held = ()
+
+    def turned(self, node, turn):
+        self.held += tuple((node, *task) for task in turn.tasks if isinstance(task[1], LongTask))
+        turn.tasks = [task for task in turn.tasks if not isinstance(task[1], LongTask)]
+
+    def finish_read(self):
+        ((node, number, task),), self.held = self.held, ()
+        task()
+        self.hosts[node].on_task_done(number)
+        self.turn(node)
+        self.run(10)
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    monkeypatch.setattr(rows, "STEPS_PER_REPORT", 4)
+    cluster = settled_cluster(SlowReads(3))
+    assert cluster.call(1, ("RPUSH", "big", *range(1000))) == b":1000\r\n"
+    cluster.run(50)
+    return cluster
+
+
+def send(cluster, *commands, setup=()):
+    connection = cluster.connect(1)
+    for command in setup:
+        cluster.send(1, connection, command)
+        assert not cluster.received(1, connection).startswith(b"-")
+    cluster.send(1, connection, *commands)
+    cluster.run(10)
+    return connection
+
+
+@pytest.mark.parametrize("level", ["linearizable", "eventual"])
+@pytest.mark.parametrize("read", [READ, ("SORT", "big")])
+def test_other_clients_write_during_a_long_read(cluster, read, level):
+    connection = send(cluster, read, setup=[("COMITY.CONSISTENCY", level)])
+    assert cluster.call(1, ("LTRIM", "big", 5, 6)) == OK
+    assert not cluster.received(1, connection)
+    cluster.finish_read()
+    assert cluster.received(1, connection) == REPLY
+
+
+@pytest.mark.parametrize("level", ["linearizable", "eventual"])
+def test_pipeline_keeps_its_order_around_a_long_read(cluster, level):
+    length = ("LLEN", "big")
+    connection = send(cluster, length, READ, length, ("DEL", "big"), setup=[("COMITY.CONSISTENCY", level)])
+    assert cluster.call(1, ("RPUSH", "big", "x")) == b":1001\r\n"
+    cluster.finish_read()
+    assert cluster.received(1, connection) == b":1000\r\n" + REPLY + b":1001\r\n:1\r\n"
+
+
+def test_sort_sees_the_write_before_it_in_a_pipeline(cluster):
+    connection = send(cluster, ("LPOP", "big"), ("SORT", "big", "LIMIT", 0, 1))
+    assert cluster.received(1, connection) == b"$1\r\n0\r\n*1\r\n$1\r\n1\r\n"
+
+
+@pytest.mark.parametrize("key", ["big", "other"])
+def test_cached_reply_is_invalidated_if_its_key_has_changed_during_the_read(cluster, key):
+    connection = send(cluster, READ, setup=[("HELLO", 3), ("CLIENT", "TRACKING", "ON")])
+    cluster.call(1, ("RPUSH", key, "x"))
+    cluster.finish_read()
+    invalidation = resp.push([resp.bulk(b"invalidate"), resp.array([resp.bulk(b"big")])])
+    assert cluster.received(1, connection) == REPLY + invalidation * (key == "big")
+
+
+def test_read_of_a_closed_connection_is_dropped(cluster):
+    connection = send(cluster, READ)
+    cluster.hosts[1].client_input.on_disconnect(connection)
+    cluster.finish_read()
+    assert not cluster.hosts[1].default.machine.context.rows.view_count
+
+
+def test_cancelled_read_starts_again(cluster):
+    connection = send(cluster, READ)
+    cluster.hosts[1].default.machine.close()
+    cluster.finish_read()
+    assert not cluster.received(1, connection)
+    cluster.finish_read()
+    assert cluster.received(1, connection) == REPLY
+
+
+@pytest.mark.slow
+def test_proxied_read_may_outlast_the_request_deadline(cluster):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "far", "REPLICAS", 1), within_ms=4000) == OK
+    cluster.run(1500)
+    node = next(node for node, host in cluster.hosts.items() if host.router.proxies)
+    assert cluster.call(node, ("RPUSH", "far:big", *range(1000)), within_ms=2000) == b":1000\r\n"
+    connection = cluster.connect(node)
+    cluster.send(node, connection, ("LRANGE", "far:big", 0, -1))
+    cluster.run(2 * cluster.bounds.request_deadline_ns // 1_000_000)
+    cluster.finish_read()
+    assert cluster.received(node, connection) == REPLY

@@ -1,0 +1,91 @@
+"""A long read returns the state at its start, whatever the group does before it ends."""
+
+import random
+
+import pytest
+from tests.support.state_machines import SMALL, Log, Replica, words
+
+from comity.store.limits import StoreLimits
+from comity.store.values import rows
+
+READS = [
+    "HGETALL hash",
+    "SUNION set other",
+    "LRANGE list 0 -1",
+    "ZRANGE zset 0 -1 WITHSCORES",
+    "XRANGE stream - +",
+    "SORT list BY key* GET key*",
+    "DUMP hash",
+    "KEYS *",
+]
+WRITES = [
+    *["HSET hash {0} {1}", "SADD set {0}", "RPUSH list {0}", "ZADD zset {1} {0}", "XADD stream * f {0}"] * 8,
+    *["HDEL hash {0}", "SREM set {0}", "LSET list 3 {0}", "LPOP list", "ZREM zset {0}", "SADD other {1}"] * 2,
+    *["SET key{0} {1}", "DEL key{0}", "ZREMRANGEBYRANK zset 2 9", "XTRIM stream MAXLEN 20"] * 2,
+]
+RARE_WRITES = ["DEL hash", "RENAME other set", "LTRIM list 0 1", "FLUSHALL"]
+
+
+def write(replica, rng):
+    texts = [rng.choice(RARE_WRITES if rng.random() < 0.003 else WRITES) for _ in range(10)]
+    replica.run(*[words(text.format(rng.randrange(60), rng.randrange(60))) for text in texts])
+
+
+@pytest.mark.parametrize("cache_bytes", [300, 20_000, 1 << 20])
+@pytest.mark.parametrize("seed", range(3))
+def test_reply_is_unaffected_by_later_writes_and_flushes(seed, cache_bytes):
+    rng = random.Random(seed)
+    replica = Replica(Log(), limits=StoreLimits(cache_bytes=cache_bytes, replicated=SMALL.replicated))
+    machine, job, pending = replica.machine, None, []
+    for _ in range(400):
+        action = rng.random()
+        if action < 0.4:
+            write(replica, rng)
+        elif action < 0.6 and job is None:
+            job = machine.begin_flush()
+        elif action < 0.6 and not job.written:
+            job.run()
+        elif action < 0.6:
+            job = machine.end_flush(job)
+        elif action < 0.8 or not pending:
+            args = words(rng.choice(READS))
+            pending.append((machine.begin_long_read(args, 2), machine.read([args], 2)))
+        else:
+            read, expected = pending.pop(rng.randrange(len(pending)))
+            read.run(lambda: False)
+            machine.end_long_read(read)
+            assert [read.reply] == expected
+    plain = Replica(replica.log, limits=replica.limits)
+    plain.catch_up()
+    assert machine.digest() == plain.machine.digest()
+
+
+@pytest.fixture
+def machine(monkeypatch):
+    monkeypatch.setattr(rows, "STEPS_PER_REPORT", 8)
+    replica = Replica(Log(), limits=SMALL)
+    replica.run([b"RPUSH", b"list", *[b"%d" % n for n in range(200)]])
+    return replica.machine
+
+
+def test_reads_stop_before_a_long_one(machine):
+    commands = [words("LLEN list"), words("LPOS list absent"), words("LLEN list")]
+    assert machine.read(commands, 2, stops_at_long=True) == [b":200\r\n"]
+    assert machine.stopped_at_long_read
+
+
+def test_many_short_reads_are_not_long(machine):
+    assert machine.read([words("LINDEX list 99")] * 50, 2, stops_at_long=True) == [b"$2\r\n99\r\n"] * 50
+    assert not machine.stopped_at_long_read
+
+
+def test_closing_the_machine_cancels_its_reads(machine):
+    read = machine.begin_long_read(words("LRANGE list 0 -1"), 2)
+    machine.close()
+    read.run(lambda: False)
+    machine.end_long_read(read)
+    assert read.reply is None
+
+
+def test_sort_that_stores_is_not_a_read(machine):
+    assert machine.read([words("SORT list store copy")], 2) == [b"-ERR 'sort' is not a read\r\n"]
