@@ -44,6 +44,14 @@ def test_prepare_of_a_run_in_format_9_fails_only_in_an_older_entry(entry_format)
     assert (vote == CHANGED) == (entry_format == OLD)
 
 
+@pytest.mark.parametrize("entry_format", [9, 10])
+def test_commit_of_a_run_in_format_10_fails_only_in_an_older_entry(entry_format):
+    reads = with_format_check([], 10)
+    effects = encode_effects(reads, [words("SET other v")], START_MS)
+    reply, vote = Replica(Log(format=entry_format)).run(effects, prepare("SET k v", reads))
+    assert (reply != b"+OK\r\n") == (vote == CHANGED) == (entry_format == 9)
+
+
 @pytest.mark.parametrize("name", ["HINCRBY", "HINCRBYFLOAT"])
 @pytest.mark.parametrize("is_prepared", [False, True])
 def test_increment_of_an_empty_field_in_format_8_is_committed_in_format_9(name, is_prepared):

@@ -24,7 +24,7 @@ from comity.store.commands.once_parts import earlier_replies, record_replies
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import translate_nulls
 from comity.store.errors import CommandError
-from comity.store.scripts.effects import NEEDS_FORMAT_9, Read, are_current, execute_as_of
+from comity.store.scripts.effects import Read, are_current, execute_as_of, format_checks
 from comity.store.state.context import CommandContext
 from comity.store.state.txn_table import WHOLE_GROUP, PreparedTxn, TxnId
 
@@ -159,7 +159,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     name, participants = _decode_txn_and_participants(args)
     txns = ctx.txns
     if ctx.format >= WITH_RUN_FORMATS:
-        watches = [watch for watch in watches if watch[2] != NEEDS_FORMAT_9]
+        watches = [watch for watch in watches if watch[2] not in format_checks(ctx.format)]
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
         once, commands = commands[0][1:], commands[1:]

@@ -14,6 +14,7 @@ import msgspec
 from comity.formats.resp import OK
 from comity.formats.versions import (
     WITH_COLLECTIONS,
+    WITH_LARGE_COLLECTIONS,
     WITH_LONG_SCRIPTS,
     WITH_RUN_FORMATS,
     WITH_SCRIPT_CLOCKS,
@@ -39,8 +40,11 @@ NEEDS_FORMAT_9 = -2
 later. No log index is negative, so the validation of older formats fails.
 """
 
+NEEDS_FORMAT_10 = -5
+"""The same for format 10, in which commands have other results and limits."""
+
 IGNORES_MAXMEMORY = 1
-"""In place of the version of a `NEEDS_FORMAT_9` read, which validation ignores: the writes are accepted at
+"""In place of the version of a read of these two kinds, which validation ignores: the writes are accepted at
 `maxmemory` too.
 """
 
@@ -79,15 +83,25 @@ def with_format_check(reads: list[Read], cluster_format: int, ignores_maxmemory:
     if cluster_format < WITH_RUN_FORMATS:
         return reads
     key = reads[0][0] if reads else b""  # A further key would be locked too.
-    return [*reads, (key, IGNORES_MAXMEMORY if ignores_maxmemory else 0, NEEDS_FORMAT_9)]
+    return [*reads, (key, IGNORES_MAXMEMORY if ignores_maxmemory else 0, format_checks(cluster_format)[-1])]
+
+
+def format_checks(cluster_format: int) -> tuple[int, ...]:
+    """Return the checks that hold in a log entry of format 9 or later, the strictest one last."""
+    return (
+        (NEEDS_FORMAT_9, NEEDS_FORMAT_10) if cluster_format >= WITH_LARGE_COLLECTIONS else (NEEDS_FORMAT_9,)
+    )
 
 
 def ignores_maxmemory(encoded_reads: bytes) -> bool:
     """Return whether the reads of a COMITY.PREPARE say that its writes are accepted at `maxmemory`."""
     try:
-        return any(read[1:] == (IGNORES_MAXMEMORY, NEEDS_FORMAT_9) for read in _decode_reads(encoded_reads))
+        reads = _decode_reads(encoded_reads)
     except msgspec.MsgspecError:
         return False
+    return any(
+        read[1] == IGNORES_MAXMEMORY and read[2] in (NEEDS_FORMAT_9, NEEDS_FORMAT_10) for read in reads
+    )
 
 
 def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bool:
@@ -100,7 +114,9 @@ def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bo
         elif deleted == LISTING and ctx.format >= WITH_VALIDATED_LISTINGS:
             if not is_listing_current(ctx, key, version):
                 return False
-        elif deleted != NEEDS_FORMAT_9 and not ctx.unchanged(key, version, deleted):
+        elif not (
+            (deleted < 0 and deleted in format_checks(ctx.format)) or ctx.unchanged(key, version, deleted)
+        ):
             return False
     return True
 
