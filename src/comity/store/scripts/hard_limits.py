@@ -11,6 +11,7 @@ import msgspec
 from comity.store.engines.layout import ABSENT
 from comity.store.limits import COPY_COST_DIVISOR, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.state.context import CommandContext
+from comity.store.values.paged_string import as_string
 
 TOO_MUCH_WORK = (
     b"ERR a transaction or script can scan at most %d keys and elements: nothing was done; split it into "
@@ -46,7 +47,8 @@ class HardLimits(msgspec.Struct, gc=False):
         if work > (max_work := limits.visited_per_request * max_elements // MAX_ELEMENTS):
             return TOO_MUCH_WORK % max_work
         if generated > self.next_weighing_bytes:
-            values = sum([len(overlay.dirty.get(key, ABSENT)[0] or b"") for key in keys])
+            written = filter(None, [overlay.dirty.get(key, ABSENT)[0] for key in keys])
+            values = sum([len(as_string(data) or data) for data in written])
             row_bytes = (overlay.rows.dirty_bytes - self.row_bytes_before) * MAX_ELEMENTS // max_elements
             room = limits.written_bytes - values - row_bytes // ROW_WEIGHT_DIVISOR
             if room < 0:
