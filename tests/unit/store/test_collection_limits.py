@@ -5,9 +5,11 @@ from __future__ import annotations
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
+from comity.store.commands.excerpts import encode_fetch
 from comity.store.engines.memory import MemoryEngine
-from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.limits import ELEMENTS_SETTING, ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
+from comity.store.rdb.payloads import with_footer
 
 MEGABYTE = b"x" * (1 << 20)
 
@@ -90,3 +92,41 @@ def test_lset_with_longer_elements_counts_toward_dirty_bytes() -> None:
     for place in range(0, 100, 2):
         replica.run([b"LSET", b"l", b"%d" % place, b"x" * 10_000])
     assert replica.machine.dirty_bytes() > 450_000
+
+
+def test_negative_count_is_limited_like_other_elements_from_format_10() -> None:
+    for entry_format, is_accepted in ((9, False), (10, True)):
+        replica = Replica(Log(format=entry_format))
+        _, reply, rejection = replica.run(
+            *map(words, ["SADD s a", "SRANDMEMBER s -100001", "SRANDMEMBER s -5000001"])
+        )
+        assert reply.startswith(b"*100001\r\n") == is_accepted
+        assert rejection.startswith(b"-ERR value is out of range")
+
+
+@pytest.mark.parametrize("rdb_type", [1, 2, 4, 5])
+def test_restore_rejects_too_many_elements_before_it_reads_them(rdb_type: int) -> None:
+    payload = with_footer(bytes([rdb_type, 20]) + b"\xff" * 40)
+    for max_elements, error in ((19, b"-ERR more than 19 elements"), (20, b"-ERR Bad data format")):
+        (reply,) = Replica(Log(max_elements=max_elements)).run([b"RESTORE", b"k", b"0", payload])
+        assert reply.startswith(error)
+
+
+def test_restore_of_a_stream_with_too_many_entries_has_no_effect() -> None:
+    replica = Replica(Log())
+    *_, dump = replica.run(*[words("XADD x * f v")] * 20, words("DUMP x"))
+    replica.log.max_elements = 19
+    reply, exists = replica.run([b"RESTORE", b"k", b"0", dump.partition(b"\r\n")[2][:-2]], words("EXISTS k"))
+    assert reply.startswith(b"-ERR more than 19 elements")
+    assert exists == b":0\r\n"
+
+
+def test_fetch_is_limited_by_the_size_of_its_reply_and_by_its_elements() -> None:
+    replica = Replica(Log())
+    replica.run([b"SADD", b"s", *[b"%05d" % number for number in range(2000)]])
+    small, enough = (encode_fetch(size, 0, {b"s": None}) for size in (30_000, 45_000))
+    rejection, reply = replica.machine.read([small, enough], 2)
+    assert rejection.startswith(b"-ERR 's' makes it more than")
+    assert 30_000 < len(reply) < 45_000
+    replica.machine.context.encoding_limits = {ELEMENTS_SETTING: 1999}
+    assert replica.machine.read([enough], 2)[0].startswith(b"-ERR more than 1999 elements")

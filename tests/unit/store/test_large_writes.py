@@ -190,3 +190,10 @@ def test_large_sort_equals_sorted(monkeypatch, distinct):
     use_small_steps(monkeypatch)
     items = random.Random(distinct).choices(range(distinct), k=500)
     assert large_sort.large_sorted(items) == sorted(items)
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+@pytest.mark.parametrize("count", [0, 3, 150, 400])
+def test_first_sorted_equals_the_start_of_sorted(count, reverse):
+    items = random.Random(0).choices(range(50), k=300)
+    assert large_sort.first_sorted(iter(items), count, 300, reverse) == sorted(items, reverse=reverse)[:count]

@@ -54,6 +54,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.values.rows.STEPS_PER_REPORT": (0, 1),
     "store.values.value.REBUILD_RATIO": (0, 1),
     "store.types.large_sort.RUN_ITEMS": (2,),
+    "store.types.large_sort.MIN_SELECTION_RATIO": (1,),
     "store.types.large_sort.SAMPLES_PER_RUN": (1,),
     "store.types.set_algebra.STEP_MEMBERS": (2,),
     "store.types.streams.pel.STEP_IDS": (2,),

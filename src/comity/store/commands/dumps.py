@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK
 from comity.formats.versions import (
@@ -114,6 +116,8 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
         _, codec, reader = open_payload(data)
         if ctx.format < codec.min_format:
             raise CommandError(BAD_FORMAT)
+        if ctx.format >= WITH_LARGE_COLLECTIONS:
+            reader.check_count = partial(check_count, ctx)
         value = codec.restore(ctx, reader)
     except FormatError:
         raise CommandError(BAD_FORMAT) from None

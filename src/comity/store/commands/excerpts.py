@@ -11,7 +11,7 @@ from typing import Any
 
 import msgspec
 
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_LARGE_COLLECTIONS
 from comity.store.command import command
 from comity.store.commands.migration import MALFORMED, MOVED, TOO_LARGE, copy_commands
 from comity.store.commands.patches import is_large
@@ -20,13 +20,17 @@ from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.state.write_back_cache import weight_of
+from comity.store.types.elements import check_count
 from comity.store.values.balance import MAX_LEAF_BYTES
-from comity.store.values.node import Node
+from comity.store.values.node import ENTRY_BYTES, Node
 from comity.store.values.paged_string import PagedString, as_string
 from comity.store.values.rows import LAST_ROW, Packed, Rows, pack_node
 from comity.store.values.value import Value
 
 FETCH = b"COMITY.FETCH"
+
+ENCODED_ENTRY_BYTES = 4
+"""The typical framing of a tree entry in an excerpt."""
 
 _ALL_ROWS = range(LAST_ROW + 1)
 
@@ -93,9 +97,13 @@ def _rows_below(
                 yield from _rows_below(rows, child, wanted, left and at == 0, right and at == last)
 
 
-def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) -> tuple[Excerpt, int]:
+def _excerpt(
+    ctx: CommandContext, value: Value, expires_ms: int, wanted: Collection[int], room: int
+) -> tuple[Excerpt, int]:
     """Return the roots, end nodes and `wanted` nodes of a collection's B-trees, with their approximate size
     in bytes. The excerpt is incomplete if that size exceeds `room`.
+
+    From format 10 on, that is their size in the reply, and the limit on elements bounds their memory.
     """
     roots = [pack_node(tree.root) for tree in value.trees]
     excerpt = Excerpt(
@@ -103,12 +111,17 @@ def _excerpt(value: Value, expires_ms: int, wanted: Collection[int], room: int) 
     )
     excerpt.order = value.order
     weight = len(value)
+    entry_bytes = ENCODED_ENTRY_BYTES if ctx.format >= WITH_LARGE_COLLECTIONS else ENTRY_BYTES
     for tree in value.trees:
+        count = 0
         for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):
             excerpt.rows[row] = pack_node(node)
-            weight = min(weight + node.weight, value.charged_weight)
+            weight = min(weight + node.size + entry_bytes * node.own_entry_count, value.charged_weight)
             if weight > room:
                 return excerpt, weight
+            count += 0 if node.counts else node.own_entry_count
+            if count > ctx.max_elements and ctx.format >= WITH_LARGE_COLLECTIONS:
+                check_count(ctx, count)
     return excerpt, weight
 
 
@@ -126,7 +139,7 @@ def fetch(ctx: CommandContext, args: list[bytes]) -> bytes:
     for key, rows in wanted:
         cell, excerpt = ctx.cell(key), None
         if cell is not None and is_large(cell[0]):
-            excerpt, weight = _excerpt(cell[0], cell[2], _ALL_ROWS if rows is None else rows, room)
+            excerpt, weight = _excerpt(ctx, cell[0], cell[2], _ALL_ROWS if rows is None else rows, room)
         elif cell is not None and isinstance(as_string(cell[0]), PagedString):
             weight = weight_of(key, b"") + cell[0].rows.content_bytes  # Its zeros are not sent.
         else:

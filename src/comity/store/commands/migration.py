@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain, groupby
+from operator import itemgetter
 from typing import Any
 
 import msgspec
@@ -124,6 +126,13 @@ def split_into_parts(value: Value) -> Iterator[Part]:
     yield part
 
 
+def _joined_runs(part: Part) -> Iterator[tuple[int, list[bytes], list[Any]]]:
+    """Yield one run for each tree of a part."""
+    for number, runs in groupby(part.trees, itemgetter(0)):
+        _, keys, values = zip(*runs, strict=True)
+        yield number, [*chain.from_iterable(keys)], [*chain.from_iterable(values)]
+
+
 def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.TAKE key expires part: store the first or next part of a collection copied from
     another group.
@@ -140,13 +149,14 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     value = new_value(kind, ctx.rows) if part.first else ctx.for_update(args[1], kind)
     if any(number >= len(value.trees) for number, _, _ in part.trees):
         value.add_optional_trees()
-    for number, keys, values in part.trees:
+    for number, keys, values in _joined_runs(part) if ctx.rows.allows_batches else part.trees:
         tree = value.trees[number]
         if not len(tree):
             tree.fill(keys, values)
         elif keys:
-            for at, key in enumerate(keys):
-                tree.put(key, values[at] if values else None)
+            tree.put_sorted(keys, values)
+        elif tree.is_batch(len(values)):
+            tree.extend(values)
         else:
             for held in values:
                 tree.insert(len(tree), held)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
 from comity.store.command import ONE_KEY, READ_ACCESS, command
@@ -13,18 +15,16 @@ from comity.store.types.elements import (
     array_reply,
     check_count,
     parse_score,
+    stepwise,
 )
 from comity.store.types.hashes.transfer import field_of
-from comity.store.types.large_sort import large_sorted
+from comity.store.types.large_sort import first_sorted, large_sorted
 from comity.store.types.lists.transfer import new_list
 from comity.store.types.registry import type_of
+from comity.store.types.sorted_sets.order import SCORE_BYTES, sortable_score
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.paged_string import PagedString, as_string
 
-SCORE_BYTES = 8
-"""The length of the prefix of a member's tree key: its score in a sorted set's score order, or its hash in a
-set.
-"""
 NOT_A_NUMBER = b"ERR One or more scores can't be converted into double"
 
 
@@ -102,17 +102,21 @@ def _resolve_pattern(
 
 
 def _sorted(ctx: CommandContext, options: _Options, found: list[bytes]) -> list[bytes]:
+    """Sort the elements, and return them at least up to the end of LIMIT."""
     joined: dict[bytes, bytes] = {}
-    weights = [_resolve_pattern(ctx, options.by_pattern, element, joined) for element in found]
-    step = -1 if options.reverse else 1
+    count = max(0, options.start) + options.count if options.count >= 0 else len(found)
+    weighted = (
+        (_resolve_pattern(ctx, options.by_pattern, each, joined), each) for each in stepwise(ctx, found)
+    )
     if options.alphabetic:
-        order = [
-            (weight is not None, weight or b"", element)
-            for weight, element in zip(weights, found, strict=True)
-        ]
-        return [element for _, _, element in large_sorted(order)[::step]]
-    numbers = [0.0 if weight is None else parse_score(ctx, weight, NOT_A_NUMBER) for weight in weights]
-    return [element for _, element in large_sorted(list(zip(numbers, found, strict=True)))[::step]]
+        order = ((weight is not None, weight or b"", element) for weight, element in weighted)
+        return [element for _, _, element in first_sorted(order, count, len(found), options.reverse)]
+    places = (
+        sortable_score(0.0 if weight is None else parse_score(ctx, weight, NOT_A_NUMBER)) + element
+        for weight, element in weighted
+    )
+    # Even with a count of 0, a weight that is no number is an error.
+    return [place[SCORE_BYTES:] for place in first_sorted(places, count or 1, len(found), options.reverse)]
 
 
 def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -132,11 +136,13 @@ def sort(ctx: CommandContext, args: list[bytes]) -> bytes:
     found = found[start : start + options.count] if options.count >= 0 else found[start:]
     ctx.charge_visits(check_count(ctx, len(found) * max(1, len(options.get_patterns))))
     joined: dict[bytes, bytes] = {}
-    shown = [
-        _resolve_pattern(ctx, pattern, element, joined)
-        for element in found
-        for pattern in options.get_patterns or (b"#",)
-    ]
+    shown: Sequence[bytes | None] = found
+    if options.get_patterns:
+        shown = [
+            _resolve_pattern(ctx, pattern, element, joined)
+            for element in stepwise(ctx, found)
+            for pattern in options.get_patterns
+        ]
     size = sum([len(each or b"") for each in shown])
     ctx.charge_bytes(size, ENTRY_BYTES * len(shown))
     if options.store_key is None:

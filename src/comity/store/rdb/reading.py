@@ -15,6 +15,9 @@ class Reader:
     max_string_bytes = MAX_STRING_BYTES
     """The size to which a compressed string may expand."""
 
+    check_count: Callable[[int], object] | None = None
+    """Called with the number of items that a value declares, before they are read."""
+
     def __init__(self, data: bytes) -> None:
         self.data = data
         self.offset = 0
@@ -62,6 +65,13 @@ class Reader:
         """Read a length-encoded integer."""
         return self.length()[0]
 
+    def item_count(self) -> int:
+        """Read the number of items that follow."""
+        count = self.number()
+        if self.check_count is not None and count <= len(self.data):  # A higher one is malformed.
+            self.check_count(count)
+        return count
+
     def time(self) -> int:
         """Read a time in Unix milliseconds."""
         return int.from_bytes(self.take(8), "little", signed=True)
@@ -107,7 +117,7 @@ Decoder = Callable[[Reader], Iterator[list[bytes]]]
 
 def counted(read_item: Callable[[Reader], list[bytes]]) -> Decoder:
     """Return the decoder of a count that is followed by that many items."""
-    return lambda reader: (read_item(reader) for _ in range(reader.number()))
+    return lambda reader: (read_item(reader) for _ in range(reader.item_count()))
 
 
 def packed(unpack: Callable[[bytes], list[bytes]]) -> Decoder:

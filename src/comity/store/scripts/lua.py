@@ -46,7 +46,7 @@ SHORT_SCRIPT_LIMITS = LuaLimits(64 << 20, 256 << 20, 16 << 20, 200_000, 3_000_00
 """The limits of a script that runs without interruption. Its one slice normally ends by work and not by time,
 which keeps simulations deterministic.
 """
-LONG_SCRIPT_LIMITS = LuaLimits(256 << 20, 768 << 20, 128 << 20, 2_000_000, 1_000_000, 0.005)
+LONG_SCRIPT_LIMITS = LuaLimits(256 << 20, 1024 << 20, 128 << 20, 5_000_000, 1_000_000, 0.005)
 """The limits of a script that runs in many slices, between which the node does other work."""
 INSTRUCTIONS_PER_MS = 100_000
 """The instruction budget per millisecond of time limit. Counting instructions makes aborts nearly

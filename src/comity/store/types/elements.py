@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, zip_longest
 from math import isinf
 from operator import add
@@ -40,8 +40,8 @@ collection within these two limits, whatever its COUNT. They cover every collect
 default settings, returns in one call. Only these keep Redis's order; see `small_order`.
 """
 
-MAX_RANDOM_COUNT = 100_000
-"""The most random members that a command returns for a negative count, which allows repetitions."""
+FORMAT_9_RANDOM_COUNT = 100_000
+"""Before format 10, the most random members for a negative count, which allows repetitions."""
 
 FORMAT_9_ELEMENT_BYTES = 64 << 20
 """Before format 10, the limit on the total size of the tree keys that one command holds in memory."""
@@ -79,6 +79,14 @@ def check_count(ctx: CommandContext, count: int) -> int:
         raise LimitError((TOO_MANY_ELEMENTS if is_adjustable else TOO_MANY_BEFORE_FORMAT_10) % limit)
     ctx.rows.expect(count)
     return count
+
+
+def stepwise(ctx: CommandContext, elements: list[bytes]) -> Iterator[bytes]:
+    """Iterate over elements that are in memory, and report progress as if their leaves were loaded."""
+    size = ctx.rows.leaf_entries
+    for at in range(0, len(elements), size):
+        ctx.rows.step()
+        yield from elements[at : at + size]
 
 
 def check_removal(ctx: CommandContext, count: int) -> int:
@@ -245,9 +253,12 @@ def random_positions(ctx: CommandContext, tree: Tree | UnexpiredFields, count: i
     """Return up to `count` distinct random positions, or for a negative count that many with repetitions."""
     size = len(tree)
     if count < 0:
-        if -count > MAX_RANDOM_COUNT:
-            raise LimitError(b"ERR value is out of range, at most %d are drawn at a time" % MAX_RANDOM_COUNT)
+        limit = ctx.max_elements if ctx.format >= WITH_LARGE_COLLECTIONS else FORMAT_9_RANDOM_COUNT
+        if -count > limit:
+            raise LimitError(b"ERR value is out of range, at most %d are drawn at a time" % limit)
+        ctx.rows.expect(-count)
         return [ctx.random_word() % size for _ in range(-count)]
+    ctx.rows.expect(min(count, size))
     if count >= size:
         return list(range(size))
     if 3 * count > size:  # Rejection sampling would collide too often, so shuffle instead.

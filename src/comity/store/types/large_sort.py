@@ -7,6 +7,8 @@ at nearly every comparison.
 from __future__ import annotations
 
 from bisect import bisect_left
+from collections.abc import Iterable
+from heapq import nlargest, nsmallest
 from typing import Any, TypeVar
 
 Item = TypeVar("Item", bound=Any)
@@ -14,6 +16,19 @@ Item = TypeVar("Item", bound=Any)
 RUN_ITEMS = 16_384
 """About this many items are sorted in one step."""
 SAMPLES_PER_RUN = 64
+MIN_SELECTION_RATIO = 32
+"""A heap selects one in this many items faster than a sort."""
+
+
+def first_sorted(items: Iterable[Item], count: int, total: int, reverse: bool = False) -> list[Item]:
+    """Return the first `count` in sort order of about `total` items. If those are few, hold no others."""
+    if count * MIN_SELECTION_RATIO <= total:
+        return nlargest(count, items) if reverse else nsmallest(count, items)
+    result = large_sorted(list(items))
+    if reverse:
+        result.reverse()
+    del result[count:]  # A copy would touch every item, and so miss the processor's cache.
+    return result
 
 
 def large_sorted(items: list[Item]) -> list[Item]:

@@ -43,6 +43,8 @@ from comity.store.state.key_versions import has_changed
 
 MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
+BYTES_PER_ARGUMENT = 64
+"""This much fetched data is expected to cost as much time as one argument of a request."""
 TOO_MANY_FETCH_ROUNDS = (
     b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
     b"done; pass the keys as arguments\r\n"
@@ -173,6 +175,10 @@ class FetchedKeysExecutor(Stage):
         def on_reply(store: Callable[[bytes], None], replies: list[bytes]) -> None:
             attempt.fetched_bytes += len(replies[0])
             self._fetched_bytes += len(replies[0])
+            # What is fetched may have to be committed elsewhere, like a request of that size.
+            self.context.timeout_extension.expect_request(
+                len(replies[0]) // BYTES_PER_ARGUMENT, len(replies[0])
+            )
             store(replies[0])
 
         def done(errors: list[bytes]) -> None:

@@ -73,7 +73,7 @@ def _read_valkey_field(reader: Reader) -> list[bytes]:
 
 def _read_redis_fields(reader: Reader, first_ms: int) -> Iterator[list[bytes]]:
     """Yield fields whose expiry times count from 1 at `first_ms`."""
-    for _ in range(reader.number()):
+    for _ in range(reader.item_count()):
         offset = reader.number()
         yield [reader.string(), reader.string(), b"%d" % (offset and first_ms + offset - 1)]
 

@@ -7,6 +7,8 @@ overlap the area's bounding box.
 from __future__ import annotations
 
 import math
+from collections.abc import Iterator
+from itertools import islice
 from typing import NamedTuple
 
 from comity.formats.resp import array
@@ -19,6 +21,7 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count, parse_double
 from comity.store.types.elements import member_key as member_place
+from comity.store.types.large_sort import first_sorted
 from comity.store.types.sorted_sets.changes import zadd
 from comity.store.types.sorted_sets.order import SCORE_BYTES, score_of, sortable_score, sorted_set
 from comity.store.types.sorted_sets.polygons import Polygon
@@ -251,9 +254,8 @@ def _covering_score_ranges(area: _Area) -> list[tuple[int, int]]:
     return sorted((cell << shift, cell + 1 << shift) for cell in cells)
 
 
-def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_Match]:
-    """Return the members within an area, in score order, stopping after `limit` unless that is 0."""
-    found: list[_Match] = []
+def _search(ctx: CommandContext, order: Tree, area: _Area) -> Iterator[_Match]:
+    """Yield the members within an area, in score order."""
     cells = [
         tuple(order.rank(sortable_score(float(end))) for end in ends) for ends in _covering_score_ranges(area)
     ]
@@ -267,10 +269,7 @@ def _search(ctx: CommandContext, order: Tree, area: _Area, limit: int) -> list[_
                 score = score_of(key)
                 away = area.distance(decode_position(score))
                 if away is not None:
-                    found.append(_Match(key[SCORE_BYTES:], away, score))
-                    if len(found) == limit:
-                        return found
-    return found
+                    yield _Match(key[SCORE_BYTES:], away, score)
 
 
 class _Options:
@@ -367,11 +366,13 @@ class _Options:
             area = _Area(self.center, math.hypot(width, height) / 2, width, height)
         else:
             area = _Area(self.center, self.radius * unit)
-        found = _search(ctx, self.order, area, self.count if self.any else 0)
+        count = min(self.count, len(self.order)) or len(self.order)
+        found = islice(_search(ctx, self.order, area), count if self.any else None)
         sort = self.sort or (1 if self.count and not self.any else 0)
-        if sort:
-            found.sort(key=lambda each: each.distance, reverse=sort < 0)
-        return found[: self.count] if self.count else found
+        if not sort:
+            return list(found)
+        ranked = ((sort * each.distance, position, each) for position, each in enumerate(found))
+        return [each for _, _, each in first_sorted(ranked, count, len(self.order))]
 
 
 _EXACTLY_ONE_ERROR = b"ERR exactly one of %b can be specified for %b"

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.formats.errors import FormatError
+from comity.formats.versions import WITH_LARGE_COLLECTIONS
+from comity.store.errors import LimitError
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.reading import Reader, skip_producers
@@ -149,13 +151,16 @@ def decode_stream(ctx: CommandContext, data: bytes, revision: int) -> Value:
     """Decode a stream from a DUMP payload without its type and footer, or raise `FormatError`."""
     value = new_value(STREAM, ctx.rows)
     try:
-        return _read_stream(value, _StreamReader(data), revision)
+        return _read_stream(ctx, value, _StreamReader(data), revision)
+    except LimitError:
+        ctx.discard(value)
+        raise
     except (FormatError, ValueError, OverflowError, StopIteration, RuntimeError, KeyError) as error:
         ctx.discard(value)
         raise FormatError(f"a stream that is none: {error!r}") from None
 
 
-def _read_stream(value: Value, reader: _StreamReader, revision: int) -> Value:
+def _read_stream(ctx: CommandContext, value: Value, reader: _StreamReader, revision: int) -> Value:
     tree, last = value.trees[0], b""
     for _ in range(reader.length()[0]):
         master = reader.string()
@@ -166,6 +171,8 @@ def _read_stream(value: Value, reader: _StreamReader, revision: int) -> Value:
             last = place
             places.append(place)
             entries.append(pack(fields))
+        if ctx.format >= WITH_LARGE_COLLECTIONS:
+            check_count(ctx, len(tree) + len(places))
         tree.put_sorted(places, entries)
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
