@@ -60,8 +60,8 @@ def test_field_ttls_survive_restore_and_dump(name):
 @pytest.mark.parametrize(
     ("flavor", "wanted"),
     [
-        (Flavor.VALKEY, b"\x16\2" + B + b"\xff" * 8 + A + TIME),
-        (Flavor.REDIS, b"\x18" + TIME + b"\2\0" + B + b"\1" + A),
+        (Flavor.VALKEY, b"\x16\2" + A + TIME + B + b"\xff" * 8),
+        (Flavor.REDIS, b"\x18" + TIME + b"\2\1" + A + b"\0" + B),
     ],
 )
 def test_hash_with_field_ttls_is_encoded_as_the_flavor_does(flavor, wanted):
