@@ -65,6 +65,15 @@ def test_leader_that_reports_a_long_turn_is_not_replaced(cluster, commands):
     assert {host.default.core.leader for host in cluster.hosts.values()} == {leader}
 
 
+def test_notice_that_waits_for_the_end_of_a_long_turn_is_not_enough(cluster):
+    notices = slow_down(cluster, 1, 500)
+    extension = cluster.hosts[1].context.timeout_extension
+    assert extension.expect_request(1_000_000, 0)
+    extension.on_progress(0)
+    extension.on_progress(0)
+    assert len(notices) == 1
+
+
 def test_short_turn_sends_no_notice(cluster):
     notices = slow_down(cluster, leader_of(cluster), 20)
     assert cluster.call(leader_of(cluster), STORE) == b":1000\r\n"

@@ -51,6 +51,8 @@ class TimeoutExtension:
         self.ns = 0
         """The current extension; 0 while no large request is in progress."""
         self._until_ns = self._announced_until_ns = 0
+        self._queued_ns = -1
+        """The time of the last turn that has left a notice to be sent at its end."""
         self._check_ns = NEVER
         """The time at which `_check` is due. Its lateness measures how long the node stalled."""
         self._waits: dict[object, int] = {}
@@ -86,6 +88,7 @@ class TimeoutExtension:
             return False
         self.extend(needed_ns)
         self._announced_until_ns = self._now_ns() + needed_ns
+        self._queued_ns = self._now_ns()
         self._announce(needed_ns, False)
         return True
 
@@ -97,7 +100,9 @@ class TimeoutExtension:
         elapsed_ns = clock_ns - self._now_ns()
         turn_ns = elapsed_ns + upcoming_elements * NS_PER_ELEMENT
         needed_ns = min(LONG_TURN_MARGIN_NS + STALL_FACTOR * turn_ns, MAX_EXTENSION_NS)
-        if turn_ns >= LONG_TURN_NS and not self._is_announced(needed_ns, clock_ns):
+        is_unsent = self._queued_ns == self._now_ns()
+        if turn_ns >= LONG_TURN_NS and (is_unsent or not self._is_announced(needed_ns, clock_ns)):
+            self._queued_ns = -1
             self.extend(elapsed_ns + needed_ns)
             self._announced_until_ns = clock_ns + needed_ns
             self._announce(needed_ns, True)

@@ -175,14 +175,19 @@ class Rows:
     def keeping_loaded_rows(self) -> Iterator[None]:
         """Cache the rows that a block loads as one item, which may exceed the size of the cache. The caller
         holds them all anyway, and otherwise the last would evict the first before the next read needs them.
+
+        They count as steps only if there are very many, because a read that is abandoned caches nothing.
         """
         if 2 * self.hot_bytes > self.cache_bytes:
             self.rotate()
         self.keepers += 1
+        steps_left, self.steps_left = self.steps_left, 4 * STEPS_PER_REPORT
         try:
             yield
         finally:
             self.keepers -= 1
+            self.steps_left = steps_left
+        self.step()
 
     def load_for_update(self, number: int) -> Node:
         """Return the node in row `number` and mark it dirty. It is copied if a flush or view shares it."""
