@@ -438,7 +438,7 @@ class StateMachine:
         finally:
             self._abandonable = None
         if self.access_tracker is not None:
-            self.access_tracker.record_local(used_keys(commands[: len(answers)]))
+            self.access_tracker.record_local(used_keys(commands[: len(answers) + self.stopped_at_long_read]))
         self._last_batch_cache_misses += context.misses
         if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
