@@ -454,9 +454,8 @@ def test_oversized_transaction_is_rejected_without_affecting_its_batch() -> None
     clients = [cluster.connect(1) for _ in range(6)]
     cluster.cut = {(1, 2), (1, 3)}
     for number, client in enumerate(clients):
-        makes = [
-            ("SETRANGE", f"a:{number}:{part}", 60_000_000, "x") for part in range(6 if number == 3 else 0)
-        ]
+        copies = [("COPY", "a:large", f"a:copy{part}") for part in range(5)]
+        makes = [("SETRANGE", "a:large", 60_000_000, "x"), *copies] if number == 3 else []
         cluster.send(1, client, *multi(("INCR", "a:n"), *makes, ("INCR", "b:n")))
     cluster.cut = set()
     cluster.run(4000)
