@@ -15,7 +15,7 @@ from comity.protocols.raft import RaftCore
 from comity.protocols.raft.messages import CODEC, Append, Message
 from comity.replica import NodeId
 from comity.replica.logged import COMMAND
-from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
+from comity.store.payloads.batches import has_control_command
 from comity.units import MILLISECOND_NS
 
 SLOW_WRITE_NS = MILLISECOND_NS
@@ -141,7 +141,7 @@ class StableReplica:
             entry = log.commit_next()
             replica.committed_entries.append(entry)
             replica.committed_bytes += len(entry.payload)
-            if entry.kind != COMMAND or INTERNAL_COMMAND_PREFIX in entry.payload:
+            if entry.kind != COMMAND or has_control_command(entry.payload):
                 is_plain = False
         if is_plain and replica.committed_bytes < self.apply_bytes:
             return True

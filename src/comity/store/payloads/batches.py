@@ -101,6 +101,8 @@ SET_SPELLINGS = frozenset({b"SET", b"set", b"Set"})
 INTERNAL_COMMAND_PREFIX = b"COMITY."
 """The start of the names of internal commands, which change the catalogue, locks or migrations."""
 
+_SCRIPT_COMMIT = INTERNAL_COMMAND_PREFIX + b"EFFECTS"
+
 MIN_COMPACT_COMMANDS = 4
 """Batches with fewer commands do not use the compact encoding of plain SETs."""
 
@@ -118,6 +120,14 @@ def decode_batch(data: bytes | memoryview) -> Batch:
     if len(batch.keys) != len(batch.values):
         raise msgspec.ValidationError("as many values as keys were expected")
     return batch
+
+
+def has_control_command(payload: bytes) -> bool:
+    """Return whether an entry may contain an internal command other than the commit of a script, which like
+    a client's command changes only keys.
+    """
+    count = payload.count(INTERNAL_COMMAND_PREFIX)
+    return count > 0 and count > payload.count(_SCRIPT_COMMIT)
 
 
 def batch_has_origin(data: bytes, node: int) -> bool:

@@ -1,10 +1,13 @@
-"""A script that conflicts without writing is answered from the replica, without a second log entry."""
+"""A script that writes nothing needs no log entry, and after a conflict no second validation."""
 
 from __future__ import annotations
 
 import pytest
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
+
+from comity.node.txn.validate import read_only
+from comity.units import MILLISECOND_NS
 
 READ = ("EVAL", "return redis.call('GET', KEYS[1])", 1, "k")
 NEW = b"$3\r\nnew\r\n"
@@ -15,11 +18,18 @@ def cluster():
     return settled_cluster(Cluster(3))
 
 
+@pytest.fixture(params=["read", "log entry"])
+def validation(request, monkeypatch):
+    if request.param == "log entry":
+        monkeypatch.setattr(read_only, "can_validate", lambda *_: False)
+
+
 def run_behind_a_write(cluster, node, *scripts):
-    """Run scripts before the SET that precedes them in the log, each on a connection of its own. Return their
+    """Run scripts before a SET that precedes their validation, each on a connection of its own. Return their
     replies, and the number of times that scripts were proposed.
     """
     host = cluster.hosts[node]
+    host.router.tables[0].route_key(b"k").reads.next_round_ns = cluster.now_ns + 10 * MILLISECOND_NS
     speculator, proposals = host.speculator, []
     propose = speculator._propose
     speculator._propose = lambda *args: proposals.append(1) or propose(*args)
@@ -34,17 +44,17 @@ def run_behind_a_write(cluster, node, *scripts):
 
 
 @pytest.mark.parametrize("node", [1, 2, 3])
-def test_conflicting_reader_sees_the_write_without_a_second_proposal(cluster, node):
+def test_conflicting_reader_sees_the_write_without_a_second_proposal(cluster, validation, node):
     assert run_behind_a_write(cluster, node, READ) == ([NEW], 1)
 
 
-def test_reader_that_writes_in_its_second_run_is_logged_and_unseen_until_then(cluster):
+def test_reader_that_writes_in_its_second_run_is_logged_and_unseen_until_then(cluster, validation):
     take = ("EVAL", "if redis.call('GET', 'k') then return redis.call('DEL', 'k') end", 1, "k")
     assert run_behind_a_write(cluster, 2, take, READ) == ([b":1\r\n", NEW], 2)
     assert cluster.call(3, ("EXISTS", "k")) == b":0\r\n"
 
 
-def test_reader_is_logged_again_while_the_group_has_locks(cluster, monkeypatch):
+def test_reader_is_validated_again_while_the_group_has_locks(cluster, validation, monkeypatch):
     speculator = cluster.hosts[2].speculator
     answer_readers = speculator._answer_readers
 
@@ -55,3 +65,35 @@ def test_reader_is_logged_again_while_the_group_has_locks(cluster, monkeypatch):
 
     speculator._answer_readers = with_locks
     assert run_behind_a_write(cluster, 2, READ) == ([NEW], 2)
+
+
+def entries_for(cluster, node, command):
+    """Return a command's reply, and the number of log entries that it has added."""
+    machine = cluster.hosts[node].router.tables[0].route_key(b"k").machine
+    cluster.run(50)
+    before = machine.applied
+    reply = cluster.call(node, command)
+    cluster.run(50)
+    return reply, machine.applied - before
+
+
+@pytest.mark.parametrize("node", [1, 2, 3])
+def test_reader_needs_no_log_entry(cluster, node):
+    assert entries_for(cluster, node, READ) == (b"$-1\r\n", 0)
+    cluster.call(node % 3 + 1, ("SET", "k", "new"))
+    assert entries_for(cluster, node, READ) == (NEW, 0)
+    assert entries_for(cluster, node, ("EVAL", "return 7", 0)) == (b":7\r\n", 0)
+
+
+@pytest.mark.parametrize(
+    ("writes", "call"),
+    [
+        ([("SET", "k", "v", "EX", 1000)], "'EXISTS', 'k'"),
+        ([("HSET", "k", "f", "v"), ("HEXPIRE", "k", 1000, "FIELDS", 1, "f")], "'HLEN', 'k'"),
+        ([("XADD", "k", "*", "f", "v")], "'XLEN', 'k'"),
+        ([("SET", "k", "v")], "'DBSIZE'"),
+    ],
+)
+def test_reader_is_logged_if_it_depends_on_the_time_or_lists_keys(cluster, writes, call):
+    cluster.call(1, *writes)
+    assert entries_for(cluster, 2, ("EVAL", f"return redis.call({call})", 1, "k")) == (b":1\r\n", 1)

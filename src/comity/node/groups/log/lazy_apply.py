@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from comity.replica import NEVER, Committed
 from comity.replica.logged import COMMAND
-from comity.store.payloads.batches import INTERNAL_COMMAND_PREFIX
+from comity.store.payloads.batches import has_control_command
 from comity.units import MILLISECOND_NS
 
 APPLY_INTERVAL_NS = 25 * MILLISECOND_NS
@@ -46,7 +46,7 @@ class LazyApply:
             and size_bytes <= MAX_POSTPONED_BYTES
             and new_entries <= 1  # Entries that were committed together are a batch already.
             and newest.kind == COMMAND
-            and INTERNAL_COMMAND_PREFIX not in newest.payload  # Other components wait for these.
+            and not has_control_command(newest.payload)  # Other components wait for these.
         ):
             self.deadline_ns = self._applied_ns + MAX_DELAY_NS
             return True

@@ -136,9 +136,9 @@ class ReplicaExecutor(Stage):
     ) -> None:
         """Run the requests that conflicted without writing again, and answer those that still write nothing.
 
-        They need no second log entry. The rejected one was logged after they arrived, so the replica has now
-        applied every write that was acknowledged before then, as after a ReadIndex round. That holds only
-        while the group still owns the keys, and no cross-shard transaction is undecided in it.
+        They need no second validation. The first, a log entry or a ReadIndex round, began after they arrived,
+        so the replica has now applied every write that was acknowledged before then. That holds only while
+        the group still owns the keys, and no cross-shard transaction is undecided in it.
         """
         version = self.context.catalogue_version
         if group.has_locks or group.closed_reason or group.installing_snapshot or queue.long_request:
