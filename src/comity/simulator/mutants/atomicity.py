@@ -1,23 +1,26 @@
-"""Mutants of transactions, scripts and pipelines, each a bug that a release has had. None has a scenario: the
-generated workload has to find them.
+"""Mutants of transactions, scripts and pipelines, most of them bugs that a release has had. None has a
+scenario: the generated workload has to find them.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import hiredis
 
+from comity.formats.resp import OK
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.lua.memory import OomCheck
-from comity.node.txn.validate import read_sets
+from comity.node.txn.validate import read_only, read_sets
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.store.command import Command
 from comity.store.command_table import keys_of
 from comity.store.errors import CommandError
+from comity.store.scripts.effects import Read
 from comity.store.scripts.lua import Lua
 from comity.store.scripts.overlay import Overlay
 from comity.store.state.context import CommandContext
@@ -50,6 +53,11 @@ def pipeline_behind_exec(
 def check_memory_at_every_write(self: OomCheck, command: Command, args: list[bytes]) -> bytes | None:
     """Reject a write at `maxmemory` even if the script has written before."""
     return self.oom_error(keys_of(command, args)) if "denyoom" in command.flags else None
+
+
+def accept_reads_unchecked(group: GroupHandle, reads: list[Read], done: Callable[[bytes], None]) -> None:
+    """Report a script's reads as current without asking the leader."""
+    done(OK)
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
@@ -98,5 +106,11 @@ MUTANTS = (
         "KEYS and SCAN in a script are not validated at the commit",
         "A script's reads are current when its writes are applied",
         (Overlay, "_record_listing", always(None)),
+    ),
+    _mutant(
+        "script-trusts-own-replica",
+        "A script that writes nothing is answered from the local replica, which may be behind",
+        "A script sees every write that was acknowledged before it began",
+        (read_only, "validate", accept_reads_unchecked),
     ),
 )
