@@ -97,3 +97,14 @@ def test_reader_needs_no_log_entry(cluster, node):
 def test_reader_is_logged_if_it_depends_on_the_time_or_lists_keys(cluster, writes, call):
     cluster.call(1, *writes)
     assert entries_for(cluster, 2, ("EVAL", f"return redis.call({call})", 1, "k")) == (b":1\r\n", 1)
+
+
+def test_reader_is_logged_if_it_watches_a_key(cluster):
+    cluster.call(1, ("SET", "k", "new"))
+    machine, connection = cluster.hosts[1].default.machine, cluster.connect(1)
+    cluster.send(1, connection, ("WATCH", "k"))
+    before = machine.applied
+    cluster.send(1, connection, ("MULTI",), READ, ("EXEC",))
+    cluster.run(50)
+    assert cluster.received(1, connection).endswith(b"*1\r\n" + NEW)
+    assert machine.applied == before + 1

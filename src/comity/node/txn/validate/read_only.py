@@ -16,6 +16,7 @@ from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import decode_versions_reply, encode_versions
 from comity.store.scripts.effects import ANY_DELETION, Read
 from comity.store.scripts.overlay import Overlay
+from comity.store.state.key_versions import WATCHED
 from comity.store.values.value import STREAM, Value
 
 
@@ -26,7 +27,9 @@ def can_validate(group: LogReplicaBase, overlay: Overlay, reads: list[Read]) -> 
     below = overlay.underlying
     for key, version, deleted in reads:
         value, _, expires_ms = below.dirty.get(key) or below.load(key)
-        if expires_ms or not (version or deleted == ANY_DELETION):
+        if deleted == WATCHED or not (version or deleted == ANY_DELETION):
+            return False  # WATCH has its own rules for what counts as a change.
+        if expires_ms:
             return False
         if isinstance(value, Value) and (
             value.kind is STREAM or (value.kind.has_field_ttls and value.metadata)
