@@ -146,6 +146,7 @@ def virtual_environment(seed: int) -> Iterator[VirtualLoop]:
         "time.monotonic_ns": lambda: clock.now_ns,
         "comity.system.elapsed.elapsed_ns": lambda: clock.now_ns,
         "comity.server.host_loop.elapsed_ns": lambda: clock.now_ns,
+        "comity.server.driver.elapsed_ns": lambda: clock.now_ns,
         "time.perf_counter_ns": lambda: clock.now_ns,
         "time.process_time_ns": lambda: 0,
         "time.time_ns": lambda: clock.now_ns + WALL_OFFSET_NS,
