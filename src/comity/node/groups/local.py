@@ -204,6 +204,8 @@ class LogReplicaBase(LocalReplica):
     machine: StateMachine
     admin_operations = 0
     """The number of membership changes and leadership transfers in progress."""
+    awaits_other_scripts = False
+    """Whether this node's scripts wait for those of another node to be applied."""
     last_index_by_term: dict[int, int]
     """The last log index of each recent term whose end this replica has applied since it started."""
 

@@ -37,6 +37,7 @@ class TimerId(IntEnum):
     TRANSACTIONS = auto()
     LONG_SCRIPTS = auto()
     SCRIPT_STATUSES = auto()
+    SCRIPT_ROTATIONS = auto()
     ALERTS = auto()
     CLOCK = auto()
     BACKUP = auto()

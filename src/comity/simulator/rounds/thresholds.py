@@ -27,6 +27,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "NodeLimits.batch_bytes": (64, 4096),
     "NodeLimits.batch_ahead_commands": (4, 256),
     "node.txn.execute.queue.MAX_BATCH_REQUESTS": (2,),
+    "node.txn.execute.rotation.MAX_WAIT_NS": (2_000_000,),
     "node.txn.retries.CONFLICTS_BEFORE_HOLD": (1,),
     "node.txn.commit.one_group.MIN_REPLIES_SENT_FIRST": (2,),
     "node.txn.route.scripts.MAX_PROXIED_SCRIPTS": (2,),

@@ -50,6 +50,7 @@ from comity.store.payloads.batches import (
 from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.meta import EMPTY
 from comity.store.persistence.snapshots import SnapshotChunkData
+from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import speculate
 from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
@@ -123,6 +124,8 @@ class StateMachine:
         self._reporting_position = -1
         """The position among those commands of the last one that has reported progress."""
         self._long_reads: list[LongRead] = []
+        self.on_validation: Callable[[int, list[Read], bool], None] | None = None
+        """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
         self._load()
         self._storage.delete_unused_generations()
 
@@ -286,10 +289,18 @@ class StateMachine:
                     self.access_tracker.record_logged(commands[: len(replies) - len(keys)])
                 if len(replies) < count:
                     self._carry_over(row, batch, replies)
+                if context.validations:
+                    self._report_validations(batch.origin)
             # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
             self._last_batch_cache_misses = context.misses - misses
         self._origins.record_applied(row, batch, index)
         return Answer(batch.origin, batch.incarnation, batch.sequence, replies) if wanted else None
+
+    def _report_validations(self, origin: int) -> None:
+        validations, self._context.validations = self._context.validations, []
+        if self.on_validation is not None:
+            for reads, are_current in validations:
+                self.on_validation(origin, reads, are_current)
 
     def _carry_over(self, row: OriginRow, batch: Batch, replies: list[bytes]) -> None:
         """Leave the commands of a batch that have no reply yet to a later log entry, because this one has

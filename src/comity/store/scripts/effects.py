@@ -137,6 +137,7 @@ def effects(ctx: CommandContext, args: list[bytes]) -> bytes:
         current = run_ms <= ctx.now_ms and are_current(ctx, reads, tried_ms)
     else:
         current = all(ctx.unchanged(*read) for read in reads)
+    ctx.validations.append((reads, current))
     if not current:
         return ctx.null_array
     execute_as_of(ctx, commands, tried_ms)

@@ -14,7 +14,7 @@ from operator import itemgetter
 from comity.store.command_table import TABLE
 from comity.store.script_forms import Commands, Draft
 
-MIN_MERGED_COMMANDS = 32
+MIN_MERGED_COMMANDS = 8
 """Shorter lists of commands are not worth merging."""
 
 _name_of = itemgetter(0)

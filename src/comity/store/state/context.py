@@ -134,6 +134,7 @@ class CommandContext(WriteBackCache):
         "speculate",
         "txns",
         "unpredictable_commands",
+        "validations",
     )
 
     has_all_keys = True
@@ -194,6 +195,8 @@ class CommandContext(WriteBackCache):
         """Returns the keys of a command."""
         self.unpredictable_commands: frozenset[bytes]
         self.flush_all: Callable[[], None]
+        self.validations: list[tuple[list[tuple[bytes, int, int]], bool]] = []
+        """The reads of each COMITY.EFFECTS in the current batch, and whether they were still valid."""
         self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
         """Runs commands without applying them; see `scripts.overlay.speculate`."""
 

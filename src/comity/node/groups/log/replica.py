@@ -318,6 +318,7 @@ class LogReplica(LogReplicaBase):
             or reads.round
             or reads.awaiting_round
             or reads.awaiting_apply
+            or self.awaits_other_scripts
             or machine.blocked_keys
             or machine.changes.enabled
             or self.context.backup_buffers.readers

@@ -25,6 +25,7 @@ from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
+from comity.node.txn.execute.rotation import Rotations
 from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, NEEDS_OTHER_DATABASE
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
@@ -64,6 +65,7 @@ class ReplicaExecutor(Stage):
     def __post_init__(self) -> None:
         self._statuses = self.runner.long_scripts.statuses
         self._statuses.watch(self._schedule)
+        self._rotations = Rotations(self.context, self._schedule)
 
     def begin(self, txn: Transaction, group: GroupHandle) -> bytes | None:
         """Queue a transaction for execution, or return an error if too many bytes are pending."""
@@ -115,6 +117,9 @@ class ReplicaExecutor(Stage):
                 continue
             if self.blocked_clients.writes_in_flight and rejection is None and queue.incoming:
                 self._yield_to_blocking_commands(group, queue)
+            if queue.incoming and rejection is None and not self._statuses.holds_writes(number):
+                assert isinstance(group, LogReplicaBase)
+                self._rotations.hold_back(group, queue)
             while not waits and (txns := queue.pop_runnable()):
                 if rejection is not None:
                     self.retries.fail_all(txns, rejection)
@@ -382,16 +387,18 @@ class ReplicaExecutor(Stage):
         queue.on_proposed(conflict_set)
         reads, done = (
             read_sets.of_batch(overlay, conflict_set),
-            partial(self._on_committed, group, conflict_set),
+            partial(self._on_committed, group, conflict_set, self.context.now_ns),
         )
         self.committer.propose(group, overlay, conflict_set, reads, may_merge, done)
 
     def _on_committed(
-        self, group: GroupHandle, conflict_set: ConflictSet, conflicted: list[Transaction]
+        self, group: LogReplicaBase, conflict_set: ConflictSet, began_ns: int, conflicted: list[Transaction]
     ) -> None:
         """Let the transactions that waited for a set run, behind those of the set that have to run again."""
         queue = self._queues[group.number]
         queue.on_completed(conflict_set)
+        if any(conflict_set.effects.values()):
+            self._rotations.on_own_commit(group, self.context.now_ns - began_ns)
         if conflicted:
             for txn in conflicted:
                 txn.is_replica_current = True

@@ -1,0 +1,165 @@
+"""Nodes whose scripts compete for a key run them one after another, and never wait long for each other."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster, encode
+from tests.support.settled_cluster import settled_cluster
+
+from comity.node.txn.execute import rotation
+from comity.node.txn.execute.rotation import MAX_WAIT_NS, Rotation
+from comity.units import MILLISECOND_NS
+
+INCR = "return redis.call('INCR', KEYS[1])"
+READS = [(b"k", 1, 0)]
+
+
+class Race(Cluster):
+    """A cluster whose frames take a millisecond, with clients that count up one key."""
+
+    def __init__(self):
+        self.in_transit, self.is_slow = [], False
+        self.clients, self.counts, self.runs = [], [], 0
+        super().__init__(3)
+
+    def turned(self, node, turn):
+        if self.is_slow:
+            self.in_transit += [(node, *frame) for frame in turn.frames]
+            turn.frames = []
+
+    def begin(self, monkeypatch):
+        self.is_slow = True
+        for node, host in self.hosts.items():
+            monkeypatch.setattr(host.scripts.lua, "run", self._counted(host.scripts.lua.run))
+            self.clients += [(node, self.connect(node)) for _ in range(3)]
+        self._ask(self.clients)
+
+    def _counted(self, run):
+        def counted(*args):
+            self.runs += 1
+            return run(*args)
+
+        return counted
+
+    def _ask(self, clients):
+        for node, connection in clients:
+            self.hosts[node].client_input.on_data(connection, encode(("EVAL", INCR, 1, "k")))
+        for node in self.hosts:
+            self.turn(node)
+
+    def race(self, milliseconds):
+        """Let each client repeat its script, and return the nodes whose clients were answered."""
+        nodes = set()
+        for _ in range(milliseconds):
+            frames, self.in_transit = self.in_transit, []
+            self.run(1)
+            for sender, node, envelopes in frames:
+                if node in self.hosts:
+                    self.hosts[node].set_time(self.now_ns, self.wall_ms)
+                    self.hosts[node].peer_input.on_frame(sender, envelopes)
+                    self.turn(node)
+            answered = [client for client in self.clients if client in self.replies]
+            self.counts += [int(self.received(*client)[1:]) for client in answered]
+            nodes.update(node for node, _ in answered)
+            self._ask(answered)
+        return nodes
+
+    def waiting_follower(self):
+        for _ in range(20):
+            self.race(1)
+            for node, host in self.hosts.items():
+                if host.default.awaits_other_scripts and not host.default.is_leader:
+                    return node
+        raise AssertionError("no follower waits")
+
+
+@pytest.fixture
+def cluster(monkeypatch):
+    cluster = settled_cluster(Race())
+    cluster.begin(monkeypatch)
+    cluster.race(40)
+    return cluster
+
+
+def wasted_runs(cluster, milliseconds):
+    """Return how many more scripts have run than were answered."""
+    before = cluster.runs - len(cluster.counts)
+    assert cluster.race(milliseconds) == {1, 2, 3}
+    return cluster.runs - len(cluster.counts) - before
+
+
+def test_competing_nodes_stop_conflicting(cluster):
+    assert wasted_runs(cluster, 60) <= 3  # One batch may be in flight.
+    assert len(set(cluster.counts)) == len(cluster.counts) > 50
+
+
+def test_nodes_keep_conflicting_without_a_rotation(cluster, monkeypatch):
+    monkeypatch.setattr(rotation, "PATIENCE_COMMITS", 0)
+    assert wasted_runs(cluster, 60) > 30
+
+
+def test_others_continue_when_a_node_fails(cluster):
+    cluster.kill(failed := cluster.waiting_follower())
+    cluster.race(25)
+    assert cluster.race(25) == {1, 2, 3} - {failed}
+
+
+def test_script_on_another_key_does_not_wait(cluster):
+    node = cluster.waiting_follower()
+    runs = cluster.runs
+    cluster.send(node, cluster.connect(node), ("EVAL", INCR, 1, "other"))
+    assert cluster.runs == runs + 1
+
+
+def test_no_wait_remains_after_the_clients_have_stopped(cluster):
+    cluster.waiting_follower()
+    clients, cluster.clients = cluster.clients, []
+    cluster.race(40)
+    assert all(cluster.received(*client).startswith(b":") for client in clients)
+    assert not any(host.default.awaits_other_scripts for host in cluster.hosts.values())
+
+
+def test_wait_is_limited_although_another_node_keeps_committing(cluster):
+    host = cluster.hosts[cluster.waiting_follower()]
+    others = sorted({1, 2, 3} - {host.context.node}, key=lambda node: (node - host.context.node) % 3)
+    began_ns = cluster.now_ns
+    while host.default.awaits_other_scripts and cluster.now_ns - began_ns <= MAX_WAIT_NS:
+        host.default.machine.on_validation(others[0], READS, True)  # The node in between stays silent.
+        cluster.run(1)
+    assert MAX_WAIT_NS // 2 < cluster.now_ns - began_ns <= MAX_WAIT_NS
+
+
+def started_rotation(commit_ns):
+    """Return a rotation in which node 3 has won against node 1."""
+    order = Rotation()
+    order.on_own_commit(commit_ns)
+    order.on_batch(0, 3, READS, True)
+    order.on_batch(0, 1, READS, False)
+    return order
+
+
+def may_run(order, now_ns):
+    return [node for node in (1, 2, 3) if not order.must_wait(now_ns, node)]
+
+
+def test_silence_ends_a_rotation_however_slow_commits_are():
+    order = started_rotation(60_000 * MILLISECOND_NS)
+    assert may_run(order, MAX_WAIT_NS - 1) == [1]
+    assert may_run(order, MAX_WAIT_NS) == [1, 2, 3]
+
+
+def test_only_a_batch_on_the_contended_keys_advances_the_rotation():
+    order = started_rotation(10)
+    order.on_batch(30, 1, [(b"other", 1, 0)], True)
+    assert (may_run(order, 30), order.end_ns) == ([1], 40)
+    order.on_batch(30, 1, READS, True)
+    assert (may_run(order, 30), order.end_ns) == ([2, 3], 70)  # Node 2 has not competed yet.
+
+
+def test_conflict_after_a_wait_in_vain_starts_no_rotation():
+    order = started_rotation(10)
+    order.on_waited(in_vain=True)
+    order.on_batch(50, 1, READS, False)
+    assert may_run(order, 50) == [1, 2, 3]
+    order.on_batch(60, 1, READS, False)
+    assert may_run(order, 60) == [1]
