@@ -23,7 +23,6 @@ from comity.node.txn.commit.clock import ScriptClock
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import ResolvedCommands, Transaction
-from comity.node.txn.validate import read_only
 from comity.store.commands.transactions import encode_exec
 from comity.store.scripts.effects import Read, encode_effects, with_format_check
 from comity.store.scripts.net_writes import MIN_MERGED_COMMANDS, net_writes
@@ -103,15 +102,10 @@ class GroupCommitter(Stage):
         if one of the `reads` is out of date, and otherwise an empty list. `may_merge` requires that the set
         contains every write made on the overlay.
         """
-        conflict_set.swap_epoch = group.swap_epoch
-        conflict_set.catalogue_version = self.context.catalogue_version
         data = [*chain.from_iterable(map(conflict_set.effects.__getitem__, sorted(conflict_set.effects)))]
         if overlay.has_publications:
             conflict_set.publications = [words for words in data if words[0].upper() in PUBLISH_COMMANDS]
             data = [words for words in data if words[0].upper() not in PUBLISH_COMMANDS]
-        if not data and read_only.can_validate(group, overlay, reads):
-            read_only.validate(group, reads, lambda result: done(self._finish(group, conflict_set, result)))
-            return
         if (
             may_merge
             and len(data) >= MIN_MERGED_COMMANDS
@@ -138,15 +132,15 @@ class GroupCommitter(Stage):
     def _on_applied(
         self, group: LogReplicaBase, proposed_ms: int, conflict_set: ConflictSet, result: bytes
     ) -> list[Transaction]:
-        """Handle the reply to a set's log command; see `_finish`."""
+        """Handle the reply to a set's log command; see `finish`."""
         if result[:1] != b"-":
             self.clock.on_applied(group, proposed_ms)
         if result == resp.OK:
             group.record_write([txn.request for txn in conflict_set.items.values()])
-        return self._finish(group, conflict_set, result)
+        return self.finish(group, conflict_set, result)
 
-    def _finish(self, group: LogReplicaBase, conflict_set: ConflictSet, result: bytes) -> list[Transaction]:
-        """End the transactions of a set, or return them if a key that they have read has changed."""
+    def finish(self, group: LogReplicaBase, conflict_set: ConflictSet, result: bytes) -> list[Transaction]:
+        """End the transactions of a validated set, or return them if a key that they have read has changed."""
         txns = [conflict_set.items[position] for position in sorted(conflict_set.items)]
         if len(txns) > 1:  # The writes cannot be attributed to single clients; see `Tracking.noloop`.
             for txn in txns:

@@ -33,7 +33,7 @@ from comity.node.txn.participants import script_rejection
 from comity.node.txn.retries import is_starving
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Backlog, Transaction
-from comity.node.txn.validate import read_sets
+from comity.node.txn.validate import read_only, read_sets
 from comity.store.scripts.effects import encode_effects
 from comity.store.scripts.lua import ScriptError
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
@@ -383,13 +383,21 @@ class ReplicaExecutor(Stage):
         conflict_set: ConflictSet,
         may_merge: bool = False,
     ) -> None:
-        """Pass a set of executed transactions to the commit stage; see `GroupCommitter.propose`."""
+        """Pass a set of executed transactions to the commit stage (see `GroupCommitter.propose`), or only
+        validate its reads if that is enough.
+        """
+        conflict_set.swap_epoch = group.swap_epoch
+        conflict_set.catalogue_version = self.context.catalogue_version
         queue.on_proposed(conflict_set)
         reads, done = (
             read_sets.of_batch(overlay, conflict_set),
             partial(self._on_committed, group, conflict_set, self.context.now_ns),
         )
-        self.committer.propose(group, overlay, conflict_set, reads, may_merge, done)
+        if any(conflict_set.effects.values()) or not read_only.can_validate(group, overlay, reads):
+            self.committer.propose(group, overlay, conflict_set, reads, may_merge, done)
+        else:
+            finish = partial(self.committer.finish, group, conflict_set)
+            read_only.validate(group, reads, lambda result: done(finish(result)))
 
     def _on_committed(
         self, group: LogReplicaBase, conflict_set: ConflictSet, began_ns: int, conflicted: list[Transaction]
