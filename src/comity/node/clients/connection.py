@@ -283,7 +283,7 @@ class Connection(msgspec.Struct, eq=False):
     """
     is_plain: bool = False
     """Whether the connection is known to satisfy `uses_no_features`, with at most one command outstanding,
-    which `DirectDispatch` has submitted. Whatever may end that clears this flag.
+    which `DirectDispatch` has submitted or whose reply is ready. Whatever may end that clears this flag.
     """
 
     def uses_no_features(self) -> bool:
@@ -314,6 +314,15 @@ class Connection(msgspec.Struct, eq=False):
         """Recompute and return `is_plain`. No command may be outstanding."""
         self.is_plain, self.runs_alone = self.uses_no_features(), False
         return self.is_plain
+
+    def expect_plain_reply(self) -> None:
+        """Become plain for the delivery of a reply, if nothing else is outstanding or depends on it."""
+        if (
+            self.outstanding == 1
+            and self.uses_no_features()
+            and not (self.closed or self.original_command or self.requeued_count)
+        ):
+            self.is_plain, self.runs_alone = True, False
 
     def withdraw_outstanding(self) -> None:
         """Stop counting a command that is about to be dispatched again, and may then have to wait."""

@@ -22,6 +22,8 @@ COMMANDS = (
         "SET {} COMITY.SEAL",
         "LPOP {}",
         "PING",
+        "EVAL return(redis.call('INCR',KEYS[1])) 1 {}n",
+        "EVAL return(redis.call('GET',KEYS[1])) 1 {}n",
     ),
 )
 
@@ -105,6 +107,21 @@ def test_client_that_blocks_during_a_step_is_woken_by_the_next_write(at_follower
         while any(cluster.pending.values()):
             cluster.deliver_one(rng)
     assert cluster.received(node, waiter) == encode(("q", "x"))
+
+
+@pytest.mark.parametrize(("call", "expected"), [("INCR", b":3\r\n"), ("GET", b"$1\r\n2\r\n")])
+def test_script_is_answered_within_a_step(call, expected):
+    rng, cluster = random.Random(0), Interleaved(3, ("default",), {"eager_commit": False}, is_fast=True)
+    leader = cluster.elect()
+    cluster.run(200)
+    client = cluster.connect(leader)
+    for name in ("INCR", "INCR", call):
+        cluster.received(leader, client)
+        cluster.submit(leader, {client: encode(("EVAL", f"return redis.call('{name}', 'k')", 1, "k"))})
+        while (leader, client) not in cluster.replies:
+            cluster.deliver_one(rng)
+    assert cluster.received(leader, client) == expected
+    assert cluster.hosts[leader].context.on_fast_path
 
 
 def test_close_writes_go_first_to_the_faster_follower_and_a_late_acknowledgement_needs_no_turn(monkeypatch):

@@ -140,7 +140,7 @@ class GroupCommitter(Stage):
         return self.finish(group, conflict_set, result)
 
     def finish(self, group: LogReplicaBase, conflict_set: ConflictSet, result: bytes) -> list[Transaction]:
-        """End the transactions of a validated set, or return them if a key that they have read has changed."""
+        """End the transactions of a validated set, or return them if a key that they read has changed."""
         txns = [conflict_set.items[position] for position in sorted(conflict_set.items)]
         if len(txns) > 1:  # The writes cannot be attributed to single clients; see `Tracking.noloop`.
             for txn in txns:

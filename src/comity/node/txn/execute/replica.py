@@ -412,7 +412,8 @@ class ReplicaExecutor(Stage):
                 txn.is_replica_current = True
             queue.incoming.extendleft(reversed(self.retries.after_conflict(conflicted)))
             queue.conflicted.append(conflict_set)
-        self._schedule(group.number)
+        if queue.incoming or conflicted or self._statuses.holds_writes(group.number):
+            self._schedule(group.number)
 
 
 def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overlay) -> None:

@@ -72,6 +72,8 @@ class ReplyOrder(Commands):
         """Answer outstanding transactions."""
         for txn in txns:
             txn.release()
+            if txn.request.info.runs_script and not txn.request.done:
+                txn.request.connection.expect_plain_reply()
         self.clients.deliver([txn.request for txn in txns], replies)
 
     def requeue(self, txn: Transaction) -> None:
