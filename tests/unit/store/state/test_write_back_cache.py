@@ -88,7 +88,8 @@ def test_flushall_deletes_the_old_generation_in_the_next_flush() -> None:
     for _ in range(3):
         replica.run(words("SET a v"), words("FLUSHALL"), words("FLUSHALL"))
         replica.flush()
-        assert len(list(replica.engine.scan(b"", b"\xff" * 8))) == 2  # the meta record and one origin
+        # The meta record, one origin and one block of deleted keys.
+        assert len(list(replica.engine.scan(b"", b"\xff" * 8))) == 3
     assert replica.machine.next_expiry_ms() is None
 
 
