@@ -4,11 +4,20 @@ from __future__ import annotations
 
 DIFFERENCES = (
     (
-        r"::test_(not_require_full_coverage_cluster_down_error|cluster_replicate|cluster_links)\b",
-        "The `CLUSTER` commands only describe the slots and nodes",
+        r"::test_(not_require_full_coverage_cluster_down_error|cluster_links)\b",
+        "`CLUSTER ADDSLOTS`, `DELSLOTS` and `LINKS` do not exist",
     ),
+    (r"::test_get_moveable_keys\b", "`MIGRATE` does not exist"),
     (
-        r"::test_(execute_command_node_flag_replicas|cluster_scan|readonly_pipeline_(from|with))",
-        "A node that owns slots is not also listed as a replica",
+        r"::test_(bg)?save_timestamp_update\b",
+        "`SAVE` and `BGSAVE` change `LASTSAVE` only with an `export_dir`",
     ),
+    (r"::test_(client_kill_invalid_id|pubsub_help_redis71)\b", "An error or a help text has other words"),
+    (r"string_commands.py::test_setrange\[Strict", "`proto-max-bulk-len` is 100 MiB by default, not 512 MiB"),
+    (r"::test_scan_delete_unseen_key_while", "`SCAN 0` examines 128 keys by default, not 10"),
+    (
+        r"/test_valkey/|::test_(acl_cat|eval_call_bool7_valkey|vadd_values_insufficient_args)\[Strict",
+        "The test skips itself, because comity reports itself as Redis 7.4",
+    ),
+    (r"bloom\w*.py::test_(create|bf_reserve|create_cf|cf_\w+)\b", "There are no cuckoo filters"),
 )

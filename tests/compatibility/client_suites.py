@@ -1,8 +1,8 @@
-"""Run the tests of redis-py and fakeredis on Valkey, and then those that pass there on three comity nodes.
+"""Run the tests of redis-py and fakeredis on Valkey, and then those that pass there on a comity cluster.
 
     git clone https://github.com/redis/redis-py && git clone https://github.com/cunla/fakeredis-py
     python -m venv suites && suites/bin/pip install pytest pytest-asyncio pytest-timeout pytest-mock \\
-        fakeredis hypothesis lupa numpy packaging pybreaker pyjwt requests valkey xxhash
+        fakeredis hypothesis lupa numpy packaging pybreaker pyjwt pyprobables requests valkey xxhash
     python -m tests.compatibility.client_suites --python suites/bin/python \\
         --redis-py redis-py --fakeredis fakeredis-py
 
@@ -32,14 +32,14 @@ from tests.compatibility.reasons import reason_of
 
 START_S = 90
 TEST_S = 20
-VALKEY_CLUSTER_NODES = 6
-"""Three primaries with a replica each, as redis-py's tests expect."""
-COMITY_NODES = 3
+CLUSTER_NODES = 6
+"""Three primaries with a replica each, as redis-py's cluster tests expect."""
 CLUSTER_PORT_OFFSET = 300
 
 _SERVERLESS = ("test_scenario", "test_multidb", "maint_notifications", "test_observability", "test_auth")
 """The folders of redis-py's tests that use mocks only, or Redis Enterprise."""
 _REDIS_PY = ("tests", *(f"--ignore-glob=*/{name}" for name in _SERVERLESS))
+_BLOOM = ("tests/test_bloom.py", "tests/test_asyncio/test_bloom.py", "-k", "test_bf_ or test_create")
 _NEEDS_MORE = "not redismod and not ssl and not replica and not cp_integration"
 
 
@@ -49,12 +49,19 @@ class Suite(NamedTuple):
     project: str
     arguments: tuple[str, ...]
     is_cluster: bool = False
+    has_reference: bool = True
+    """False if the reference lacks the commands, so that every test must pass."""
 
 
 SUITES = {
     "standalone": Suite("redis_py", (*_REDIS_PY, "-m", f"not onlycluster and {_NEEDS_MORE}")),
     "cluster": Suite("redis_py", (*_REDIS_PY, "-m", f"not onlynoncluster and {_NEEDS_MORE}"), True),
     "fakeredis": Suite("fakeredis", ("test", "-m", "real")),
+    "fakeredis-generated": Suite("fakeredis", ("test/test_hypothesis", "-m", "not real", "--timeout=900")),
+    "bloom": Suite("redis_py", _BLOOM, has_reference=False),
+    "fakeredis-bloom": Suite(
+        "fakeredis", ("test/test_stack/test_bloomfilter.py", "-m", "real"), has_reference=False
+    ),
 }
 
 Results = dict[str, tuple[str, str]]
@@ -86,7 +93,7 @@ def _process(*command: object) -> Iterator[None]:
 @contextmanager
 def valkey(program: str, port: int, is_cluster: bool) -> Iterator[list[int]]:
     """Run one reference server or a cluster of them, and yield their ports."""
-    ports = list(range(port, port + (VALKEY_CLUSTER_NODES if is_cluster else 1)))
+    ports = list(range(port, port + (CLUSTER_NODES if is_cluster else 1)))
     with ExitStack() as stack:
         clients = [stack.enter_context(redis.Redis("127.0.0.1", each)) for each in ports]
         for each, client in zip(ports, clients, strict=True):
@@ -99,25 +106,31 @@ def valkey(program: str, port: int, is_cluster: bool) -> Iterator[list[int]]:
             addresses = [f"127.0.0.1:{each}" for each in ports]
             create = ["--cluster", "create", *addresses, "--cluster-replicas", "1", "--cluster-yes"]
             subprocess.run([program.replace("-server", "-cli"), *create], check=True, capture_output=True)
-            _wait(lambda: all(_node_count(client) == len(ports) for client in clients))
+            _wait(lambda: all(_node_counts(client) == [2, 2, 2] for client in clients))
         for client in clients:
             client.close()
         yield ports
 
 
-def _node_count(client: redis.Redis) -> int:
-    return len({node[1] for slots in client.execute_command("CLUSTER", "SLOTS") for node in slots[2:]})
+def _node_counts(client: redis.Redis) -> list[int]:
+    """Return how many nodes are listed for each range of slots."""
+    return [len(slots[2:]) for slots in client.execute_command("CLUSTER", "SLOTS")]
 
 
 @contextmanager
 def comity(port: int, is_cluster: bool) -> Iterator[list[int]]:
     """Run a cluster, and yield the ports for one kind of client."""
     up = (sys.executable, "-m", "comity", "up", "--base-port", port, "--cluster-ports", "--no-probe")
-    with _process(*up, "--stop-with-parent", os.getpid()):
+    first, nodes = (port + CLUSTER_PORT_OFFSET, CLUSTER_NODES) if is_cluster else (port, 3)
+    with _process(*up, "--nodes", nodes, "--stop-with-parent", os.getpid()):
         with redis.Redis("127.0.0.1", port, db=9) as client:
             _wait(lambda: client.set("ready", 1) and client.flushall())
-        first = port + CLUSTER_PORT_OFFSET * is_cluster
-        yield list(range(first, first + COMITY_NODES))
+        if is_cluster:
+            with redis.Redis("127.0.0.1", first) as client:
+                client.config_set("comity-balance", "no")
+                client.execute_command("KEYSPACE", "ALTER", "default", "SHARDS", 3, "REPLICAS", 2)
+                _wait(lambda: _node_counts(client) == [2, 2, 2])
+        yield list(range(first, first + nodes))
 
 
 def read_results(path: Path) -> Results:
@@ -133,7 +146,9 @@ def run_tests(
     plan = results.with_suffix(".plan")
     plan.write_text(json.dumps({"ports": ports, "results": str(results), **selection}), encoding="utf-8")
     command = [options.python, "-m", "pytest", "-p", "suite_plugin", f"--timeout={TEST_S}", *suite.arguments]
-    command += ["-q", "--tb=short", "--continue-on-collection-errors", "-k", options.keyword]
+    command += ["-q", "--tb=short", "--continue-on-collection-errors"]
+    if options.keyword:
+        command += ["-k", options.keyword]
     if suite.project == "redis_py":
         url = f"redis://localhost:{ports[0]}/0"
         command += [f"--redis-url={url}", f"--redis-mod-url={url}", f"--redis-cluster-nodes={len(ports)}"]
@@ -161,6 +176,14 @@ def run_suite(options: argparse.Namespace, name: str) -> bool:
     complete = theirs.with_suffix(".complete")
     for path in (theirs, ours, complete) if options.fresh else ():
         path.unlink(missing_ok=True)
+    if not suite.has_reference:
+        ours.unlink(missing_ok=True)
+        with comity(options.port, suite.is_cluster) as ports:
+            has_ended = run_tests(options, suite, ports, ours, wanted=None, finished=[])
+        results = read_results(ours)
+        return (
+            report(name, [test for test in results if results[test][0] != "skipped"], results) and has_ended
+        )
     if not complete.exists():
         with valkey(options.reference, options.port, suite.is_cluster) as ports:
             if not run_tests(options, suite, ports, theirs, wanted=None, finished=[*read_results(theirs)]):
@@ -182,7 +205,7 @@ def report(name: str, wanted: list[str], results: Results) -> bool:
     tried = [test for test in wanted if test in results]
     reasons = {test: reason_of(test, DIFFERENCES) for test in tried if results[test][0] != "passed"}
     passed = len(tried) - len(reasons)
-    print(f"{name}: {len(wanted)} tests pass on the reference; {len(tried)} have run here, and {passed} pass")
+    print(f"{name}: {len(tried)} of {len(wanted)} tests have run on comity, and {passed} pass")
     for reason, count in Counter(filter(None, reasons.values())).most_common():
         print(f"{count:6}  {reason}")
     for test in (test for test, reason in reasons.items() if not reason):
