@@ -196,4 +196,5 @@ def test_large_sort_equals_sorted(monkeypatch, distinct):
 @pytest.mark.parametrize("count", [0, 3, 150, 400])
 def test_first_sorted_equals_the_start_of_sorted(count, reverse):
     items = random.Random(0).choices(range(50), k=300)
-    assert large_sort.first_sorted(iter(items), count, 300, reverse) == sorted(items, reverse=reverse)[:count]
+    found = large_sort.first_sorted(iter(items), count, 300, reverse)
+    assert list(found) == sorted(items, reverse=reverse)[:count]

@@ -17,6 +17,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
+from typing import cast
 
 import msgspec
 from rocksdict import (
@@ -27,6 +28,7 @@ from rocksdict import (
     Rdict,
     RdictIter,
     ReadOptions,
+    Snapshot,
     WriteBatch,
     WriteOptions,
 )
@@ -86,17 +88,18 @@ _unpack = msgspec.msgpack.Decoder(tuple[list[tuple[bytes, bytes]], list[tuple[by
 
 
 class RocksView:
-    """A point-in-time view of the database, implemented as one iterator.
+    """A point-in-time view of the database, implemented as one iterator and a snapshot for lookups.
 
     Iterators made from a rocksdict Snapshot see later writes, so they cannot be used. With only one iterator,
     a scan must not continue after another scan or a `get`.
     """
 
-    __slots__ = ("_engine", "_iterator")
+    __slots__ = ("_engine", "_iterator", "_snapshot")
 
-    def __init__(self, engine: RocksEngine, iterator: RdictIter) -> None:
+    def __init__(self, engine: RocksEngine, database: Rdict) -> None:
         self._engine = engine
-        self._iterator: RdictIter | None = iterator
+        self._iterator: RdictIter | None = database.iter(bulk_read_options())
+        self._snapshot: Snapshot | None = database.snapshot()
 
     def _open_iterator(self) -> RdictIter:
         if self._iterator is None:
@@ -104,6 +107,11 @@ class RocksView:
         return self._iterator
 
     def get(self, key: bytes) -> bytes | None:
+        if (snapshot := self._snapshot) is not None:
+            try:
+                return cast("bytes", snapshot[key])
+            except Exception:  # noqa: BLE001, S110  # A missing key or a fault. The slower seek tells which.
+                pass
         iterator = self._open_iterator()
         iterator.seek(key)
         found = iterator.value() if iterator.valid() and iterator.key() == key else None
@@ -119,7 +127,7 @@ class RocksView:
 
     def close(self) -> None:
         """Let RocksDB reclaim what only this view needed."""
-        self._iterator = None
+        self._iterator = self._snapshot = None
         self._engine.on_view_closed(self)
 
 
@@ -323,7 +331,7 @@ class RocksEngine:
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:
-        view = RocksView(self, self._require_database().iter(bulk_read_options()))
+        view = RocksView(self, self._require_database())
         self._views.append(view)
         return view
 

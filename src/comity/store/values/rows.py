@@ -164,7 +164,7 @@ class Rows:
             node = self.cold.get(number)
             if node is None:
                 self.misses += 1
-                node = _decode_row(self.engine.get(layout.row_key(self.family, number)), number)
+                node = unpack_node(_decode_row(self.engine, self.family, number), number >> ROW_BITS)
             if 2 * self.hot_bytes > self.cache_bytes and not self.keepers:
                 self.rotate()
             self.hot[number] = node
@@ -298,9 +298,10 @@ class RowsView(Rows):
             or self.cold.get(number)
         )
         if node is None:
-            node = _decode_row(self._stored.get(layout.row_key(self.family, number)), number)
-            if node.counts is not None:
-                self.dirty[number] = node  # The view's own cache. Most leaves are needed only once.
+            keys, values, counts = stored = _decode_row(self._stored, self.family, number)
+            if counts is None:  # Most leaves are needed only once, and only writes need their size.
+                return Node(keys, values, None, SHARED_EPOCH, 0)
+            node = self.dirty[number] = unpack_node(stored, number >> ROW_BITS)
         return node
 
     def close(self) -> None:
@@ -308,9 +309,10 @@ class RowsView(Rows):
         self._source.view_count -= 1
 
 
-def _decode_row(data: bytes | None, number: int) -> Node:
+def _decode_row(engine: Engine | EngineView, family: bytes, number: int) -> Packed:
+    data = engine.get(layout.row_key(family, number))
     assert data is not None, f"row {number} is missing"
-    return unpack_node(decode(data), number >> ROW_BITS)
+    return decode(data)
 
 
 def pack_node(node: Node) -> Packed:

@@ -1,10 +1,13 @@
 """A long read returns the state at its start, whatever the group does before it ends."""
 
 import random
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 
 import pytest
 from tests.support.state_machines import SMALL, Log, Replica, words
 
+from comity.store.engines.rocksdb import RocksEngine
 from comity.store.limits import StoreLimits
 from comity.store.values import rows
 
@@ -58,6 +61,23 @@ def test_reply_is_unaffected_by_later_writes_and_flushes(seed, cache_bytes):
     plain = Replica(replica.log, limits=replica.limits)
     plain.catch_up()
     assert machine.digest() == plain.machine.digest()
+
+
+@pytest.mark.slow
+def test_thread_reads_from_rocksdb_while_the_rows_are_rewritten(tmp_path):
+    with closing(RocksEngine(str(tmp_path))) as engine, ThreadPoolExecutor(1) as thread:
+        rng, replica = random.Random(0), Replica(Log(), engine, SMALL)
+        for text in READS * 10:
+            expected = replica.machine.read([words(text)], 2)
+            read = replica.machine.begin_long_read(words(text), 2)
+            write(replica, rng)
+            replica.flush()
+            running = thread.submit(read.run, lambda: False)
+            write(replica, rng)
+            replica.flush()
+            running.result()
+            replica.machine.end_long_read(read)
+            assert [read.reply] == expected
 
 
 @pytest.fixture
