@@ -323,8 +323,9 @@ tables.sort = function(held, before)  -- Always compare in Lua, so that the time
   return table.sort(held, before or function(one, other) return one < other end)
 end
 
+local server = readonly(redis)
 local world = {
-  redis = readonly(redis), server = readonly(redis), cjson = readonly(cjson), cmsgpack = readonly(cmsgpack),
+  redis = server, server = server, cjson = readonly(cjson), cmsgpack = readonly(cmsgpack),
   bit = readonly(module_of(numbers.bit)), struct = readonly(module_of(numbers.struct)),
   string = readonly(strings), table = readonly(tables), math = readonly(maths), coroutine = readonly(coroutines),
   os = readonly({clock = os.clock}),

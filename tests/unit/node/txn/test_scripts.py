@@ -81,6 +81,7 @@ def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None
         ("return cmsgpack.pack(-2^40)", b"$9\r\n\xd3\xff\xff\xff\0\0\0\0\0\r\n"),
         ("return {bit.band(255, 15), bit.tohex(-1, 4), bit.bnot(0), bit.lshift(1, 31)}", None),
         ("return {struct.unpack('>I2<i4s', struct.pack('>I2<i4s', 258, -2, 'ab'))}", None),
+        ("return server == redis", b":1\r\n"),
         ("return redis.sha1hex('')", b"$40\r\nda39a3ee5e6b4b0d3255bfef95601890afd80709\r\n"),
         (
             "return {math.floor(1.5), #KEYS, #ARGV, tostring(1e15)}",
