@@ -230,7 +230,7 @@ class Components:
         self.databases = Databases(*common, upcalls.create_database, self.catalogue_lease)
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
-        self.pubsub = PubSub(*common, self.peers, upcalls.run_local)
+        self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local)
 
     def _build_transactions(self, upcalls: _Upcalls) -> None:
         """Build the stages of `comity.node.txn`, from the last to the first."""

@@ -26,8 +26,8 @@ class KeyspaceEvents:
 
     context: NodeContext
     router: KeyRouter
-    deliver: Callable[[bytes, bytes], object]
-    """Sends a message on a channel to this node's subscribers."""
+    deliver: Callable[[bytes, bytes, bytes], object]
+    """Sends a notification to this node's subscribers, given its channel, its message and its key."""
     has_subscribers: Callable[[bytes], bool]
     """Returns whether this node has a subscriber of a channel."""
 
@@ -62,10 +62,10 @@ class KeyspaceEvents:
                 if kind not in wanted:
                     continue
                 if by_key:
-                    self.deliver(b"__keyspace@%d__:%b" % (database, key), event.encode())
+                    self.deliver(b"__keyspace@%d__:%b" % (database, key), event.encode(), key)
                 if (channel := event_channels.get(event)) is None:
                     channel = b"__keyevent@%d__:%b" % (database, event.encode())
                     is_heard = "E" in wanted and self.has_subscribers(channel)
                     channel = event_channels[event] = channel if is_heard else b""
                 if channel:
-                    self.deliver(channel, key)
+                    self.deliver(channel, key, key)

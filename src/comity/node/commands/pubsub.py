@@ -23,6 +23,7 @@ from comity.node.commands.remote_subscribers import (
     matches,
 )
 from comity.node.commands.subscription_feed import SubscriptionFeed
+from comity.node.control.cluster_slots import SlotMap
 from comity.node.dispatch.local import (
     CLIENT_FLAGS,
     PER_SUBCOMMAND,
@@ -54,6 +55,7 @@ class PubSub(Commands):
     """The subscriptions of this node's clients, and the delivery of messages to them."""
 
     peers: Peers
+    slots: SlotMap
     run_local: Callable[[ClientRequest], None]
     """Runs a command that the node answers itself."""
     channels: Subscribers = field(default_factory=dict)
@@ -229,7 +231,7 @@ class PubSub(Commands):
         for peer in self.peers.up:
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
         remote = 0 if connection.has_node_scope else self.remote.receivers(args[1], sharded)
-        return resp.integer(self.deliver(args[1], args[2], sharded, connection) + remote)
+        return resp.integer(self.deliver(args[1], args[2], sharded=sharded, publisher=connection) + remote)
 
     def count_receivers(self, connection: Connection, args: list[bytes]) -> int:
         """Return the number of receivers that a PUBLISH or SPUBLISH command would have now."""
@@ -243,7 +245,7 @@ class PubSub(Commands):
     def on_publication(self, peer: int, number: int, publication: messages.Publication) -> None:
         """Deliver a message that was published on another node."""
         if self._accept_publication(peer, publication):
-            self.deliver(publication.channel, publication.message, publication.sharded)
+            self.deliver(publication.channel, publication.message, sharded=publication.sharded)
 
     def _accept_publication(self, peer: int, publication: messages.Publication) -> bool:
         """Return whether a peer's message is neither a duplicate nor out of order, and if so record its
@@ -255,22 +257,36 @@ class PubSub(Commands):
         return True
 
     def deliver(
-        self, channel: bytes, message: bytes, sharded: bool = False, publisher: Connection | None = None
+        self,
+        channel: bytes,
+        message: bytes,
+        key: bytes | None = None,
+        sharded: bool = False,
+        publisher: Connection | None = None,
     ) -> int:
-        """Send a message to this node's subscribers, and return the number of deliveries."""
+        """Send a message to this node's subscribers, and return their number. A keyspace notification comes
+        with the `key` that it is about.
+        """
         subscribers = self.shard_channels if sharded else self.channels
         parts = [resp.bulk(b"smessage" if sharded else b"message"), resp.bulk(channel), resp.bulk(message)]
-        count = self._push(subscribers.get(channel, {}).values(), parts, publisher)
+        count = self._push(subscribers.get(channel, {}).values(), parts, key, publisher)
         if not sharded:
             for pattern, found in self.patterns.items():
                 if matches(self._matchers[pattern], channel):
                     count += self._push(
-                        found.values(), [resp.bulk(b"pmessage"), resp.bulk(pattern), *parts[1:]], publisher
+                        found.values(),
+                        [resp.bulk(b"pmessage"), resp.bulk(pattern), *parts[1:]],
+                        key,
+                        publisher,
                     )
         return count
 
     def _push(
-        self, connections: Collection[Connection], parts: list[bytes], publisher: Connection | None
+        self,
+        connections: Collection[Connection],
+        parts: list[bytes],
+        key: bytes | None,
+        publisher: Connection | None,
     ) -> int:
         """Push a message to `connections` and return their number. The `publisher` gets it after
         its reply.
@@ -279,7 +295,11 @@ class PubSub(Commands):
         for connection in connections:
             if connection is publisher:
                 connection.pushes_after_reply.append(encoded[connection.protocol])
-            else:
+            elif (
+                key is None
+                or not connection.on_cluster_port
+                or self.slots.notifies(self.context.changes.group, key)
+            ):
                 self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
 

@@ -67,6 +67,8 @@ class SlotMap:
     """The nodes that serve each slot, indexed by slot, with the owner first."""
     _masters: frozenset[int] = frozenset()
     """The nodes that own slots."""
+    _masters_by_group: dict[int, list[int]] = field(default_factory=dict)
+    """For each group ID, those of `_masters` that hold a replica of the group."""
     _last_refresh_stamp: tuple[int, int] = (-1, -1)
     """The admission epoch and the catalogue version at the last `refresh`."""
     _catalogue_version: int = -1
@@ -95,6 +97,10 @@ class SlotMap:
         )
         self.ranges = slot_map(self.metadata.catalogue, list(addresses), live_nodes)
         self._masters = frozenset(slot_range.nodes[0] for slot_range in self.ranges)
+        self._masters_by_group = {
+            group.number: [node for node in group.nodes if node in self._masters]
+            for group in self.metadata.catalogue.keyspaces.values()
+        }
         self._owners = []
         for slot_range in self.ranges:
             self._owners += [slot_range.nodes] * (slot_range.last + 1 - slot_range.first)
@@ -127,6 +133,20 @@ class SlotMap:
         slots. Redis Cluster clients expect a node to be either a master or a replica, never both.
         """
         return nodes[0], *(node for node in nodes[1:] if node not in self._masters)
+
+    def notifies(self, group: int, key: bytes) -> bool:
+        """Return whether this node sends the notifications of a key in `group` on the cluster port.
+
+        Clients subscribe at every master, so only one master does: the slot's owner if it holds the group,
+        and otherwise the first that does. Other nodes send all that they apply, as Redis's replicas do.
+        """
+        owner, here = self.owners(slot_of(key))[0], self.context.node
+        holders = self._masters_by_group.get(
+            group, [owner]
+        )  # Every node holds the groups that are not listed.
+        if not holders or here not in self._masters:
+            return True
+        return here == (owner if owner in holders else holders[0])
 
     def redis_node_id(self, node: int) -> bytes:
         """Return the stable Redis Cluster node ID of a node."""

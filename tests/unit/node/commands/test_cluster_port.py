@@ -296,6 +296,34 @@ def test_listed_replica_reads_all_keys_as_its_owner_does() -> None:
         assert found == [len(keys), keys, [b"0", keys]]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["ALTER default SHARDS 1", "ALTER default SHARDS 4", "CREATE n NODES 2,3"])
+def test_each_notification_comes_from_one_primary(change: str) -> None:
+    cluster = Cluster(3, clustered=True)
+    cluster.elect()
+    cluster.run(1500)
+    assert cluster.call(1, ("KEYSPACE", *change.split()), within_ms=20_000) == OK
+    assert cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "KE$")) == OK
+    cluster.run(3000)
+    subscribers = [
+        *((node, cluster.connect(node, clustered=True)) for node in (1, 2, 3)),
+        (2, cluster.connect(2)),
+    ]
+    for node, connection in subscribers:
+        cluster.send(
+            node, connection, ("SUBSCRIBE", "__keyevent@0__:set"), ("PSUBSCRIBE", "__keyspace@0__:*")
+        )
+    keys = [f"n:{letter}" for letter in "abcdefghij"]
+    for key in keys:
+        assert cluster.call(1, ("SET", key, 1)) == OK
+    cluster.run(200)
+    *primaries, ordinary = (cluster.received(*subscriber) for subscriber in subscribers)
+    for key in keys:
+        counts = [each.count(key.encode()) for each in primaries]
+        assert (sorted(counts), ordinary.count(key.encode())) == ([0, 0, 2], 2)
+        assert counts[owner(cluster, key) - 1] or (owner(cluster, key) == 1 and "NODES" in change)
+
+
 def test_flags_show_readonly(cluster: Cluster) -> None:
     replies = Client(cluster, 1).all(("READONLY",), ("CLIENT", "INFO"), ("READWRITE",), ("CLIENT", "INFO"))
     assert b" flags=r " in replies[1]
