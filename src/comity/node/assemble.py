@@ -74,6 +74,7 @@ from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.local import Replica
+from comity.node.groups.log.waves import Waves
 from comity.node.groups.peer_input import PeerHandler, PeerInput, decoding_handler, ignore
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
@@ -172,6 +173,7 @@ class Components:
         metadata = next(keyspace for keyspace in config.keyspaces if keyspace.name == DEFAULT)
         self.router = router = KeyRouter(context, self.protocols[metadata.replication])
         self.scheduler = GroupScheduler(context, router)
+        self.waves = Waves(context)
         self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
         self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
         self.reclaimer = SpaceReclaimer(self.jobs, upcalls.is_receiving_migration)
@@ -239,7 +241,7 @@ class Components:
         nested = NestedNodeCommands(*common, upcalls.local_reply, self.pubsub.count_receivers)
         stage = *common, order, Retries(self.context, order, lease)
         committer = GroupCommitter(*stage, nested)
-        self.coordinator = TxnCoordinator(*stage, control.was_dropped)
+        self.coordinator = TxnCoordinator(*stage, control.was_dropped, self.waves.writes)
         lock_free = LockFreeReads(*stage, self.coordinator)
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
         self.long_scripts = LongScripts(self.context, statuses)
@@ -274,6 +276,7 @@ class Components:
             self.access,
             seed,
             self.admission,
+            self.waves,
             hooks.cpu_time_ns,
             self.speculator.requeue_pending,
         )

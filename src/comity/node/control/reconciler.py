@@ -74,6 +74,7 @@ class CatalogueReconciler:
     access: AccessControl
     seed: int
     admission: Admission
+    waves: Waves
     cpu_time_ns: Callable[[], int]
     """Returns the CPU time that this process has used."""
     on_keys_moved: Callable[[int], None]
@@ -93,7 +94,6 @@ class CatalogueReconciler:
         self.static_keyspaces = StaticKeyspaces(
             context, metadata, self.protocols, settings, self.controller.candidate_nodes, self.admission
         )
-        self.waves = Waves(context)
         self.heartbeats = NodeHeartbeats(context, router, self.peers)
         self.cluster_key = ClusterKey(context, metadata, self.config.cluster_key)
         self.identities = DirectoryIdentities(context, metadata, self.peers)

@@ -13,7 +13,7 @@ mypy still enforces the abstract methods.
 from __future__ import annotations
 
 import abc
-from collections.abc import Mapping, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from typing import Any
 
 import msgspec
@@ -141,6 +141,12 @@ class GroupHandle:
     def frozen(self) -> bool:
         """Whether a migration has frozen the keys, so that commands wait until the new owner is known."""
         return False
+
+    def replica_set(self) -> Hashable:
+        """Return a value that is equal for the working shards of a keyspace that have the same voters, and so
+        need the same nodes to commit. Return None for any other group.
+        """
+        return None
 
     def rejection(self) -> bytes | None:
         """Return the error reply if the group accepts no commands now, else None."""

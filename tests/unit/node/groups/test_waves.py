@@ -31,6 +31,21 @@ def test_held_shard_runs_once_the_answered_clients_have_returned():
     assert not wave.holds(3)
 
 
+def test_wave_waits_for_the_clients_of_a_merged_command_but_not_for_the_last_stragglers():
+    wave, context = wave_in_flight(2)
+    wave.on_merged(3, 30)
+    wave.on_sent(3, 1)
+    context.now_ns += 1000
+    calls = []
+    wave.when_open(lambda: calls.append("open"))
+    for key in (1, 2, 3):
+        wave.on_answered(key)
+    wave.on_submitted(29)
+    assert not calls
+    wave.on_submitted(1)
+    assert calls == ["open"]
+
+
 def test_stalled_shard_releases_the_others_and_suspends_the_next_wave():
     wave, context = wave_in_flight(MIN_WAVE_COMMANDS)
     assert wave.holds(3)

@@ -10,7 +10,7 @@ reported as indeterminate otherwise.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
 from comity.formats.requests import SINGLE_BYTES
@@ -173,6 +173,12 @@ class LogReplica(LogReplicaBase):
     def join(self, waves: Waves) -> None:
         """Send batches and ReadIndex rounds together with those of the node's other shards."""
         self.writes.wave, self.reads.wave = waves.writes, waves.reads
+
+    def replica_set(self) -> Hashable:
+        members = self.core.members
+        if self.writes.wave is None or not self.leader or self.installing_snapshot or members.outgoing:
+            return None
+        return self.keyspace_name, members.voters
 
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""

@@ -8,6 +8,8 @@ A wave only delays commands, so no guarantee depends on it.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from comity.node.groups.log.linger import MAX_LINGER_NS, Backoff
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
@@ -20,6 +22,10 @@ WAVE_NS_PER_COMMAND, MAX_WAVE_NS = MILLISECOND_NS // 2, 25 * MILLISECOND_NS
 """How long commands wait for other shards. A wave that takes longer is waiting for a distant or stalled node
 and not for a processor, so it suspends the waves.
 """
+LINGER_NS_PER_COMMAND = MILLISECOND_NS // 6
+"""The time that answered clients get to return, if it exceeds `MAX_LINGER_NS`."""
+STRAGGLER_RATIO = 16
+"""One answered command in this many is not waited for. A client's next request may have fewer parts."""
 
 
 class Wave:
@@ -37,6 +43,9 @@ class Wave:
         self._inflight: dict[int, int] = {}
         """The number of commands in each group's latest unanswered batch, by scheduling key."""
         self._held_groups: dict[int, None] = {}
+        self._deferred_calls: list[Callable[[], None]] = []
+        self._merged_commands: dict[int, int] = {}
+        """How many more commands each group's next batch counts for than it has; see `on_merged`."""
         self._answered_commands = 0
         self._away_commands = 0
         """The number of answered commands whose clients have not sent another."""
@@ -50,20 +59,31 @@ class Wave:
         self._held_groups[key] = None
         return True
 
+    def when_open(self, call: Callable[[], None]) -> None:
+        """Call `call` as soon as commands need not wait, which may be now."""
+        if self.context.now_ns <= self.closed_ns:
+            call()
+        else:
+            self._deferred_calls.append(call)
+
+    def on_merged(self, key: int, count: int) -> None:
+        """Record that one command for a group stands for those of `count` clients."""
+        self._merged_commands[key] = self._merged_commands.get(key, 0) + count - 1
+
     def on_submitted(self, count: int) -> None:
         """Count commands that have joined the next batch of a group."""
-        if self._away_commands > count:
+        if self._away_commands - count > self._answered_commands // STRAGGLER_RATIO:
             self._away_commands -= count
         elif self._is_lingering:
             self._slow_clients.on_success()
             self._open()
         else:
-            self._away_commands = 0
+            self._away_commands = max(0, self._away_commands - count)
 
     def on_sent(self, key: int, count: int) -> None:
         """Count a batch that a group has put in flight."""
         inflight = self._inflight
-        inflight[key] = count
+        inflight[key] = count + self._merged_commands.pop(key, 0)
         if self.closed_ns != NEVER or len(inflight) < 2 or sum(inflight.values()) < MIN_WAVE_COMMANDS:
             return
         if self._slow_shards.skips():
@@ -89,7 +109,8 @@ class Wave:
                 self._open()
             else:
                 now_ns, self._is_lingering = self.context.now_ns, True
-                self._set_timer(now_ns + min(now_ns - self.closed_ns, MAX_LINGER_NS))
+                limit_ns = max(self._answered_commands * LINGER_NS_PER_COMMAND, MAX_LINGER_NS)
+                self._set_timer(now_ns + min(now_ns - self.closed_ns, limit_ns))
         return True
 
     def _on_timer(self) -> None:
@@ -109,6 +130,9 @@ class Wave:
         self.closed_ns, self._is_lingering = NEVER, False
         self._answered_commands = self._away_commands = 0
         self._set_timer(NEVER)
+        calls, self._deferred_calls = self._deferred_calls, []
+        for call in calls:
+            call()
 
     def _set_timer(self, deadline_ns: int) -> None:
         self._timer.set(deadline_ns)

@@ -17,10 +17,11 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
+from comity.node.groups.log.waves import Wave
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
-from comity.node.txn.commit.wait_queue import QueuedTxn, TxnWaitQueue
+from comity.node.txn.commit.wait_queue import MAX_BATCH_TXNS, QueuedTxn, TxnWaitQueue
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Transaction
 from comity.protocols.two_phase import CommitProtocol, Decided, Name, Request, Step
@@ -39,6 +40,10 @@ OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
 TIMEOUT_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between checks for transactions that have passed the request deadline."""
+NARROW_BATCHES_NS = 250 * MILLISECOND_NS
+"""After an abort, transactions share a batch only if they have the same groups, for this long. One conflict
+aborts a whole batch, so large ones do not pay under contention.
+"""
 
 ABORT_VOTES = frozenset(
     {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
@@ -52,6 +57,7 @@ class TxnCoordinator(Stage):
 
     was_deleted: Callable[[int], bool]
     """Returns True if the group with this number once existed and has been deleted."""
+    wave: Wave
     has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
     _ready_txns: list[CommitPlan] = field(default_factory=list)
@@ -67,6 +73,8 @@ class TxnCoordinator(Stage):
     _send_outcomes_ns: int = NEVER
     """The time by which `_unsent_outcomes` are sent, even with no other request to accompany them."""
     _timeout_check_ns: int = NEVER
+    _narrow_until_ns: int = 0
+    """See `NARROW_BATCHES_NS`."""
 
     def __post_init__(self) -> None:
         self.core = CommitProtocol(self.context.node, self.context.incarnation)
@@ -86,6 +94,12 @@ class TxnCoordinator(Stage):
         for part in plan.parts.values():
             part.answered = False  # What an attempt before was answered does not count for this one.
         keys = [key for part in plan.parts.values() for key in part.compute_locks()]
+        may_merge = (
+            self.context.now_ns >= self._narrow_until_ns and not txn.conflicts and plan.may_be_batched()
+        )
+        plan.replica_set = plan.common_replica_set() if may_merge else None
+        if plan.replica_set is not None:
+            self.wave.on_submitted(len(plan.parts))
         if txn.reserved_keys:
             self._wait_queue.replace_reservation(txn.reserved_keys, keys)
             txn.reserved_keys = ()
@@ -108,8 +122,15 @@ class TxnCoordinator(Stage):
         if is_retry and plan.reexecute is not None:  # The keys that it has read may have changed.
             plan.txn.reserved_keys = keys
             plan.reexecute()
+        elif plan.replica_set is not None:  # Its prepare would wait for the wave anyway.
+            self.wave.when_open(partial(self._on_ready, plan))
         else:
             self._ready_txns.append(plan)
+
+    def _on_ready(self, plan: CommitPlan) -> None:
+        if not self._ready_txns:
+            self._schedule()
+        self._ready_txns.append(plan)
 
     def release_keys(self, txn: Transaction) -> None:
         """Release the keys that are reserved for a retry, if it will not be prepared after all."""
@@ -129,19 +150,23 @@ class TxnCoordinator(Stage):
             by_batch_key.setdefault(plan.batch_key() or id(plan), []).append(plan)
         self._ready_txns.clear()
         for plans in by_batch_key.values():
-            parts = plans[0].parts
-            keys = {
-                number: [key for plan in plans for key in plan.parts[number].keys_to_lock] for number in parts
-            }
-            # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
-            # other.
-            name = self.core.begin(list(parts), in_turn=plans[0].txn.conflicts > 0)
-            batch = self._undecided_batches[name] = self._batches_holding_locks[name] = TxnBatch(plans, keys)
-            traces = [trace for plan in plans if (trace := plan.txn.request.trace) is not None]
-            if traces:
-                parents = [trace.context for trace in traces]
-                self.context.tracer.record("lock wait", parents[0], plans[0].txn.request.arrived_ns)
-                batch.trace = self.context.tracer.begin_shared("transaction", parents, groups=len(parts))
+            for start in range(0, len(plans), MAX_BATCH_TXNS):
+                self._prepare(TxnBatch(plans[start : start + MAX_BATCH_TXNS]))
+
+    def _prepare(self, batch: TxnBatch) -> None:
+        first, groups = batch.plans[0], sorted(batch.plans_by_group)
+        # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
+        # other.
+        name = self.core.begin(groups, in_turn=first.txn.conflicts > 0)
+        self._undecided_batches[name] = self._batches_holding_locks[name] = batch
+        if first.replica_set is not None:
+            for number, plans in batch.plans_by_group.items():
+                self.wave.on_merged(number, len(plans))
+        if parents := [
+            trace.context for plan in batch.plans if (trace := plan.txn.request.trace) is not None
+        ]:
+            self.context.tracer.record("lock wait", parents[0], first.txn.request.arrived_ns)
+            batch.trace = self.context.tracer.begin_shared("transaction", parents, groups=len(groups))
 
     # -- two-phase commit
 
@@ -320,6 +345,7 @@ class TxnCoordinator(Stage):
         if decided.committed:
             self.order.send_all([plan.txn for plan in plans], [plan.final_reply() for plan in plans])
             return
+        self._narrow_until_ns = self.context.now_ns + NARROW_BATCHES_NS
         for plan in plans:
             vote = batch.abort_reason
             if len(batch.plans) > 1 and vote not in ABORT_VOTES:

@@ -77,6 +77,10 @@ class CommitPlan(msgspec.Struct, eq=False):
     """Executes a transaction again after a conflict, if its writes depend on the values that it has read."""
     unbatched: bool = False
     """True if the transaction must not be batched, because its failure would abort the whole batch."""
+    replica_set: Hashable = None
+    """If this attempt may share a batch with transactions on other shards, the `GroupHandle.replica_set` of
+    all its groups.
+    """
 
     def __post_init__(self) -> None:
         self.parts = dict(sorted(self.parts.items()))
@@ -86,39 +90,59 @@ class CommitPlan(msgspec.Struct, eq=False):
         known = all(part.answered or not part.reply_positions for part in self.parts.values())
         return self.combine_replies(self.replies) if known else REPLY_NOT_STORED
 
+    def common_replica_set(self) -> Hashable:
+        """Return the `GroupHandle.replica_set` of the groups, or None if they have none in common."""
+        found = {part.group.replica_set() for part in self.parts.values()}
+        return found.pop() if len(found) == 1 else None
+
+    def may_be_batched(self) -> bool:
+        """Return whether the transaction is small, and unlikely to fail on its own."""
+        return not (self.unbatched or self.reexecute or self.txn.request.size > MAX_BATCHED_TXN_BYTES)
+
     def batch_key(self) -> Hashable:
         """Return a key that is equal for transactions that may share a batch, or None to run unbatched."""
-        if self.unbatched or self.reexecute is not None or self.txn.request.size > MAX_BATCHED_TXN_BYTES:
+        protocol = self.txn.request.connection.protocol
+        if self.replica_set is not None:
+            return self.replica_set, protocol, self.version
+        if not self.may_be_batched():
             return None
         # A single conflicting key aborts a whole batch, so retries are batched only if their keys in the
         # first group are the same.
         first = tuple(sorted(next(iter(self.parts.values())).keys_to_lock)) if self.txn.conflicts else None
-        return (*self.parts, self.txn.request.connection.protocol, self.version, first)
+        return (*self.parts, protocol, self.version, first)
 
 
 class TxnBatch(msgspec.Struct, eq=False):
     """Transactions that commit as one, in list order: each group votes once on the whole batch."""
 
     plans: list[CommitPlan]
-    locked_keys: dict[int, list[bytes]]
+    plans_by_group: dict[int, list[CommitPlan]] = {}
+    """The transactions that have a part in each group, by group number."""
+    locked_keys: dict[int, list[bytes]] = {}
     """The keys that stay locked until a group learns the outcome, by group number."""
     abort_reason: bytes = b""
     """The reply with which a participant voted to abort, or b""."""
     trace: ActiveSpan | None = None
+
+    def __post_init__(self) -> None:
+        for plan in self.plans:
+            for number, part in plan.parts.items():
+                self.plans_by_group.setdefault(number, []).append(plan)
+                self.locked_keys.setdefault(number, []).extend(part.keys_to_lock)
 
     def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
         """Return the watched key versions and the commands for a group's prepare request."""
         if len(self.plans) == 1:
             part = self.plans[0].parts[number]
             return part.watches, part.commands
-        return [], [args for plan in self.plans for args in plan.parts[number].commands]
+        return [], [args for plan in self.plans_by_group[number] for args in plan.parts[number].commands]
 
     def record_replies(self, number: int, reply: bytes, session: Connection) -> None:
         """Store the command replies that came with a group's vote to commit, and the vote's position in
         `session`, in each transaction of the batch.
         """
         replies = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
-        for plan in self.plans:
+        for plan in self.plans_by_group[number]:
             part = plan.parts[number]
             for position in part.reply_positions:
                 plan.replies[position] = next(replies)

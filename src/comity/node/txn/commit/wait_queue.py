@@ -101,21 +101,23 @@ class TxnWaitQueue:
         before: set[bytes] = set()
         batch_key_of: dict[bytes, Hashable] = {}
         counts: Counter[Hashable] = Counter()
-        reserved, lock_tables = self._reserved_keys, self._lock_tables()
+        reserved, scanned = self._reserved_keys, self.waiting[:MAX_SCANNED_TXNS]
+        all_keys = [key for txn in scanned for key in txn.keys]
+        lock_tables = [table for table in self._lock_tables() if table.blocks(all_keys, writes=True)]
         if self._yielded_until_ns:
             self._yielded_until_ns = {
                 key: until_ns for key, until_ns in self._yielded_until_ns.items() if until_ns > now_ns
             }
-        for txn in self.waiting[:MAX_SCANNED_TXNS]:
+        for txn in scanned:
             batch_key = txn.batch_key
             if (
                 txn.not_before_ns > now_ns
                 or counts[batch_key] == MAX_BATCH_TXNS
                 or not before.isdisjoint(txn.keys)
-                or any(key in self._yielded_until_ns for key in txn.keys)
+                or not self._yielded_until_ns.keys().isdisjoint(txn.keys)
                 or any(
-                    key in reserved and (batch_key is None or batch_key_of.get(key) != batch_key)
-                    for key in txn.keys
+                    batch_key is None or batch_key_of.get(key) != batch_key
+                    for key in reserved.keys() & txn.keys
                 )
                 or any(lock_table.blocks(txn.keys, writes=True) for lock_table in lock_tables)
             ):
