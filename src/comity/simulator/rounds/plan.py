@@ -9,7 +9,7 @@ from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.generator import Features, setup
-from comity.simulator.generated.steps import Step, SwitchProtocol, command
+from comity.simulator.generated.steps import Step, SwitchProtocol, Transaction, command
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.thresholds import WORK_BUDGETS, draw_thresholds
@@ -150,7 +150,7 @@ class _RoundPlanner:
         self._is_full = False
 
     def rounds(self, count: int, first_setup: list[Step]) -> tuple[Round, ...]:
-        """Return `count` rounds. The last may be that of a probe."""
+        """Return `count` rounds. The last may be that of a probe, or change the number of shards."""
         stream = self._stream
         settings = (
             (self._kills, "busy-reply-threshold", 2),
@@ -162,7 +162,26 @@ class _RoundPlanner:
         if count > 1 and stream.chance(0.3):
             setup = (*rounds[-1].setup, self._set_memory(is_full=False))
             rounds[-1] = Round(at_ms=rounds[-1].at_ms, setup=setup, sessions=(stream.pick(probes.ALONE),))
+        elif count > 1 and self._features.transactions and stream.chance(0.3):
+            rounds[-1] = self._transactions_on_many_shards(rounds[-1].at_ms)
         return tuple(rounds)
+
+    def _transactions_on_many_shards(self, at_ms: int) -> Round:
+        """Return a round whose small transactions arrive together, so that they share two-phase commits."""
+        stream, is_default = self._stream, self._keyspace == "default"
+        keys = [f"{'' if is_default else 't:'}s{number}" for number in range(6)]
+        sessions = [
+            Session(
+                node=self._nodes[-1] if stream.chance(0.2) else self._nodes[0],
+                steps=tuple(
+                    Transaction(tuple(command("APPEND", key, name) for key in stream.shuffled(keys)[:2]))
+                    for _ in range(3)
+                ),
+            )
+            for name in "abcde"
+        ]
+        reshard = _alter(self._keyspace, "raft" if is_default else self._protocol, "SHARDS", 5)
+        return Round(at_ms=at_ms, setup=(self._set_memory(is_full=False), reshard), sessions=tuple(sessions))
 
     def _set_memory(self, is_full: bool) -> Step:
         self._is_full = is_full
