@@ -38,6 +38,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.dispatcher.MIN_FAST_PATH_COMMANDS": (2,),
     "node.dispatch.scatter_gather.MAX_CONCURRENT_PARTS": (1,),
     "node.dispatch.flushes.BATCH_KEYS": (1,),
+    "node.groups.log.gathering.MIN_BUSY_COMMANDS": (1,),
     "node.groups.log.waves.MIN_WAVE_COMMANDS": (2,),
     "node.fast_path.leader.MAX_DELAYED_BYTES": (100,),
     "store.payloads.batches.MIN_COMPACT_COMMANDS": (2,),

@@ -130,6 +130,15 @@ def has_control_command(payload: bytes) -> bool:
     return count > 0 and count > payload.count(_SCRIPT_COMMIT)
 
 
+def command_count(data: bytes) -> int:
+    """Return the number of commands in an encoded batch, or 0 if it is malformed."""
+    try:
+        batch = _decode_batch(data)
+    except msgspec.MsgspecError:
+        return 0
+    return len(batch.commands) + len(batch.keys)
+
+
 def batch_has_origin(data: bytes, node: int) -> bool:
     """Return True if an encoded batch has `node` as its origin, without decoding the rest."""
     return data.startswith(_encode(node), 1)  # Skip the one-byte array header.

@@ -9,12 +9,13 @@ import msgspec
 
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, InflightBatch
+from comity.node.groups.log.gathering import MAX_GATHERED_BYTES, Gathering
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.runtime import messages
 from comity.node.runtime.spans import parse_traceparent
-from comity.replica import REASON_NOT_LEADER, Accepted, Outcome, Refused
+from comity.replica import NEVER, REASON_NOT_LEADER, Accepted, Outcome, Refused
 from comity.replica.logged.core import LARGE_ENTRY_BYTES
-from comity.store.payloads.batches import batch_has_origin, encode_proposal
+from comity.store.payloads.batches import batch_has_origin, command_count, encode_proposal
 
 MAX_EXPIRY_ENTRIES = 8
 """The most empty entries that are proposed at a time to reclaim expired keys."""
@@ -51,6 +52,9 @@ class Proposer:
         """The batches that other nodes have forwarded to this leader, and that it has not proposed yet."""
         self.forwarded_size = 0
         """The total size in bytes of the batches in `forwarded`."""
+        self.gathers = combines_batches
+        """Whether batches may wait for those of other nodes. A shard's have waited for their `Wave`."""
+        self.gathering = Gathering(self.context.node)
         self.last_proposal_index = 0
         """The log index of this leader's last accepted proposal. Until it is applied, the leader proposes no
         empty entry just to advance the log's time and expire keys.
@@ -65,8 +69,9 @@ class Proposer:
     def leader_changed(self) -> None:
         """Forget the proposals to the previous leader."""
         self.last_proposal_index = 0  # That entry may have been lost with the leader.
-        if self.large_entry_pending:
+        if self.large_entry_pending or self.gathering.until_ns != NEVER:
             self.large_entry_pending, self.forwarded, self.forwarded_size = False, [], 0
+        self.gathering = Gathering(self.context.node)
 
     def on_forward(self, peer: int, body: bytes | memoryview) -> None:
         """Queue another node's batches for the next proposal, or decline them if this node is not the leader.
@@ -89,13 +94,33 @@ class Proposer:
         self.replica.core.awaited(self.context.now_ns, peer)
 
     def take_sole_batch(self) -> bytes | None:
-        """If the only forwarded batch is small and untraced, remove and return it. The caller must append it
-        to the log.
+        """If the only forwarded batch is small and untraced and need not wait, remove and return it. The
+        caller must append it to the log.
         """
         if len(self.forwarded) != 1 or self.forwarded_size > COUNTED_BATCH_BYTES or self.forwarded[0].trace:
             return None
-        self.forwarded_size = 0
-        return self.forwarded.pop().batch
+        if self.gathering.busy_until_ns and self.gathering.expects_other_than(self.forwarded[0].peer):
+            return None
+        self.forwarded_size, sole = 0, self.forwarded.pop()
+        self._expect_next(sole)
+        return sole.batch
+
+    def _expect_next(self, proposed: Forwarded) -> None:
+        if self.gathers and len(proposed.batch) <= MAX_GATHERED_BYTES:
+            self.gathering.on_proposed(self.context.now_ns, proposed.peer, command_count(proposed.batch))
+
+    def _waits_for_others(self, now_ns: int) -> bool:
+        """Return whether the batches must wait for those of other nodes. If not, count them as proposed."""
+        own = [pending for pending in self.inflight_batches.values() if not pending.sent]
+        origins = {each.peer for each in self.forwarded} | ({self.context.node} if own else set())
+        size_bytes = self.forwarded_size + sum([len(pending.payload) for pending in own])
+        if origins and self.gathering.holds(now_ns, origins, size_bytes):
+            return True
+        for each in self.forwarded:
+            self._expect_next(each)
+        for pending in own:
+            self.gathering.on_proposed(now_ns, self.context.node, len(pending.builder.commands))
+        return False
 
     def expiry_due(self) -> bool:
         """Return whether this node is the leader, and a key has expired by the wall clock but not yet by the
@@ -109,6 +134,12 @@ class Proposer:
         expire, propose an empty entry that advances the log's time.
         """
         if self.context.clock_unchecked or self.large_entry_pending:
+            return
+        if (
+            self.gathers
+            and (self.forwarded or self.gathering.busy_until_ns)
+            and self._waits_for_others(now_ns)
+        ):
             return
         batches: list[bytes] = []
         origins: list[Forwarded] = []

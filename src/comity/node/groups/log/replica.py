@@ -173,6 +173,8 @@ class LogReplica(LogReplicaBase):
     def join(self, waves: Waves) -> None:
         """Send batches and ReadIndex rounds together with those of the node's other shards."""
         self.writes.wave, self.reads.wave = waves.writes, waves.reads
+        self.writes.proposer.gathers = False
+        self.writes.proposer.gathering.busy_until_ns.clear()
 
     def replica_set(self) -> Hashable:
         members = self.core.members
@@ -452,7 +454,7 @@ class LogReplica(LogReplicaBase):
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)
-            deadline = min(deadline, self.expiry_deadline_ns())
+            deadline = min(deadline, self.expiry_deadline_ns(), writes.proposer.gathering.until_ns)
         return deadline
 
     def expiry_deadline_ns(self) -> int:
@@ -481,6 +483,7 @@ class LogReplica(LogReplicaBase):
             if self.leader == self.context.node and self.machine.context.txns.has_pending:
                 self.context.groups_with_undecided_txns[self.number] = None
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
+        self.writes.proposer.gathering.on_timer(now_ns)
         self.reads.retry_round(now_ns)
         limit_ns = now_ns - self.context.request_timeout_ns
         if self.oldest_ns() <= limit_ns:

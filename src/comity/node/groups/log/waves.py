@@ -22,8 +22,8 @@ WAVE_NS_PER_COMMAND, MAX_WAVE_NS = MILLISECOND_NS // 2, 25 * MILLISECOND_NS
 """How long commands wait for other shards. A wave that takes longer is waiting for a distant or stalled node
 and not for a processor, so it suspends the waves.
 """
-LINGER_NS_PER_COMMAND = MILLISECOND_NS // 6
-"""The time that answered clients get to return, if it exceeds `MAX_LINGER_NS`."""
+LINGER_NS_PER_MERGED_COMMAND = MILLISECOND_NS // 10
+"""Merged transactions make a wave short, but each takes time to answer and to route."""
 STRAGGLER_RATIO = 16
 """One answered command in this many is not waited for. A client's next request may have fewer parts."""
 
@@ -32,7 +32,7 @@ class Wave:
     """The write batches, or the ReadIndex rounds, that this node has in flight in all shards.
 
     Once they have enough commands, new ones wait until all are answered. They then linger until the answered
-    clients have returned, but no longer than the wave took.
+    clients have returned, but for about as long as the wave took at most.
     """
 
     def __init__(self, context: NodeContext, timer: TimerId) -> None:
@@ -46,6 +46,7 @@ class Wave:
         self._deferred_calls: list[Callable[[], None]] = []
         self._merged_commands: dict[int, int] = {}
         """How many more commands each group's next batch counts for than it has; see `on_merged`."""
+        self._extra_linger_ns = 0
         self._answered_commands = 0
         self._away_commands = 0
         """The number of answered commands whose clients have not sent another."""
@@ -69,6 +70,7 @@ class Wave:
     def on_merged(self, key: int, count: int) -> None:
         """Record that one command for a group stands for those of `count` clients."""
         self._merged_commands[key] = self._merged_commands.get(key, 0) + count - 1
+        self._extra_linger_ns += (count - 1) * LINGER_NS_PER_MERGED_COMMAND
 
     def on_submitted(self, count: int) -> None:
         """Count commands that have joined the next batch of a group."""
@@ -100,6 +102,7 @@ class Wave:
         """Count a group's answer. Return whether the wave decides when the group sends its next batch."""
         count = self._inflight.pop(key, 0)
         if self.closed_ns == NEVER:
+            self._extra_linger_ns = 0
             return False
         self._answered_commands += count
         self._away_commands += count
@@ -109,8 +112,8 @@ class Wave:
                 self._open()
             else:
                 now_ns, self._is_lingering = self.context.now_ns, True
-                limit_ns = max(self._answered_commands * LINGER_NS_PER_COMMAND, MAX_LINGER_NS)
-                self._set_timer(now_ns + min(now_ns - self.closed_ns, limit_ns))
+                linger_ns = min(now_ns - self.closed_ns, MAX_LINGER_NS) + self._extra_linger_ns
+                self._set_timer(now_ns + min(linger_ns, MAX_WAVE_NS))
         return True
 
     def _on_timer(self) -> None:
@@ -128,7 +131,7 @@ class Wave:
         self.context.dirty_groups.update(self._held_groups)
         self._held_groups.clear()
         self.closed_ns, self._is_lingering = NEVER, False
-        self._answered_commands = self._away_commands = 0
+        self._answered_commands = self._away_commands = self._extra_linger_ns = 0
         self._set_timer(NEVER)
         calls, self._deferred_calls = self._deferred_calls, []
         for call in calls:

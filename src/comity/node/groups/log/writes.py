@@ -204,6 +204,7 @@ class WritePipeline:
             or builder.size > COUNTED_BATCH_BYTES
             or commands[0][0] == DECIDE
             or self.replica.machine.context.txns.votes
+            or self.proposer.gathering.busy_until_ns
             or (self.linger.until_ns != NEVER and self.held)
             or (context.tracer.open_spans and any(map(_trace_of, builder.requests)))
         ):
