@@ -2,17 +2,22 @@
 
 from __future__ import annotations
 
+import re
+
 _LENGTH_PREFIXED_TYPES = b"$=!"
 _VALUES_PER_ENTRY = {ord("*"): 1, ord("~"): 1, ord(">"): 1, ord("%"): 2}
 """The number of values in each entry of an aggregate, by the aggregate's type byte."""
+_split_before_strings = re.compile(rb"\r\n(?=[$_])").split
 
 
 def split_strings(reply: bytes) -> list[bytes]:
-    """Like `split_array`, but faster, for an array of only bulk strings and nulls."""
-    header, *strings = reply[:-2].split(b"\r\n$")
-    if b"\r\n_" in reply or int(header[1:]) != len(strings):  # A RESP3 null, or a string has the separator.
-        return split_array(reply)
-    return [b"$%b\r\n" % string for string in strings]
+    """Return the elements of an array of only bulk strings and nulls, each without its final CRLF. This is
+    faster than `split_array`.
+    """
+    header, *elements = _split_before_strings(reply[:-2])
+    if int(header[1:]) != len(elements):  # A string contains what looks like the start of another.
+        return [element[:-2] for element in split_array(reply)]
+    return elements
 
 
 def split_array(reply: bytes) -> list[bytes]:

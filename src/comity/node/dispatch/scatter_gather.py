@@ -1,7 +1,7 @@
 """Scatter-gather: splits a command among several groups and merges their replies.
 
 This works for commands whose parts are independent, as declared by their tips in the command table. The whole
-is not atomic: other clients may see one part done before another. Each part runs on an internal connection,
+is not atomic: other clients may see one part done before another. A part runs on an internal connection,
 so it is parked and rerouted during a migration like any client's command.
 
 A pipeline of writes, or of reads, is split in the same way: in order within each group, and in parallel
@@ -30,7 +30,7 @@ from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
 from comity.node.groups.base import GroupGuarantees, GroupHandle
-from comity.node.groups.internal_requests import UNUSED_PARSER, size_of
+from comity.node.groups.internal_requests import UNUSED_PARSER, anonymous_session, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
@@ -94,6 +94,8 @@ class ScatterGather(GroupHandle):
         """Executes the commands that are queued on a connection."""
         self.buffered_bytes = 0
         """The total size of the replies that are buffered until other groups respond."""
+        self._local_readers: dict[tuple[int, int], Connection] = {}
+        """The connections that local reads share, by group number and RESP version."""
 
     def check_command(self, request: ClientRequest, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Accept only a request's first command, so that the dispatcher never batches multi-group
@@ -135,32 +137,47 @@ class ScatterGather(GroupHandle):
         """
         fan_out = FanOut(request, merge, parts, deque(), len(parts))
         request.connection.add_outstanding(request.mode, self.number, request.count)
-        for part in fan_out.parts:
-            part.connection.on_output = partial(self._on_output, fan_out, part)
-        is_keyed_read = merge is not None and request.mode == READ and request.info.first_key
         for part in parts:
-            if not (is_keyed_read and self._submit_local_read(part, request.info)):
+            if part.local_read is None:
+                part.connection.on_output = partial(self._on_output, fan_out, part)
                 fan_out.unstarted_parts.append(part)
+                continue
+            group, now_ns = part.group, self.context.now_ns
+            read = ClientRequest(
+                part.connection, group, request.info, READ, LINEARIZABLE, [part.local_read], now_ns
+            )
+            read.finish = partial(self._on_local_read, fan_out, part)
+            group.submit_all([read])
         for _ in range(min(len(fan_out.unstarted_parts), MAX_CONCURRENT_PARTS)):
             self._start_next(fan_out)
 
-    def _submit_local_read(self, part: SubRequest, info: CommandInfo) -> bool:
-        """Queue a part that `submit` has just routed and admitted for the next ReadIndex round of a local
-        replica, which limits the replies of each turn itself. Return False if the part needs the dispatcher.
+    def _local_reader(self, client: Connection, group: GroupHandle) -> Connection | None:
+        """Return the connection for reads that go straight to a local replica, which limits the replies of
+        each turn itself. Return None if the client's read needs the dispatcher.
         """
-        group, connection = part.group, part.connection
         if (
             not (group.has_log and group.takes_direct_commands)
             or group.has_locks
-            or (connection.level or group.level) != LINEARIZABLE
+            or (client.level or group.level) != LINEARIZABLE
+            or client.trace is not None
         ):
-            return False
-        commands, size = [connection.queue.pop()], connection.queue_bytes
-        connection.queue_bytes, part.is_local_read = 0, True
-        group.submit(
-            ClientRequest(connection, group, info, READ, LINEARIZABLE, commands, self.context.now_ns, size)
-        )
-        return True
+            return None
+        reader = self._local_readers.get((group.number, client.protocol))
+        if reader is None:
+            reader = self._local_readers[group.number, client.protocol] = anonymous_session()
+            reader.protocol = client.protocol
+        return reader
+
+    def _on_local_read(self, fan_out: FanOut, part: SubRequest, replies: list[bytes]) -> None:
+        """Gather the reply to a local read. If its keys have since been locked or moved, dispatch it."""
+        if replies[0] != HELD:
+            if self._gather(fan_out, part, replies):
+                self._on_part_finished(fan_out)
+            return
+        assert part.local_read is not None
+        part.connection = self.sub_request(fan_out.request, part.group, [part.local_read], []).connection
+        part.connection.on_output = partial(self._on_output, fan_out, part)
+        self.clients.defer(part.connection)
 
     def _part_rejection(
         self, connection: Connection, group: GroupHandle, info: CommandInfo, removes: bool
@@ -246,6 +263,9 @@ class ScatterGather(GroupHandle):
         parts = []
         for group, positions in found.items():
             chosen = map(keys.__getitem__, positions)
+            if request.mode == READ and (reader := self._local_reader(request.connection, group)):
+                parts.append(SubRequest(group, reader, 1, positions, local_read=[name, *chosen]))
+                continue
             commands = [[name, *chosen]] if group.has_log else [[name, key] for key in chosen]
             parts.append(self.sub_request(request, group, commands, positions))
         return parts
@@ -280,21 +300,23 @@ class ScatterGather(GroupHandle):
     ) -> SubRequest:
         """Return a part of a request, queued on a new connection that has the client's settings."""
         client = request.connection
-        number = -self.context.next_request_id()
-        connection = Connection(number, client.address, UNUSED_PARSER, self.context.now_ns)
+        connection = Connection(
+            -self.context.next_request_id(),
+            client.address,
+            UNUSED_PARSER,
+            self.context.now_ns,
+            queue=deque(commands),
+            queue_bytes=size_of(commands),
+            watches=client.watches.copy(),
+            session_tokens=client.session_tokens,  # Shared, so that each part advances the client's session.
+            written=client.written,
+        )
         connection.is_subrequest = connection.is_uncounted = True
         connection.trace = client.trace
         connection.protocol, connection.database = client.protocol, client.database
         connection.permissions, connection.needs_acl_check = client.permissions, client.needs_acl_check
         connection.level = client.level
         connection.read_quorum, connection.write_quorum = client.read_quorum, client.write_quorum
-        connection.watches = client.watches.copy()
-        connection.session_tokens = (
-            client.session_tokens
-        )  # Shared, so that each part advances the client's session.
-        connection.written = client.written
-        connection.queue = deque(commands)
-        connection.queue_bytes = size_of(commands)
         return SubRequest(group, connection, len(commands), positions)
 
     def _start_next(self, fan_out: FanOut) -> None:
@@ -310,10 +332,16 @@ class ScatterGather(GroupHandle):
     # -- gathering
 
     def _on_output(self, fan_out: FanOut, part: SubRequest) -> None:
-        """Buffer a sub-request's new replies within the size limits, and finish once all parts are
-        complete.
-        """
+        """Gather the new replies on a sub-request's own connection."""
         output, part.connection.output = part.connection.output, []
+        if self._gather(fan_out, part, output):
+            part.connection.close_internal()
+            if part.local_read is None:
+                self._start_next(fan_out)
+            self._on_part_finished(fan_out)
+
+    def _gather(self, fan_out: FanOut, part: SubRequest, output: list[bytes]) -> bool:
+        """Buffer a sub-request's replies within the size limits. Return whether it now has all of them."""
         bounds = self.context.bounds
         # Pipelined reads can be retried, so they leave half of the buffer to replies that cannot.
         retry = fan_out.merge is None and fan_out.request.mode == READ
@@ -328,7 +356,7 @@ class ScatterGather(GroupHandle):
             room = min(own, shared - self.buffered_bytes)
             if retry and (len(reply) > room or reply == TOO_LARGE):
                 self._abandon_reads(fan_out)
-                return
+                return False
             kept = (
                 reply
                 if len(reply) <= room
@@ -337,16 +365,13 @@ class ScatterGather(GroupHandle):
             fan_out.reply_bytes += len(kept)
             self.buffered_bytes += len(kept)
             part.replies.append(kept)
-        if len(part.replies) < part.count:
-            return
-        part.connection.close_internal()
+        return len(part.replies) >= part.count
+
+    def _on_part_finished(self, fan_out: FanOut) -> None:
         fan_out.unfinished_parts -= 1
-        if fan_out.unfinished_parts:
-            if not part.is_local_read:
-                self._start_next(fan_out)
-            return
-        self.buffered_bytes -= fan_out.reply_bytes
-        self._finish(fan_out)
+        if not fan_out.unfinished_parts:
+            self.buffered_bytes -= fan_out.reply_bytes
+            self._finish(fan_out)
 
     def _abandon_reads(self, fan_out: FanOut) -> None:
         """Abandon the unanswered reads of a pipeline whose replies are too large. They will be retried."""

@@ -44,8 +44,10 @@ class SubRequest(msgspec.Struct, eq=False):
     range command or a command without keys.
     """
     replies: list[bytes] = []
-    is_local_read: bool = False
-    """Whether the part does not count towards the limit on concurrent parts."""
+    local_read: list[bytes] | None = None
+    """The command, if it goes straight to a local replica's next ReadIndex round. `connection` is then shared
+    with other requests, and the part does not count towards the limit on concurrent parts.
+    """
 
 
 Merge = Callable[[list[bytes], list[SubRequest], KeyRouter], bytes]
@@ -62,7 +64,7 @@ def _merge_in_key_order(args: list[bytes], parts: list[SubRequest], router: KeyR
     for part in parts:
         items = chain.from_iterable(map(split_strings, part.replies))
         found.update(zip(part.positions, items, strict=True))
-    return resp.array(list(map(found.__getitem__, range(len(found)))))
+    return b"\r\n".join([b"*%d" % len(found), *map(found.__getitem__, range(len(found))), b""])
 
 
 def _merge_first(args: list[bytes], parts: list[SubRequest], router: KeyRouter) -> bytes:

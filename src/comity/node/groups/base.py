@@ -197,9 +197,9 @@ class GroupHandle:
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Submit commands that have the same name, RESP version and consistency level. Each request has one
-        command, and its connection has nothing outstanding. A group that `validates_commands` requires
-        `accepts_all`. In any other, reads that are not linearizable require `can_read_at_once`, and
-        connections without session tokens.
+        command, and either has a `finish` that sends nothing or its connection has nothing outstanding. A
+        group that `validates_commands` requires `accepts_all`. In any other, reads that are not linearizable
+        require `can_read_at_once`, and connections without session tokens.
         """
         for request in requests:
             self.submit(request)

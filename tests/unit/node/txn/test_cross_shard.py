@@ -511,3 +511,22 @@ def test_transaction_table_is_flushed_also_in_an_older_format() -> None:
     job = machine.begin_flush(FIRST)
     assert job is not None
     assert decode_meta(job.meta, 0).ledger == machine.context.txns.encode() != b""
+
+
+def test_mget_waits_for_keys_that_are_locked_during_its_read_index_round() -> None:
+    cluster = cluster_of(*NAMES)
+    assert cluster.call(1, ("MSET", "a:x", 100, "b:x", 0, "plain", "p")) == OK
+    cluster.run(50)
+    leaders = {group.leader for group in cluster.hosts[1].router.replicas.values()}
+    node = min(set(cluster.hosts) - leaders)
+    reader = cluster.connect(node)
+    cluster.cut = {(node, leader) for leader in leaders}
+    cluster.send(node, reader, ("MGET", "a:x", "plain", "b:x"))
+    resume = prepare_transfer(cluster, min(leaders))
+    cluster.cut = set()
+    cluster.run(200)
+    assert cluster.received(node, reader) == b""
+    resume()
+    cluster.turn(min(leaders))
+    cluster.run(50)
+    assert cluster.received(node, reader) == b"*3\r\n$2\r\n70\r\n$1\r\np\r\n$2\r\n30\r\n"
