@@ -41,7 +41,6 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.groups.log.gathering.MIN_BUSY_COMMANDS": (1,),
     "node.groups.log.waves.MIN_WAVE_COMMANDS": (2,),
     "node.fast_path.leader.MAX_DELAYED_BYTES": (100,),
-    "store.payloads.batches.MIN_COMPACT_COMMANDS": (2,),
     "store.scripts.net_writes.MIN_MERGED_COMMANDS": (2,),
     # Trees and caches
     "ReplicatedLimits.node_entries": (8, 128),

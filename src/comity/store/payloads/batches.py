@@ -103,7 +103,7 @@ INTERNAL_COMMAND_PREFIX = b"COMITY."
 
 _SCRIPT_COMMIT = INTERNAL_COMMAND_PREFIX + b"EFFECTS"
 
-MIN_COMPACT_COMMANDS = 4
+MIN_COMPACT_COMMANDS = 2
 """Batches with fewer commands do not use the compact encoding of plain SETs."""
 
 _encode = msgspec.msgpack.Encoder().encode
