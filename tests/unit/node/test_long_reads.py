@@ -109,3 +109,15 @@ def test_proxied_read_may_outlast_the_request_deadline(cluster):
     cluster.run(2 * cluster.bounds.request_deadline_ns // 1_000_000)
     cluster.finish_read()
     assert cluster.received(node, connection) == REPLY
+
+
+def test_other_clients_write_during_a_long_part_of_an_mget(cluster):
+    assert cluster.call(1, ("KEYSPACE", "CREATE", "k"), within_ms=3000) == OK
+    value = b"v" * (4 << 20)
+    assert cluster.call(1, ("MSET", "k:small", "s", "large", value), within_ms=500) == OK
+    cluster.run(50)
+    connection = send(cluster, ("MGET", "large", "k:small"))
+    assert cluster.call(1, ("DEL", "large")) == b":1\r\n"
+    assert not cluster.received(1, connection)
+    cluster.finish_read()
+    assert cluster.received(1, connection) == resp.array([resp.bulk(value), resp.bulk(b"s")])

@@ -165,7 +165,7 @@ class ScatterGather(GroupHandle):
         reader = self._local_readers.get((group.number, client.protocol))
         if reader is None:
             reader = self._local_readers[group.number, client.protocol] = anonymous_session()
-            reader.protocol = client.protocol
+            reader.protocol, reader.is_subrequest = client.protocol, True
         return reader
 
     def _on_local_read(self, fan_out: FanOut, part: SubRequest, replies: list[bytes]) -> None:

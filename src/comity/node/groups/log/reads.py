@@ -272,7 +272,7 @@ class ReadPipeline:
             read = replies[position : position + run.count]
             is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
-            if is_long and not needs_all:
+            if is_long and (not needs_all or run.connection.is_subrequest):  # Such a part is one command.
                 start_long_read(self.replica, self.clients, run, read)
                 continue
             if is_long:
