@@ -119,12 +119,12 @@ def test_no_wait_remains_after_the_clients_have_stopped(cluster):
     assert not any(host.default.awaits_other_scripts for host in cluster.hosts.values())
 
 
-def test_wait_is_limited_although_another_node_keeps_committing(cluster):
+def test_wait_is_limited_although_other_nodes_keep_conflicting(cluster):
     host = cluster.hosts[cluster.waiting_follower()]
-    others = sorted({1, 2, 3} - {host.context.node}, key=lambda node: (node - host.context.node) % 3)
+    other = host.context.node % 3 + 1
     began_ns = cluster.now_ns
     while host.default.awaits_other_scripts and cluster.now_ns - began_ns <= MAX_WAIT_NS:
-        host.default.machine.on_validation(others[0], READS, True)  # The node in between stays silent.
+        host.default.machine.on_validation(other, READS, False)
         cluster.run(1)
     assert MAX_WAIT_NS // 2 < cluster.now_ns - began_ns <= MAX_WAIT_NS
 
@@ -148,9 +148,10 @@ def test_silence_ends_a_rotation_however_slow_commits_are():
     assert may_run(order, MAX_WAIT_NS) == [1, 2, 3]
 
 
-def test_only_a_batch_on_the_contended_keys_advances_the_rotation():
+def test_only_another_node_on_the_contended_keys_advances_the_rotation():
     order = started_rotation(10)
     order.on_batch(30, 1, [(b"other", 1, 0)], True)
+    order.on_batch(30, 3, READS, True)
     assert (may_run(order, 30), order.end_ns) == ([1], 40)
     order.on_batch(30, 1, READS, True)
     assert (may_run(order, 30), order.end_ns) == ([2, 3], 70)  # Node 2 has not competed yet.

@@ -35,7 +35,7 @@ class Rotation:
         self.keys: set[object] = set()
         """The keys that the last rejected batch has read. It is empty while there is no rotation."""
         self.end_ns = 0
-        """The time at which the rotation ends, unless another batch uses its keys."""
+        """The time at which the rotation ends, unless it advances or there is another conflict."""
         self._nodes: set[int] = set()
         """The competing nodes. Without a rotation, it holds only `_last`."""
         self._last = 0
@@ -55,7 +55,7 @@ class Rotation:
         if is_accepted:
             if not self.keys:
                 self._nodes.clear()
-            elif self.keys.isdisjoint(key for key, _, _ in reads):
+            elif origin == self._last or self.keys.isdisjoint(key for key, _, _ in reads):
                 return
             self._last = origin
         elif self.keys or not self._backoff.skips():
