@@ -90,6 +90,14 @@ def test_keys_that_are_only_inspected_are_evicted():
     assert Cache().hot_keys_left([[("TTL", key) for key in HOT]]) == 0
 
 
+def test_stream_whose_last_write_is_hidden_from_watch_is_evicted():
+    cache = Cache()
+    cache.run_all(1, ("XADD", "c:stream", "*", "field", VALUE))
+    cache.run_all(1, ("XGROUP", "CREATE", "c:stream", "group", 0))
+    cache.hot_keys_left([])
+    assert cache.run_all(1, ("EXISTS", "c:stream")).startswith(b":0")
+
+
 def test_new_leader_knows_the_reads_that_the_old_one_served():
     cache = Cache(policy="volatile-lfu")
     leader = cache.hosts[1].router.by_name[b"c"].core.leader

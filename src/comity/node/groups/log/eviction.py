@@ -16,6 +16,7 @@ from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.store.commands.eviction import NAME
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.state.expiry import Entry, ExpiryIndex
+from comity.store.state.key_versions import INDEX_MASK
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
 from comity.store.state.write_back_cache import weight_of
 
@@ -126,7 +127,7 @@ class Eviction:
             found.sort(key=lambda each: each[1][2])
         elif uses is not None:
             rank = uses.lru_rank if self.policy.endswith("lru") else uses.lfu_rank
-            found.sort(key=lambda each: rank(each[0], each[1][1]))
+            found.sort(key=lambda each: rank(each[0], each[1][1] & INDEX_MASK))
         return found[: -(-len(found) // EVICT_ONE_IN)]
 
     def _on_evicted(self, replies: list[bytes]) -> None:
