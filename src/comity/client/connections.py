@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -16,9 +15,12 @@ import redis
 from comity.client import adapter
 from comity.client.blocking import run_blocking
 from comity.client.executor import CommandExecutor
-from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
+from comity.client.failover import FailoverMixin
 from comity.client.options import Options
 from comity.client.sessions import Session
+
+SEND_PIECE_BYTES = 256 << 10
+"""The timeout for sending applies to each piece of this size."""
 
 
 class _Waiter:
@@ -57,11 +59,12 @@ class _TcpConnection(FailoverMixin, adapter.Connection):
         self.connect()  # type: ignore[no-untyped-call]
 
     async def send(self, packed: Any, within_s: float) -> None:
-        ends_s, stream = time.monotonic() + within_s, self._require_socket()
+        stream = self._require_socket()
         try:
+            stream.settimeout(within_s)
             for part in packed:
-                stream.settimeout(max(MIN_TIMEOUT_S, ends_s - time.monotonic()))
-                stream.sendall(part)
+                for start in range(0, len(part), SEND_PIECE_BYTES):
+                    stream.sendall(memoryview(part)[start : start + SEND_PIECE_BYTES])
             if not packed:  # Else the next read does it.
                 stream.settimeout(self.socket_timeout)
         except OSError as error:

@@ -15,7 +15,7 @@ from comity.client import adapter
 from comity.client.call import Call
 from comity.client.commands import CommandArgs, CommandRouter, Request
 from comity.client.discovery import TopologyRefresher
-from comity.client.errors import TRANSIENT_ERRORS, NotDoneError, reply_code
+from comity.client.errors import INDETERMINATE, TRANSIENT_ERRORS, NotDoneError, reply_code
 from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
 from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
@@ -30,6 +30,8 @@ concurrent connection attempts lets it connect.
 """
 FAILOVER_ERRORS = frozenset({"CLUSTERDOWN", "LOADING"})
 """Error codes after which the retry goes to another node."""
+NO_PROGRESS = TRANSIENT_ERRORS | {INDETERMINATE}
+"""The error codes of replies for which the wait counts against the deadline of a pipeline."""
 CANNOT_MERGE_TOKENS = "give the token to a new connection"
 """Part of the error from a node that cannot merge two session tokens because it has no replica of the data
 that they refer to.
@@ -256,7 +258,7 @@ class CommandExecutor:
                 replies = await self._exchange_in_session(call, connection, retry_state)
             else:
                 await self._send(call, connection, retry_state)
-                replies = await self._read_replies(call, connection)
+                replies = await self._read_replies(call, connection, retry_state)
         except redis.RedisError as error:
             code = reply_code(error)
             lost = code is None and isinstance(error, NO_REPLY_ERRORS)
@@ -313,17 +315,24 @@ class CommandExecutor:
         self, call: Call, connection: FailoverMixin, retry_state: RetryState, tokens: Tokens | None = None
     ) -> None:
         """Send a call. With `tokens`, send them first and request a new session token afterwards."""
+        began_s, within_s = time.monotonic(), max(MIN_TIMEOUT_S, retry_state.remaining_s())
         commands = call.commands_to_send(connection.request_ids)
         if tokens is not None:
             commands = [*((SESSION_COMMAND, token) for token in tokens), *commands, (SESSION_COMMAND,)]
         packed = connection.pack_commands(commands)
         call.sent = True
-        await connection.send(packed, max(MIN_TIMEOUT_S, retry_state.remaining_s()))
+        await connection.send(packed, within_s)
+        retry_state.exclude_time_since(began_s)
 
-    async def _read_replies(self, call: Call, connection: FailoverMixin) -> list[Any]:
-        if call.transaction:
-            return [await connection.reply(False) for _ in range(len(call.requests) + 2)]
-        replies = [await connection.reply(request.raw) for request in call.requests]
+    async def _read_replies(
+        self, call: Call, connection: FailoverMixin, retry_state: RetryState
+    ) -> list[Any]:
+        requests, replies = call.requests, []
+        for raw in [False] * (len(requests) + 2) if call.transaction else [each.raw for each in requests]:
+            began_s = time.monotonic()
+            replies.append(reply := await connection.reply(raw))
+            if len(requests) > 1 and not (isinstance(reply, Exception) and reply_code(reply) in NO_PROGRESS):
+                retry_state.exclude_time_since(began_s)
         if connection.near is not None:
             connection.near.on_reply(call.requests[0])
         return replies
@@ -365,7 +374,7 @@ class CommandExecutor:
                 if "session token" in str(refusal):
                     session.on_token_rejected(token)
                 raise refusal
-        replies = await self._read_replies(call, connection)
+        replies = await self._read_replies(call, connection, retry_state)
         token = await connection.receive(True)
         session.merge_token(missing | connection.tokens_on_node, token)
         connection.tokens_on_node = frozenset({token})

@@ -86,7 +86,7 @@ class FailoverMixin:
 
     @abstractmethod
     async def send(self, packed: Any, within_s: float) -> None:
-        """Send the output of `pack_commands`."""
+        """Send the output of `pack_commands`. Fail if that makes no progress for `within_s`."""
 
     @abstractmethod
     async def read(self, raw: bool, within_s: float) -> Any:

@@ -24,7 +24,9 @@ class Options:
     zone: str = ""
     """Nodes with this zone label are preferred."""
     call_s: float = 5.0
-    """The deadline for one call in seconds, including all retries and the wait for a connection."""
+    """The deadline for one call in seconds, including all retries and the wait for a connection. The
+    time in which a pipeline makes progress does not count.
+    """
     wait_s: float = 5.0
     """The longest wait for a free pooled connection, in seconds."""
     level: str = ""

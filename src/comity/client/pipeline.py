@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import inspect
+import time
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
@@ -98,12 +99,14 @@ class PipelineMixin:
         """Execute the commands and return the raw replies, including those to MULTI and EXEC."""
         caller: CommandExecutor = self.connection_pool.caller
         retry_state = await caller.begin_call()
+        began_s = time.monotonic()
         requests = [
             caller.commands.request(words, NEVER_DECODE in options)
             for words, options in commands
             if not (transaction and EMPTY_RESPONSE in options)
         ]
         call = Call(requests, transaction=transaction, pinned=self.watching)
+        retry_state.exclude_time_since(began_s)
         if self.connection is None:
             first = call.writes or requests
             member = caller.commands.choose_node(first[0]) if first else caller.members.choose()

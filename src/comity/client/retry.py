@@ -62,6 +62,13 @@ class RetryState:
         """Restart the deadline, so that the time that a command such as BLPOP blocks does not count."""
         self._deadline_s = time.monotonic() + self.options.call_s
 
+    def exclude_time_since(self, began_s: float) -> None:
+        """Postpone the deadline by the time since `began_s`, in which the call has made progress. A long
+        pipeline then fails only if it stalls.
+        """
+        now_s = time.monotonic()
+        self._deadline_s = min(self._deadline_s + now_s - began_s, now_s + self.options.call_s)
+
     def next_backoff_s(self) -> float | None:
         """Count a retry and return its backoff, or None if time or retries have run out."""
         if self.options.retry is not None and self._retries == retries_of(self.options.retry):

@@ -7,6 +7,7 @@ import inspect
 import select
 import socket
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
@@ -32,6 +33,8 @@ class FaultyProxy:
         """A (pattern, reply) pair: the next matching request gets this reply and never reaches the node."""
         self.silent = False
         """Whether all traffic is dropped."""
+        self.pause_s = 0.0
+        """The delay before each chunk of up to 1 MiB is passed on."""
         self.connections = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -53,6 +56,7 @@ class FaultyProxy:
             while data := (source := select.select([client, node], [], [])[0][0]).recv(1 << 20):
                 if self.silent:
                     continue
+                time.sleep(self.pause_s)
                 if source is node:
                     client.sendall(data.replace(_bulk(self.node_port), _bulk(self.advertised_port)))
                 elif self.lose_reply and self.lose_reply in data:

@@ -40,6 +40,19 @@ def test_a_blocking_command_may_wait_beyond_the_deadline(connect: Connect) -> No
     assert client.blpop(["nothing"], timeout=0.3) is None
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("transaction", [False, True])
+def test_a_pipeline_that_makes_progress_may_outlast_the_deadline(
+    connect: Connect, proxy: FaultyProxy, transaction: bool
+) -> None:
+    client, value = connect(call_s=2), bytes(100_000)
+    pipeline = client.pipeline(transaction=transaction)
+    for _ in range(400):
+        pipeline.set("a", value)
+    proxy.pause_s = 0.08
+    assert pipeline.execute() == [True] * 400
+
+
 def test_wrong_password_is_not_retried_indefinitely(connect: Connect, proxy: FaultyProxy) -> None:
     with pytest.raises(redis.AuthenticationError):
         connect(username="nobody", password="wrong").get("a")
