@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import socket
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import redis
 from tests.support.memory_cluster import encode
-from tests.support.real_nodes import NodeProcess, running_cluster
+from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, running_cluster
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -51,3 +54,57 @@ def test_half_closed_client_does_not_block(node: NodeProcess, is_blocked: bool) 
     assert [client.reply(), client.reply()] == [b"OK", b""]
     assert [node.call("RPUSH", key, "job"), node.call("LLEN", key), node.call("EXISTS", "late")] == [1, 1, 0]
     client.close()
+
+
+@pytest.fixture(scope="module")
+def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    with running_cluster(tmp_path_factory.mktemp("nodes"), 3) as nodes:
+        for words in ("one REPLICAS 1", "many SHARDS 4 REPLICAS 2"):
+            assert nodes.all[0].call("KEYSPACE", "CREATE", *words.split()) == b"OK"
+        yield nodes
+
+
+@pytest.mark.parametrize("transaction", [False, True])
+@pytest.mark.parametrize("keyspace", ["one", "many"])
+def test_long_pipeline_passes_through_proxies_and_shards(
+    nodes: Nodes, keyspace: str, transaction: bool
+) -> None:
+    keys = [f"{keyspace}:{number % 8}" for number in range(PAIRS)]
+    for node in nodes.all[:2]:  # At least one of them is a proxy.
+        with redis.Redis(port=node.port, host="127.0.0.1", socket_timeout=60) as client:
+            pipeline = client.pipeline(transaction=transaction)
+            for key, value in zip(keys, VALUES, strict=True):
+                pipeline.set(key, value).get(key)
+            is_complete = pipeline.execute() == [reply for value in VALUES for reply in (True, value)]
+            assert is_complete
+            pipeline = client.pipeline(transaction=False)
+            for key in keys[-8:] * 125:
+                pipeline.get(key)
+            is_complete = pipeline.execute() == VALUES[-8:] * 125
+            assert is_complete
+
+
+def test_a_million_commands_are_sent_before_any_reply_is_read(node: NodeProcess) -> None:
+    client, value = node.connect(), b"v" * 50
+    client.socket.settimeout(120)
+    client.socket.sendall((encode(("SET", "small", value)) + encode(("GET", "small"))) * 500_000)
+    expected = b"+OK\r\n$50\r\n%b\r\n" % value * 500_000
+    is_complete = client.socket.makefile("rb").read(len(expected)) == expected
+    assert is_complete
+    client.close()
+
+
+def test_readers_that_together_exceed_the_output_limit_get_all_replies(node: NodeProcess) -> None:
+    assert node.call("SETRANGE", "large", str((50 << 20) - 1), "x") == 50 << 20
+    clients = [node.connect() for _ in range(10)]
+
+    def read(client: RespConnection) -> int:
+        client.socket.settimeout(120)
+        client.send("GET", "large")
+        time.sleep(2)  # The replies pile up.
+        return len(client.reply())
+
+    with ThreadPoolExecutor(len(clients)) as threads:
+        assert list(threads.map(read, clients)) == [50 << 20] * len(clients)
+    for client in clients:
+        client.close()

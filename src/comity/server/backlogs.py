@@ -10,7 +10,8 @@ executing, both sides would wait forever. So a client that does not read goes th
 3. Nothing can proceed. The client is disconnected once it has read nothing for `output_patience_ns`.
 
 A client that only sends faster than the node executes is not read ahead, since it is never stuck. A large
-backlog alone disconnects no client, unless the replies of all clients together exceed their limit.
+backlog alone disconnects no client. While the replies of all clients together exceed their limit, large reads
+wait, see `comity.node.clients.output_room`.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ CHECK_INTERVAL_BYTES = 16 << 20
 """The limits are checked after this time, or after this many further bytes of replies."""
 STALLED_AFTER_S = 1.0
 """A client that has read nothing for this long is the first to be dropped when buffers are full."""
+MAX_WAIT_FACTOR = 3
+"""Large reads wait for slow readers to free any room for at most this many times `output_patience_ns`."""
 
 
 class Backlog:
@@ -134,6 +137,9 @@ class Backlogs:
         """The unsent replies of all clients at the last check."""
         self._added_reply_bytes = 0
         """The replies that were added since then."""
+        self._is_check_due = False
+        self._unblocked_s = 0.0
+        """The last time at which no read was waiting behind full buffers."""
         self._check_timer: asyncio.TimerHandle | None = None
 
     def open(self, number: int, transport: asyncio.Transport) -> Backlog:
@@ -152,6 +158,9 @@ class Backlogs:
             self._request_bytes -= backlog.request_bytes
             backlog.discard()
             self._on_change(number)
+            if self.driver.host.clients.output_room.is_full and not self._is_check_due:
+                self._is_check_due = True  # There may be room now.
+                self.driver.loop.call_soon(self._enforce_output_limits)
 
     def flush(self, number: int) -> None:
         """Pass all replies to the transport of a connection that is about to close, and drop its requests."""
@@ -281,30 +290,45 @@ class Backlogs:
         self._check_timer = None
         self._enforce_output_limits()
         self._resolve_stalls()
-        if self.by_number and self._check_timer is None:
+        room = self.driver.host.clients.output_room
+        if (self.by_number or room.is_full or room.waiting) and self._check_timer is None:
             self._check_timer = self.driver.loop.call_later(CHECK_INTERVAL_S, self._on_check_timer)
 
     def _has_lost_patience(self, backlog: Backlog) -> bool:
         return backlog.stalled_s(self.driver.loop.time()) * SECOND_NS >= self.bounds.output_patience_ns
 
     def _enforce_output_limits(self) -> None:
-        """Disconnect clients that have many unsent replies and have stopped reading, and enforce the limit on
-        all replies together. Above that, stalled clients are dropped first, and then those with the most.
+        """Disconnect clients that have stopped reading and exceed a limit on unsent replies, alone or
+        together, and tell the node how much room is left.
+
+        Clients that read are dropped only as a last resort: if replies that cannot wait for room have reached
+        twice the limit, or if large reads have waited for too long.
         """
-        now_s = self.driver.loop.time()
-        ranks: dict[Backlog, tuple[bool, int]] = {}
+        now_s, host, self._is_check_due = self.driver.loop.time(), self.driver.host, False
+        ranks: dict[Backlog, tuple[bool, bool, int]] = {}
         for backlog in list(self.by_number.values()):
-            size = backlog.reply_bytes
-            if size > self.bounds.connection_output_bytes and self._has_lost_patience(backlog):
+            size, has_stopped = backlog.reply_bytes, self._has_lost_patience(backlog)
+            if size > self.bounds.connection_output_bytes and has_stopped:
                 self._drop(backlog, "its replies exceed bounds.connection_output_bytes, and it reads none")
             elif size:
-                ranks[backlog] = (backlog.stalled_s(now_s) > STALLED_AFTER_S, size)
-        total = sum(size for _, size in ranks.values())
-        while total > self.bounds.output_bytes + self.driver.host.context.request_limits.extra_bytes:
-            worst = max(ranks, key=ranks.__getitem__)
+                ranks[backlog] = (has_stopped, backlog.stalled_s(now_s) > STALLED_AFTER_S, size)
+        total = sum(size for _, _, size in ranks.values())
+        limit = self.bounds.output_bytes + host.context.request_limits.extra_bytes
+        room = host.clients.output_room
+        if not (room.is_full and room.waiting):
+            self._unblocked_s = now_s
+        is_overdue = (
+            now_s - self._unblocked_s
+        ) * SECOND_NS > MAX_WAIT_FACTOR * self.bounds.output_patience_ns
+        for worst in sorted(ranks, key=ranks.__getitem__, reverse=True) if total > limit else ():
+            has_stopped, _, size = ranks[worst]
+            if total <= (limit if has_stopped or is_overdue else limit + self.bounds.output_bytes):
+                break
             self._drop(worst, f"the replies of all clients exceed bounds.output_bytes with {total} bytes")
-            total -= ranks.pop(worst)[1]
+            total -= size
         self._checked_reply_bytes, self._added_reply_bytes = total, 0
+        if total > limit or room.is_full or room.waiting:
+            self.driver.deliver(room.on_measured, limit - total)
 
     def _resolve_stalls(self) -> None:
         """Let clients use room that has become free, and drop those that can neither send nor be served.

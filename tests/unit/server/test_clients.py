@@ -9,6 +9,7 @@ from typing import Any, cast
 import pytest
 
 from comity.node import NodeLimits
+from comity.node.clients.output_room import OutputRoom
 from comity.server import clients
 from comity.server.clients import Client, ClientPort
 from comity.server.host_loop import HostLoop
@@ -57,9 +58,13 @@ class Port:
         self.later: list[Any] = []
         self.writable_events: list[tuple[Any, ...]] = []
         self.reasons: list[str] = []
+        self.resumed: list[Any] = []
+        self.room = OutputRoom(self.resumed.append)
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
-            clients=SimpleNamespace(connections={n: SimpleNamespace(permissions=True) for n in range(10)}),
+            clients=SimpleNamespace(
+                connections={n: SimpleNamespace(permissions=True) for n in range(10)}, output_room=self.room
+            ),
             context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0)),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
@@ -129,15 +134,44 @@ def test_stalled_client_over_buffer_limit_is_closed_after_timeout(
     assert not patient.is_closing()
 
 
-def test_total_output_limit_closes_clients_with_largest_buffers(
+def test_total_output_limit_closes_the_largest_clients_that_do_not_read(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     port = Port(monkeypatch, output_bytes=100 * MEGABYTE)
     made = [port.client() for _ in range(9)]
     for number, (client, _) in enumerate(made):
         port.answer(client, (10 + number) * MEGABYTE)
-    port.advance(0)
-    assert [transport.is_closing() for _, transport in made] == [False] * 7 + [True] * 2
+    port.advance(9)
+    assert (port.room.is_full, port.reasons) == (True, [])
+    made[8][1].waiting -= 1
+    port.advance(1)
+    assert [transport.is_closing() for _, transport in made] == [False] * 6 + [True, True, False]
+    assert not port.room.is_full
+
+
+def test_twice_the_total_output_limit_closes_the_largest_client_at_once(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    port = Port(monkeypatch, output_bytes=40 * MEGABYTE)
+    made = [port.client() for _ in range(3)]
+    for (client, _), size in zip(made, (20, 41, 20), strict=True):
+        port.answer(client, size * MEGABYTE)
+    assert [transport.is_closing() for _, transport in made] == [False, True, False]
+
+
+@pytest.mark.parametrize(("step_bytes", "is_dropped"), [(MEGABYTE, False), (1, True)])
+def test_large_read_waits_for_a_slow_reader_but_not_forever(
+    monkeypatch: pytest.MonkeyPatch, step_bytes: int, is_dropped: bool
+) -> None:
+    port = Port(monkeypatch, output_bytes=40 * MEGABYTE)
+    client, transport = port.client()
+    port.answer(client, 60 * MEGABYTE)
+    port.room.wait(cast("Any", SimpleNamespace(number=9)), 10 * MEGABYTE)
+    while not port.resumed:
+        assert port.now_s < 40
+        transport.waiting -= step_bytes
+        port.advance(1)
+    assert (port.now_s, transport.is_closing()) == (31 if is_dropped else 20, is_dropped)
 
 
 @pytest.mark.parametrize("limit", ["connection_input_bytes", "input_bytes"])
@@ -190,7 +224,7 @@ class Input:
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits()),
             client_input=client_input,
-            clients=SimpleNamespace(has_work=True),
+            clients=SimpleNamespace(has_work=True, output_room=OutputRoom(print)),
             fast_path=SimpleNamespace(after_client_input=lambda: None),
         )
         driver = SimpleNamespace(

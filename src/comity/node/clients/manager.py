@@ -11,7 +11,7 @@ from operator import attrgetter
 
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import LOG, CommandIndex, CommandInfo
+from comity.node.clients.command_info import LOG, READ, CommandIndex, CommandInfo
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
 from comity.node.clients.connection import (
     APPLIED,
@@ -26,6 +26,7 @@ from comity.node.clients.connection import (
 from comity.node.clients.failures import FailureLog
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
+from comity.node.clients.output_room import LARGE_REPLY_BYTES, OutputRoom
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
 from comity.node.clients.plain_replies import deliver_one, deliver_plain
@@ -105,6 +106,7 @@ class ClientManager:
         """
         self.parked = ParkedClients(context, self._mark_resumable, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
+        self.output_room = OutputRoom(self._mark_resumable)
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
         """Whether the previous turn deferred a connection, usually because it reached
@@ -158,6 +160,7 @@ class ClientManager:
             self.resumable.pop(number, None)
             self._deferred.pop(number, None)
             self._large_buffers.pop(number, None)
+            self.output_room.waiting.pop(number, None)
 
     def close(self, connection: Connection) -> None:
         """Close a connection once its outstanding commands are answered. Queued commands are discarded."""
@@ -215,7 +218,8 @@ class ClientManager:
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
         connection.deferred, connection.is_plain = True, False
-        self._deferred[connection.number] = connection
+        if connection.number not in self.output_room.waiting:
+            self._deferred[connection.number] = connection
 
     def hold_output(self, connection: Connection) -> None:
         """Send nothing to a client until `release_output`, and dispatch none of its commands after this turn.
@@ -338,6 +342,8 @@ class ClientManager:
 
     def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
         """Deliver the replies to several requests. `replies` has one item for each command, in order."""
+        if self.output_room.is_full:
+            requests, replies = self._without_large_reads(requests, replies)
         context, slow_ns = self.context, self.monitor.threshold_ns
         if len(replies) == 1 and deliver_one(requests[0], replies[0], self.plain_replies, context, slow_ns):
             return
@@ -430,6 +436,41 @@ class ClientManager:
                     )
                 self._on_answered(connection)
 
+    def _without_large_reads(
+        self, requests: Sequence[ClientRequest], replies: list[bytes]
+    ) -> tuple[list[ClientRequest], list[bytes]]:
+        """Make the large reads among answered requests wait for room. Return the others and their replies."""
+        kept_requests, kept_replies, position = [], [], 0
+        for request in requests:
+            own = replies[position : position + request.count] if len(requests) > 1 else replies
+            position += request.count
+            is_read = request.mode == request.info.kind == READ and request.finish is None
+            if (
+                is_read
+                and not request.done
+                and request.connection.outstanding == request.count
+                and self._wait_for_room(request.connection, request.commands[: request.count], own)
+            ):
+                request.done = True
+            else:
+                kept_requests.append(request)
+                kept_replies += own
+        return kept_requests, kept_replies
+
+    def _wait_for_room(
+        self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]
+    ) -> bool:
+        """Requeue a client's only unanswered reads and return True, if their replies are large."""
+        size = sum(map(len, replies))
+        if size <= LARGE_REPLY_BYTES or connection.number not in self.connections or connection.closing:
+            return False
+        connection.outstanding = len(commands)
+        self.requeue_commands(connection, commands)
+        self.read_bytes += size
+        self._deferred.pop(connection.number, None)
+        self.output_room.wait(connection, size)
+        return True
+
     def _count_replies(self, request: ClientRequest, replies: list[bytes], failed: bool) -> None:
         """Count the errors, hits and misses in a request's replies. With `failed`, there may be errors."""
         connection = request.connection
@@ -467,6 +508,8 @@ class ClientManager:
 
     def answer_reads(self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]) -> None:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
+        if self.output_room.is_full and self._wait_for_room(connection, commands, replies):
+            return
         self.context.metrics.local_reads += len(commands)
         self.read_bytes += sum(map(len, replies))
         connection.answered_commands += len(replies)
@@ -493,7 +536,7 @@ class ClientManager:
         """Deliver the replies to reads that `DirectDispatch` has submitted and that were served
         synchronously. Each request has one command. Those beyond the end of `replies` are requeued.
         """
-        if len(replies) < len(requests) or has_error(replies):
+        if len(replies) < len(requests) or has_error(replies) or self.output_room.is_full:
             for at, request in enumerate(requests):
                 self.answer_reads(request.connection, request.commands, replies[at : at + 1])
             return

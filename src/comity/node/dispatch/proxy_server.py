@@ -10,9 +10,10 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
+from comity.formats.versions import WITH_PARTIAL_RELAYS
 from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import REROUTED, ClientRequest, Connection
 from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.local import Commands
@@ -27,6 +28,10 @@ from comity.store.commands.two_phase import REFUSED
 
 DUPLICATE_WINDOW_REQUESTS = 4096
 """The number of request IDs remembered for each peer. Peer connections do not reorder messages that far."""
+PARTIAL_AFTER_BYTES = 1 << 20
+"""Once the replies to a client's pipeline have this size, its further commands are left to a new request. The
+client's backpressure then applies to them.
+"""
 
 REPLY_TOO_LARGE = (
     b"-INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
@@ -126,13 +131,17 @@ class ProxyServer(Commands):
         return connection
 
     def _on_output(self, connection: Connection, relayed: ProxiedRequest) -> None:
-        """Buffer new replies, replacing those over the size limits, and send them once all have arrived."""
+        """Buffer new replies, replacing those over the size limits, and send them once all have arrived or
+        they are large.
+        """
         output, connection.output = connection.output, []
         bounds, relay, number = self.context.bounds, relayed.relay, relayed.group_id
         limits = self.context.request_limits
+        is_pipeline = len(relay.commands) > 1 and not relay.importing
+        may_stop = is_pipeline and self.context.format >= WITH_PARTIAL_RELAYS
         for reply in output:
             room = min(
-                limits.reply_room(relayed.reply_bytes),
+                (limits.pipeline_reply_room if may_stop else limits.reply_room)(relayed.reply_bytes),
                 bounds.waiting_bytes + limits.extra_bytes - self.buffered_bytes,
             )
             kept = reply if len(reply) <= room else REPLY_TOO_LARGE
@@ -141,8 +150,15 @@ class ProxyServer(Commands):
             relayed.reply_bytes += len(kept)
             self.buffered_bytes += len(kept)
             relayed.replies.append(kept)
-        if len(relayed.replies) < len(relay.commands):
-            return
+        is_partial = may_stop and relayed.reply_bytes >= PARTIAL_AFTER_BYTES
+        if missing := len(relay.commands) - len(relayed.replies):
+            if not is_partial:
+                return
+            if connection.outstanding:
+                connection.proxied_group = REROUTED  # The dispatcher rejects the commands behind them.
+                return
+            connection.queue.clear()
+            relayed.replies += [MOVED] * missing
         self.buffered_bytes -= relayed.reply_bytes
         connection.close_internal()
         if connection.trace is not None:
@@ -153,7 +169,7 @@ class ProxyServer(Commands):
             group.advance_session(connection)
         token = connection.session_tokens.get(number, b"")
         answer = messages.Relayed(
-            relay.incarnation, relay.request, relayed.replies, token, connection.written
+            relay.incarnation, relay.request, relayed.replies, token, connection.written, is_partial
         )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
 

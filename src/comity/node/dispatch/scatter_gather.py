@@ -342,17 +342,14 @@ class ScatterGather(GroupHandle):
 
     def _gather(self, fan_out: FanOut, part: SubRequest, output: list[bytes]) -> bool:
         """Buffer a sub-request's replies within the size limits. Return whether it now has all of them."""
-        bounds = self.context.bounds
+        bounds, limits = self.context.bounds, self.context.request_limits
         # Pipelined reads can be retried, so they leave half of the buffer to replies that cannot.
         retry = fan_out.merge is None and fan_out.request.mode == READ
-        shared = (
-            bounds.waiting_bytes // 2
-            if retry
-            else bounds.waiting_bytes + self.context.request_limits.extra_bytes
-        )
+        shared = bounds.waiting_bytes // 2 if retry else bounds.waiting_bytes + limits.extra_bytes
+        reply_room = limits.pipeline_reply_room if fan_out.merge is None else limits.reply_room
         for reply in output:
             used = fan_out.reply_bytes
-            own = READ_BYTES_PER_TURN - used if retry else self.context.request_limits.reply_room(used)
+            own = READ_BYTES_PER_TURN - used if retry else reply_room(used)
             room = min(own, shared - self.buffered_bytes)
             if retry and (len(reply) > room or reply == TOO_LARGE):
                 self._abandon_reads(fan_out)

@@ -235,13 +235,18 @@ class GroupProxy(RemoteGroup):
             # The new group could not recognize commands that an earlier attempt has executed.
             replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]
         if replies[-1] == MOVED and run.finish is None:
-            # The two nodes have different catalogue versions. Hold the commands until they agree.
+            # Unless the replica has merely stopped early, the two nodes have different catalogue versions.
+            # The commands are then held until they agree.
             done = replies.index(MOVED)
             commands = inflight.commands if inflight.retried else run.commands
             if inflight.retried:
                 run.connection.mark_maybe_executed(commands[done:])
+            run.count = done
+            if done and relayed.is_partial:
+                self.clients.requeue_commands(run.connection, commands[done:])
+                self.clients.deliver([run], replies[:done])
+                return True
             if done:  # First, because holding the others may time them out.
-                run.count = done
                 self.clients.deliver([run], replies[:done])
             self.clients.requeue_commands(run.connection, commands[done:], hold=True)
         else:

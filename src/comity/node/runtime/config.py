@@ -63,7 +63,7 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     # A client with more unsent replies than this is disconnected if it reads none for `output_patience_ns`.
     connection_output_bytes: int = 64 << 20
     output_patience_ns: int = 10 * SECOND_NS
-    # Unsent replies of all clients, above which the client with the most is disconnected.
+    # Unsent replies of all clients, above which large reads wait and clients that read none are disconnected.
     output_bytes: int = 192 << 20
     # Requests that are read ahead while a client's commands cannot run: of one client, and of all.
     connection_input_bytes: int = 256 << 20

@@ -277,6 +277,10 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     token: bytes
     written: dict[tuple[int, str, int], int] | None = None
     """Where the commands have written; see `Connection.written`. Earlier releases leave it out."""
+    is_partial: bool = False
+    """Whether the replies are so large that the last commands may have been left unexecuted. Their replies
+    are then `MOVED`, and they can be sent again at once. Since cluster format 10.
+    """
 
 
 class AccessReport(msgspec.Struct, frozen=True, array_like=True):

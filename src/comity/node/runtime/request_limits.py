@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.formats.requests import RequestParser
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.dynamic_config import DynamicConfig
-from comity.store.limits import ELEMENTS_SETTING, MAX_ELEMENTS, MAX_STRING_BYTES
+from comity.store.limits import ELEMENTS_SETTING, MAX_ELEMENTS, MAX_STORED_BYTES, MAX_STRING_BYTES
 
 ROOM_AROUND_VALUE_BYTES = 1 << 20
 """The room for the other arguments of a request that has a value of the maximum size."""
@@ -47,6 +47,13 @@ class RequestLimits:
         if buffered_bytes > limit:
             return min(small, self.request_bytes - buffered_bytes)
         return limit - buffered_bytes
+
+    def pipeline_reply_room(self, buffered_bytes: int) -> int:
+        """Like `reply_room`, for several commands that have been executed. Their replies may fill the node's
+        buffer, or the largest message.
+        """
+        room = min(self._bounds.waiting_bytes, MAX_STORED_BYTES) - buffered_bytes
+        return max(room, self.reply_room(buffered_bytes))
 
     def apply_to(self, parser: RequestParser) -> None:
         """Give the parser of an authenticated connection these limits."""

@@ -90,6 +90,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.client_input.MAX_QUEUE_BYTES": (64,),
     "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (32,),
     "node.dispatch.tracking.MAX_EVICTED_KEYS": (1,),
+    "node.dispatch.proxy_server.PARTIAL_AFTER_BYTES": (1, 20),
 }
 """The small values of each threshold: a module's constant, or a field of some limits."""
 

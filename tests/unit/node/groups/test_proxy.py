@@ -8,8 +8,6 @@ import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
-from comity.node.clients.wording import reworded
-from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED
@@ -113,7 +111,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     assert cluster.hosts[node].clients.connections[other].session_tokens[remote.number] == token
 
 
-def test_proxied_reply_over_the_frame_limit_becomes_an_error() -> None:
+def test_proxied_replies_over_the_output_limit_all_arrive() -> None:
     cluster = cluster_with("REPLICATION", "chain", "REPLICAS", "1")
     node, _ = find_proxy(cluster)
     cluster.call(node, ("SETRANGE", "k:a", 40 << 20, "x"), within_ms=2000)
@@ -121,8 +119,8 @@ def test_proxied_reply_over_the_frame_limit_becomes_an_error() -> None:
     cluster.send(node, connection, ("GET", "k:a"), ("GET", "k:a"), ("GET", "k:b"))
     cluster.run(100)
     replies = cluster.received(node, connection)
-    assert replies.endswith(reworded(REPLY_TOO_LARGE) + b"$-1\r\n")
-    assert replies.startswith(b"$%d\r\n" % ((40 << 20) + 1))
+    is_complete = replies == b"$%d\r\n%bx\r\n" % ((40 << 20) + 1, bytes(40 << 20)) * 2 + b"$-1\r\n"
+    assert is_complete
 
 
 def exchange(cluster: Cluster, node: int, connection: int, *command: bytes | str | int) -> bytes:
