@@ -67,6 +67,9 @@ class _TcpConnection(FailoverMixin, adapter.AsyncConnection):
             raise redis.ConnectionError(f"Connection to {self.member.name} is closed")
         writer.write(b"".join(packed))  # The loop sends the rest while the call waits for its replies.
 
+    def unsent_bytes(self) -> int:
+        return 0 if self.writer is None else self.writer.transport.get_write_buffer_size()
+
     async def read(self, raw: bool, within_s: float) -> Any:
         # Given a timeout as an argument, redis-py would return None when it expires, like a null reply.
         usual, self.socket_timeout = self.socket_timeout, None

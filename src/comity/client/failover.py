@@ -99,6 +99,10 @@ class FailoverMixin:
     def drop(self) -> None:
         """Close the socket without waiting."""
 
+    def unsent_bytes(self) -> int:
+        """Return how much `send` has left to be written in the background."""
+        return 0
+
     # -- shared
 
     def switch_to(self, member: Member) -> None:
@@ -186,12 +190,17 @@ class FailoverMixin:
         assert self.current_call is not None
         call, retry_state = self.current_call
         silence_s, suspect_after_s = retry_state.options.socket_timeout or float("inf"), SUSPECT_AFTER_S
+        unsent_bytes, progress_s = 0, time.monotonic()
         while True:
             within_s = max(MIN_TIMEOUT_S, min(suspect_after_s, silence_s, retry_state.remaining_s()))
             try:
                 reply = await self.read(raw, within_s)
             except redis.TimeoutError:
                 silence_s -= within_s
+                before, unsent_bytes = unsent_bytes, self.unsent_bytes()
+                if unsent_bytes < before:
+                    retry_state.exclude_time_since(progress_s)
+                    progress_s = time.monotonic()
                 if call.sent and call.blocks and not self.member.unavailable:
                     retry_state.reset_deadline()
                     suspect_after_s = BLOCKED_SUSPECT_AFTER_S

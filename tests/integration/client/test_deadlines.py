@@ -45,11 +45,11 @@ def test_a_blocking_command_may_wait_beyond_the_deadline(connect: Connect) -> No
 def test_a_pipeline_that_makes_progress_may_outlast_the_deadline(
     connect: Connect, proxy: FaultyProxy, transaction: bool
 ) -> None:
-    client, value = connect(call_s=2), bytes(100_000)
+    client, value = connect(call_s=3), bytes(100_000)
     pipeline = client.pipeline(transaction=transaction)
     for _ in range(400):
         pipeline.set("a", value)
-    proxy.pause_s = 0.08
+    proxy.pause_s = 0.12
     assert pipeline.execute() == [True] * 400
 
 
