@@ -61,13 +61,10 @@ def test_transaction_reading_1800_mb_is_rejected_whole_within_memory_limit(nodes
 
 
 def test_transaction_and_script_creating_1500_mb_are_rejected_whole(nodes: Nodes) -> None:
-    connection, offset = nodes.follower().connect(), str(15 * MEBIBYTE)
-    send_pipeline(
-        connection, ("MULTI",), *[("SETRANGE", f"k{n}", offset, "x") for n in range(100)], ("EXEC",)
-    )
-    send_pipeline(
-        connection, ("EVAL", f"for n = 0, 99 do redis.pcall('SETRANGE', n, {offset}, 'x') end", "0")
-    )
+    connection = nodes.follower().connect()
+    assert connection("SET", "k", b"x" * (15 * MEBIBYTE)) == b"OK"
+    send_pipeline(connection, ("MULTI",), *[("COPY", "k", f"k{n}") for n in range(100)], ("EXEC",))
+    send_pipeline(connection, ("EVAL", "for n = 0, 99 do redis.pcall('COPY', 'k', n) end", "0"))
     for reply in [connection.reply() for _ in range(103)][-2:]:
         assert "a transaction or script can create at most" in str(reply)
     assert nodes.leader().call("DBSIZE") == 1
