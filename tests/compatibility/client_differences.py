@@ -12,12 +12,15 @@ DIFFERENCES = (
         r"::test_(bg)?save_timestamp_update\b",
         "`SAVE` and `BGSAVE` change `LASTSAVE` only with an `export_dir`",
     ),
-    (r"::test_(client_kill_invalid_id|pubsub_help_redis71)\b", "An error or a help text has other words"),
+    (
+        r"::test_(client_kill_invalid_id|pubsub_help_redis71)\b",
+        "Some errors and help texts are worded differently",
+    ),
     (r"string_commands.py::test_setrange\[Strict", "`proto-max-bulk-len` is 100 MiB by default, not 512 MiB"),
     (r"::test_scan_delete_unseen_key_while", "`SCAN 0` examines 128 keys by default, not 10"),
     (
         r"/test_valkey/|::test_(acl_cat|eval_call_bool7_valkey|vadd_values_insufficient_args)\[Strict",
-        "The test skips itself, because comity reports itself as Redis 7.4",
+        "Tests for Valkey or Redis 8 are skipped, because comity reports the version Redis 7.4",
     ),
     (r"bloom\w*.py::test_(create|bf_reserve|create_cf|cf_\w+)\b", "There are no cuckoo filters"),
 )

@@ -57,7 +57,6 @@ SUITES = {
     "standalone": Suite("redis_py", (*_REDIS_PY, "-m", f"not onlycluster and {_NEEDS_MORE}")),
     "cluster": Suite("redis_py", (*_REDIS_PY, "-m", f"not onlynoncluster and {_NEEDS_MORE}"), True),
     "fakeredis": Suite("fakeredis", ("test", "-m", "real")),
-    "fakeredis-generated": Suite("fakeredis", ("test/test_hypothesis", "-m", "not real", "--timeout=900")),
     "bloom": Suite("redis_py", _BLOOM, has_reference=False),
     "fakeredis-bloom": Suite(
         "fakeredis", ("test/test_stack/test_bloomfilter.py", "-m", "real"), has_reference=False

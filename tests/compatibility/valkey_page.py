@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+from tests.compatibility.client_differences import DIFFERENCES
 from tests.compatibility.reasons import SKIPPED, reason_of
 from tests.compatibility.valkey_units import TAGS, Unit
 
@@ -29,6 +30,14 @@ The runner calls `./runtest --host --port` with the tags
 |---|--:|---|
 """
 SKIPPING = "\n## Skipped tests\n\nThese tests cannot pass, and could disturb later tests.\n\n"
+CLIENTS = """
+## Client libraries
+
+`python -m tests.compatibility.client_suites` runs the tests of redis-py and fakeredis that pass on Valkey
+9.1, and their tests of Bloom filters. Like Valkey, comity gets three primaries and three replicas for the
+cluster tests. These differences make tests fail:
+
+"""
 
 
 def page(units: list[Unit]) -> str:
@@ -48,7 +57,8 @@ def page(units: list[Unit]) -> str:
     for reason, where in failures.items():
         escaped = reason.replace("|", "\\|")
         lines.append(f"| {escaped} | {len(where)} | {', '.join(dict.fromkeys(where))} |\n")
-    return "".join([*lines, SKIPPING, *(f"- {reason_of(name, SKIPPED)}.\n" for name in skipped)])
+    lines += [SKIPPING, *(f"- {reason_of(name, SKIPPED)}.\n" for name in skipped)]
+    return "".join([*lines, CLIENTS, *(f"- {reason}.\n" for _, reason in DIFFERENCES)])
 
 
 def stored(units: list[Unit]) -> str:
