@@ -108,6 +108,7 @@ class RocksView:
 
     def get(self, key: bytes) -> bytes | None:
         if (snapshot := self._snapshot) is not None:
+            self._engine.view_was_scanned = True
             try:
                 return cast("bytes", snapshot[key])
             except Exception:  # noqa: BLE001, S110  # A missing key or a fault. The slower seek tells which.
@@ -123,6 +124,7 @@ class RocksView:
         active.
         """
         self._engine.view_was_scanned = True
+        self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
         return self._engine.scan_iterator(self._open_iterator(), start, end)
 
     def close(self) -> None:
@@ -158,7 +160,7 @@ class RocksEngine:
         """Whether RocksDB has become read-only after a write error."""
         self._views: list[RocksView] = []
         self.view_was_scanned = False
-        """Whether a view has been scanned since the last call of `is_busy`."""
+        """Whether a view has been read since the last call of `is_busy`."""
         self.is_bulk_loading = False
         """See `Tables.is_bulk_loading`."""
         self._write_options = WriteOptions()
