@@ -71,8 +71,8 @@ class _OverlayRows(Rows):
         return self.dirty.get(number) or self.underlying.load(number)
 
     @contextmanager
-    def keeping_loaded_rows(self) -> Iterator[None]:
-        with self.underlying.keeping_loaded_rows():
+    def keeping_loaded_rows(self, count: int) -> Iterator[None]:
+        with self.underlying.keeping_loaded_rows(count):
             yield
 
     def load_for_update(self, number: int) -> Node:

@@ -7,10 +7,10 @@ depends on it: code that reads a string takes a `String`, and uses only what bot
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
-from comity.store.values.pages import cut_into_pages, read_bytes, read_pieces
+from comity.store.values.pages import read_bytes, read_pieces, stored_pages
 from comity.store.values.rows import Rows
 from comity.store.values.value import PAGED_STRING, Value, new_value
 
@@ -64,9 +64,19 @@ def as_string(data: Any) -> String | None:
 
 def new_paged_string(data: bytes, rows: Rows) -> Value:
     """Return a paged string with the content `data`."""
+    return _from_pieces(pieces(data, 0, len(data)), len(data), rows)
+
+
+def join_pieces(parts: list[bytes], rows: Rows, may_page: bool) -> bytes | Value:
+    """Return the string to store for parts that are aligned like `pieces`. A large one is never copied."""
+    size = sum(map(len, parts))
+    return _from_pieces(parts, size, rows) if may_page and size > MAX_WHOLE_BYTES else b"".join(parts)
+
+
+def _from_pieces(parts: Iterable[bytes], size: int, rows: Rows) -> Value:
     value = new_value(PAGED_STRING, rows)
-    value.metadata = len(data)
-    return value.fill(cut_into_pages(data, PAGE_BYTES))
+    value.metadata = size
+    return value.fill(stored_pages(parts, PAGE_BYTES))
 
 
 def pieces(data: String, start: int, stop: int) -> Iterator[bytes]:
@@ -78,7 +88,10 @@ def pieces(data: String, start: int, stop: int) -> Iterator[bytes]:
     return (data[at : min(at + PAGE_BYTES, stop)] for at in range(start, stop, PAGE_BYTES))
 
 
-def all_pieces(data: PagedString, start: int, stop: int) -> list[bytes]:
-    """Return `pieces`, and leave them all in the cache, as a string that is stored whole would be."""
-    with data.value.rows.rows.keeping_loaded_rows():
-        return list(pieces(data, start, stop))
+def all_pieces(data: PagedString, start: int, stop: int) -> Iterator[bytes]:
+    """Yield `pieces`, and leave them all in the cache, as a string that is stored whole would be. The caller
+    must take all of them at once.
+    """
+    rows = data.value.rows.rows
+    with rows.keeping_loaded_rows((stop - start) // PAGE_BYTES):
+        yield from pieces(data, start, stop)

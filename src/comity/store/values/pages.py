@@ -6,7 +6,7 @@ array therefore takes constant time, and a change rewrites only the pages that i
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import repeat
 
 from comity.store.values.tree import Tree
@@ -65,11 +65,11 @@ class Pages(dict[int, bytes | bytearray]):
                 tree.remove(_key(number))
 
 
-def cut_into_pages(data: bytes, page_bytes: int) -> tuple[list[bytes], list[bytes]]:
-    """Return the keys and the values of the tree that holds `data`."""
+def stored_pages(all_pages: Iterable[bytes], page_bytes: int) -> tuple[list[bytes], list[bytes]]:
+    """Return the keys and the values of the tree that holds consecutive pages."""
     keys, pages, zeros = [], [], bytes(page_bytes)
-    for number, start in enumerate(range(0, len(data), page_bytes)):
-        if (page := data[start : start + page_bytes]) != zeros:
+    for number, page in enumerate(all_pages):
+        if page != zeros:
             keys.append(_key(number))
             pages.append(page)
     return keys, pages

@@ -33,6 +33,8 @@ made writable before they are changed.
 
 STEPS_PER_REPORT = 256
 """A command reports its progress after loading or creating this many nodes; see `Rows.on_progress`."""
+KEPT_ROWS_PER_STEP = 4
+"""The factor by which reports are rarer in `Rows.keeping_loaded_rows`."""
 
 Packed = tuple[list[bytes], list[Any], list[int] | None]
 """The stored form of a node: its keys, its values, and its children's entry counts (None in a leaf)."""
@@ -172,16 +174,17 @@ class Rows:
         return node
 
     @contextmanager
-    def keeping_loaded_rows(self) -> Iterator[None]:
-        """Cache the rows that a block loads as one item, which may exceed the size of the cache. The caller
-        holds them all anyway, and otherwise the last would evict the first before the next read needs them.
+    def keeping_loaded_rows(self, count: int) -> Iterator[None]:
+        """Cache the about `count` rows that a block loads as one item, which may exceed the size of the
+        cache. Otherwise the last would evict the first before the next read needs them.
 
         They count as steps only if there are very many, because a read that is abandoned caches nothing.
         """
+        self.expect(count * self.leaf_entries // KEPT_ROWS_PER_STEP)
         if 2 * self.hot_bytes > self.cache_bytes:
             self.rotate()
         self.keepers += 1
-        steps_left, self.steps_left = self.steps_left, 4 * STEPS_PER_REPORT
+        steps_left, self.steps_left = self.steps_left, KEPT_ROWS_PER_STEP * STEPS_PER_REPORT
         try:
             yield
         finally:

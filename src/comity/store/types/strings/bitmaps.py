@@ -17,7 +17,7 @@ from comity.store.errors import CommandError
 from comity.store.limits import COPY_COST_DIVISOR
 from comity.store.state.context import CommandContext
 from comity.store.types.strings.editing import NO_STRING, Write, edit
-from comity.store.values.paged_string import PagedString, String, all_pieces, pieces
+from comity.store.values.paged_string import PagedString, String, all_pieces, join_pieces, pieces
 
 INVALID_OFFSET = b"ERR bit offset is not an integer or out of range"
 NOT_A_BIT = b"ERR bit is not an integer or out of range"
@@ -191,7 +191,7 @@ def bitop(ctx: CommandContext, args: list[bytes]) -> bytes:
         # In little-endian order, operands of different lengths align at their first byte.
         operands, width = (int.from_bytes(part, "little") for part in parts), max(map(len, parts))
         result.append(_combine(name, operands, width).to_bytes(width, "little"))
-    ctx.put(args[2], b"".join(result))
+    ctx.put(args[2], join_pieces(result, ctx.rows, ctx.can_page_strings))
     return number(size)
 
 
