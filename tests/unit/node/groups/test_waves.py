@@ -2,7 +2,9 @@
 
 from types import SimpleNamespace
 
-from comity.node.groups.log.waves import MAX_WAVE_NS, MIN_WAVE_COMMANDS, Waves
+import pytest
+
+from comity.node.groups.log.waves import MAX_WAVE_NS, MIN_WAVE_COMMANDS, WAVE_NS_PER_COMMAND, Waves
 from comity.node.runtime.timers import TimerQueue
 
 
@@ -56,3 +58,28 @@ def test_stalled_shard_releases_the_others_and_suspends_the_next_wave():
     wave.on_sent(4, 1)
     context.now_ns += 1
     assert not wave.holds(5)
+
+
+def test_commands_that_arrive_during_a_wave_give_it_more_time():
+    wave, context = wave_in_flight(MIN_WAVE_COMMANDS)
+    wave.on_submitted(1)
+    for commands, holds in ((MIN_WAVE_COMMANDS, True), (MIN_WAVE_COMMANDS + 1, False)):
+        context.now_ns = commands * WAVE_NS_PER_COMMAND
+        context.timers.fire_due(context.now_ns)
+        assert wave.holds(3) == holds
+
+
+@pytest.mark.parametrize("is_merged", [False, True])
+def test_slow_clients_suspend_the_linger_unless_transactions_were_merged(is_merged):
+    wave, context = wave_in_flight(MIN_WAVE_COMMANDS)
+    wave.on_answered(1)
+    wave.on_answered(2)
+    context.now_ns = MAX_WAVE_NS
+    context.timers.fire_due(context.now_ns)
+    wave.on_merged(1, 1 + is_merged)
+    wave.on_sent(1, MIN_WAVE_COMMANDS)
+    wave.on_sent(2, 1)
+    context.now_ns += 1000
+    wave.on_answered(1)
+    wave.on_answered(2)
+    assert wave.holds(3) == is_merged

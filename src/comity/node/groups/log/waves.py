@@ -32,7 +32,7 @@ class Wave:
     """The write batches, or the ReadIndex rounds, that this node has in flight in all shards.
 
     Once they have enough commands, new ones wait until all are answered. They then linger until the answered
-    clients have returned, but for about as long as the wave took at most.
+    clients have returned, but for at most about twice as long as the wave took.
     """
 
     def __init__(self, context: NodeContext, timer: TimerId) -> None:
@@ -48,6 +48,8 @@ class Wave:
         """How many more commands each group's next batch counts for than it has; see `on_merged`."""
         self._extra_linger_ns = 0
         self._answered_commands = 0
+        self._arrived_commands = 0
+        """The number of commands that have arrived since the wave closed. Reading them delays it."""
         self._away_commands = 0
         """The number of answered commands whose clients have not sent another."""
         self._is_lingering = False
@@ -74,6 +76,7 @@ class Wave:
 
     def on_submitted(self, count: int) -> None:
         """Count commands that have joined the next batch of a group."""
+        self._arrived_commands += count
         if self._away_commands - count > self._answered_commands // STRAGGLER_RATIO:
             self._away_commands -= count
         elif self._is_lingering:
@@ -91,11 +94,11 @@ class Wave:
         if self._slow_shards.skips():
             inflight.clear()
         else:
-            self.closed_ns = self.context.now_ns
+            self.closed_ns, self._arrived_commands = self.context.now_ns, 0
             self._set_timer(self._limit_ns())
 
     def _limit_ns(self) -> int:
-        commands = sum(self._inflight.values()) + self._answered_commands
+        commands = sum(self._inflight.values()) + self._answered_commands + self._arrived_commands
         return self.closed_ns + min(commands * WAVE_NS_PER_COMMAND, MAX_WAVE_NS)
 
     def on_answered(self, key: int) -> bool:
@@ -108,17 +111,18 @@ class Wave:
         self._away_commands += count
         if count and not (self._inflight or self._is_lingering):
             self._slow_shards.on_success()
-            if self._slow_clients.skips():
+            # Without a linger, the decisions of merged transactions would need entries of their own.
+            if not self._extra_linger_ns and self._slow_clients.skips():
                 self._open()
             else:
                 now_ns, self._is_lingering = self.context.now_ns, True
-                linger_ns = min(now_ns - self.closed_ns, MAX_LINGER_NS) + self._extra_linger_ns
+                linger_ns = min(2 * (now_ns - self.closed_ns), MAX_LINGER_NS) + self._extra_linger_ns
                 self._set_timer(now_ns + min(linger_ns, MAX_WAVE_NS))
         return True
 
     def _on_timer(self) -> None:
         if not self._is_lingering:
-            if self.context.now_ns < (limit_ns := self._limit_ns()):  # More batches have joined the wave.
+            if self.context.now_ns < (limit_ns := self._limit_ns()):  # More commands have joined or arrived.
                 self._set_timer(limit_ns)
                 return
             self._inflight.clear()
