@@ -45,9 +45,9 @@ _MAP_HEADERS = {0xDE: 3, 0xDF: 5}
 _ENCODED_KEY = _encode(OWN_CELL_NAME)
 """The encoded name of the key's own cell, as opposed to those of its elements."""
 
-_NO_ROWS = Rows(MemoryEngine(), b"", 0)
+NO_ROWS = Rows(MemoryEngine(), b"", 0)
 """A stand-in for B-tree node storage, for temporary collections that are never split into nodes."""
-_NO_ROWS.set_inline_limit(0)
+NO_ROWS.set_inline_limit(0)
 
 
 def element_cell_name(kind: Kind, element: bytes) -> bytes:
@@ -165,7 +165,7 @@ def value_of(kind: Kind, found: Mapping[bytes, bytes]) -> Value:
     if kind is SORTED_SET:
         order = sorted([data + place[HASH_BYTES:] for place, data in places])
         nodes = [(keys, [score_of(data) for data in values]), (order, [])]
-    rows = ValueRows(_NO_ROWS)
+    rows = ValueRows(NO_ROWS)
     trees = [
         Tree(rows, Node(*node, None, 0), valued) for node, valued in zip(nodes, kind.valued, strict=False)
     ]

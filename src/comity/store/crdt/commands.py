@@ -13,7 +13,7 @@ from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_comm
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.compat import replies
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
-from comity.store.crdt.cells import OWN_CELL_NAME, element_cell_name, elements, value_of, visible
+from comity.store.crdt.cells import NO_ROWS, OWN_CELL_NAME, element_cell_name, elements, value_of, visible
 from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS
 from comity.store.engines.layout import Cell
@@ -249,6 +249,8 @@ class CrdtContext:
     # -- the `CommandContext` interface
 
     can_page_strings = False
+    inside_effects = False
+    rows = NO_ROWS
 
     @property
     def short_cursors(self) -> bool:
