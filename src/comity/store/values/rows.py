@@ -315,7 +315,8 @@ class RowsView(Rows):
 def _decode_row(engine: Engine | EngineView, family: bytes, number: int) -> Packed:
     data = engine.get(layout.row_key(family, number))
     assert data is not None, f"row {number} is missing"
-    return decode(data)
+    stored: Packed = decode(data)
+    return stored
 
 
 def pack_node(node: Node) -> Packed:
