@@ -34,7 +34,14 @@ from comity.node.clients.rate_limits import RateLimiter
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, INDETERMINATE, LOADING_REPLIES, MOVED, NOT_EXECUTED_PREFIXES
+from comity.node.runtime.errors import (
+    HELD,
+    INDETERMINATE,
+    LOADING_REPLIES,
+    MOVED,
+    NO_QUORUM,
+    NOT_EXECUTED_PREFIXES,
+)
 from comity.node.runtime.metrics import Histogram
 from comity.node.runtime.turn import Turn
 
@@ -447,7 +454,16 @@ class ClientManager:
                 continue
             # The reads behind a failed write can no longer rely on it for freshness.
             request.connection.covered_reads = 0
+            self._refuse_requeued(request.connection)
             self.deliver([request], [error] * request.count)
+
+    def _refuse_requeued(self, connection: Connection) -> None:
+        """Reject the commands that a log has left unexecuted, and that wait for the later ones in flight.
+        Otherwise an error for those would overtake them.
+        """
+        count, connection.requeued_count = connection.requeued_count, 0
+        for _ in range(min(count, len(connection.queue))):
+            self._refuse(connection, connection.queue.popleft(), NO_QUORUM)
 
     def answer_reads(self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]) -> None:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""

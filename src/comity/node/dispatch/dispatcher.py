@@ -15,7 +15,7 @@ from comity.formats import resp
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import APPLIED, NO_GROUP, ClientRequest, Connection, Executor
+from comity.node.clients.connection import APPLIED, NO_GROUP, REROUTED, ClientRequest, Connection, Executor
 from comity.node.dispatch.admission import Admission, account_dequeued_bytes
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.flushes import Flushes
@@ -95,7 +95,9 @@ class Dispatcher:
             args = queue[0]
             info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
             error: bytes | None
-            if info is None or not info.min_args <= len(args) <= info.max_args:
+            if connection.proxied_group == REROUTED:
+                error = MOVED
+            elif info is None or not info.min_args <= len(args) <= info.max_args:
                 if connection.outstanding:
                     return None
                 error = self._syntax_error(connection, info, args)

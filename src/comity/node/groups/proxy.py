@@ -240,9 +240,11 @@ class GroupProxy(RemoteGroup):
             commands = inflight.commands if inflight.retried else run.commands
             if inflight.retried:
                 run.connection.mark_maybe_executed(commands[done:])
+            if done:  # First, because holding the others may time them out.
+                run.count = done
+                self.clients.deliver([run], replies[:done])
             self.clients.requeue_commands(run.connection, commands[done:], hold=True)
-            run.count, replies = done, replies[:done]
-        if replies:
+        else:
             self.clients.deliver([run], replies)
         return True
 

@@ -125,8 +125,11 @@ class ExternalGroup(KeyedReplica):
         if run.connection.proxied_group != NO_GROUP:
             answers[done:] = [KEY_MOVED if run.connection.queue else MOVED] * (len(answers) - done)
         elif done < len(answers):
+            if done:  # First, because holding the others may time them out.
+                run.count = done
+                self.clients.deliver([run], answers[:done])
             self.clients.requeue_commands(run.connection, run.commands[done:], hold=True)
-            run.count, answers = done, answers[:done]
+            return
         if answers:
             self.clients.deliver([run], answers)
 

@@ -102,8 +102,16 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         elif (
             request.mode != READ
             and request.size > BATCH_OVERHEAD_BYTES
-            and max(map(_encoded_command_size, request.commands)) > max_bytes
+            and max(sizes := list(map(_encoded_command_size, request.commands))) > max_bytes
         ):
+            fitting = next(at for at, size in enumerate(sizes) if size > max_bytes)
+            if fitting or request.connection.outstanding:
+                # The error must not overtake the replies to the earlier commands.
+                self._keep_first(request, fitting)
+                if fitting:
+                    super().submit(request)
+                return
+            self._keep_first(request, 1)
             error = (
                 f"ERR a command for '{self.name}' can have at most {max_bytes} bytes (block_bytes): "
                 "nothing was done"
@@ -113,6 +121,19 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             return
         request.connection.add_outstanding(request.mode, self.number, request.count)
         self.clients.deliver_error([request], resp.error(error))
+
+    def _keep_first(self, request: ClientRequest, count: int) -> None:
+        """Requeue all but the first `count` commands of a request, until the earlier ones are answered."""
+        connection, rest = request.connection, request.commands[count:]
+        if not rest:
+            return
+        size = sum([len(word) for args in rest for word in args])
+        request.commands, request.count = request.commands[:count], count
+        request.size = max(0, request.size - size)
+        connection.queue_bytes = size + (connection.queue_bytes if connection.queue else 0)
+        connection.outstanding += len(rest)
+        connection.runs_alone = True
+        self.clients.requeue_commands(connection, rest)
 
     @property
     def groups(self) -> Sequence[GroupHandle]:
