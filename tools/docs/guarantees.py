@@ -22,7 +22,8 @@ CAUSES = {
     allowed.MIGRATION: "keys migrate",
     allowed.SHARDS: "a database has several shards or keyspaces",
     allowed.DATABASES: "several databases are in use",
-    allowed.KILLS: "a script runs long or is killed",
+    allowed.KILLS: "a script is killed",
+    allowed.LONG_SCRIPTS: "a script runs long",
     allowed.RESTARTS: "the node has restarted or missed messages",
     allowed.CONTENTION: "conflicts outlast the request deadline",
 }

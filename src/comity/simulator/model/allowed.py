@@ -32,7 +32,10 @@ RESTARTS = "restarts"
 UPGRADE = "upgrade"
 """The cluster has started in the previous format, in which some commands behave as they used to."""
 CONTENTION = "contention"
-"""The round has lasted longer than the request deadline, and so than the default `busy-reply-threshold`."""
+"""The round has lasted longer than the request deadline."""
+LONG_SCRIPTS = "long scripts"
+"""The round has lasted longer than the default `busy-reply-threshold`."""
+BUSY_THRESHOLD_NS = 5_000_000_000
 
 
 class Refusal(NamedTuple):
@@ -55,7 +58,7 @@ REFUSALS = (
     Refusal(b"so the swap was cancelled", (FAULTS,)),
     Refusal(b"an earlier WATCH failed", (FAULTS, MIGRATION)),
     Refusal(b"kept conflicting", (FAULTS, CONTENTION)),
-    Refusal(b"BUSY comity is busy", (KILLS, CONTENTION)),
+    Refusal(b"BUSY comity is busy", (KILLS, LONG_SCRIPTS)),
     Refusal(b"Script killed by user", (KILLS,)),
     Refusal(b"NOSCRIPT ", (RESTARTS,)),
     Refusal(b"CROSSSLOT a command on all keys can be in no", (SHARDS, DATABASES)),

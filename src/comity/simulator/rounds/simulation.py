@@ -129,6 +129,8 @@ class RoundsSimulation(Simulation):
             causes.add(allowed.RESTARTS)
         if self.world.now_ns - start_ns > observer.hosts[0].context.bounds.request_deadline_ns:
             causes.add(allowed.CONTENTION)
+        if self.world.now_ns - start_ns > allowed.BUSY_THRESHOLD_NS:
+            causes.add(allowed.LONG_SCRIPTS)
         for client, session in zip(clients, plan.sessions, strict=True):
             if session.last_reply and causes.isdisjoint({allowed.FAULTS, allowed.KILLS}):
                 _check_probe(session, client.histories[-1].exchanges[-1].reply, frozenset(causes))

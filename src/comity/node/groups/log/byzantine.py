@@ -104,11 +104,11 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             and request.size > BATCH_OVERHEAD_BYTES
             and max(sizes := list(map(_encoded_command_size, request.commands))) > max_bytes
         ):
-            fitting = next(at for at, size in enumerate(sizes) if size > max_bytes)
-            if fitting or request.connection.outstanding:
+            fitting_count = next(at for at, size in enumerate(sizes) if size > max_bytes)
+            if fitting_count or request.connection.outstanding:
                 # The error must not overtake the replies to the earlier commands.
-                self._keep_first(request, fitting)
-                if fitting:
+                self._keep_first(request, fitting_count)
+                if fitting_count:
                     super().submit(request)
                 return
             self._keep_first(request, 1)
