@@ -78,8 +78,7 @@ class AsyncioDriver(HostLoop):
         """Whether disk space is low, with a timer pending to check it again."""
         self._closed = False
         self._record_fsync = host.metrics.wal_appends.uncounted.append
-        host.context.send_at_once = self.peers.broadcast
-        host.context.timeout_extension.read_clock_ns = elapsed_ns
+        host.context.allow_long_turns(self.peers.broadcast, elapsed_ns)
         host.fast_path.connect(
             StepOutput(
                 self.peers.broadcast,

@@ -35,8 +35,7 @@ def slow_down(cluster, node, milliseconds):
             cluster.hosts[peer].set_time(cluster.now_ns, cluster.wall_ms)
             cluster.hosts[peer].peer_input.on_frame(node, [envelope])
 
-    context.send_at_once = send_at_once
-    context.timeout_extension.read_clock_ns = lambda: context.now_ns + milliseconds * MILLISECOND_NS
+    context.allow_long_turns(send_at_once, lambda: context.now_ns + milliseconds * MILLISECOND_NS)
     return notices
 
 

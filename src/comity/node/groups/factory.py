@@ -101,7 +101,8 @@ class ReplicaFactory:
             newest_format=self.config.formats.newest,
         )
         own = context.node, context.incarnation
-        machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes)
+        on_progress = context.timeout_extension.on_progress
+        machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes, on_progress)
         recovered = Recovered(records=self.wal.take_recovered(number), applied=machine.applied)
         protocol = self.protocols["byzantine"]
         assert isinstance(protocol, Protocol)
@@ -264,7 +265,14 @@ class ReplicaFactory:
         dormant = self.config.charters_only  # Ignore the stored data, which may be what makes the node fail.
         engine = MemoryEngine() if dormant else self.engine
         machine = StateMachine(
-            number, engine, self.limits, answers_for, context.changes, ordered, lambda: context.format
+            number,
+            engine,
+            self.limits,
+            answers_for,
+            context.changes,
+            ordered,
+            lambda: context.format,
+            context.timeout_extension.on_progress,
         )
         machine.format_1_until = self.wal.format_1_until(number)
         recovered = Recovered(

@@ -54,8 +54,7 @@ class NodeContext:
         self.connected_peers: set[NodeId] = set()
         """The peers to which this node's connection is up. `Peers` maintains it."""
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
-        self.send_at_once: Callable[[Sequence[NodeId], Envelope], object] | None = None
-        """The I/O driver's function that sends a message to peers in the middle of a turn, if it has one."""
+        self._send_at_once: Callable[[Sequence[NodeId], Envelope], object] | None = None
         self.latency = LatencyMonitor(self.settings)
         self.encoding_limits = dict(ENCODING_LIMITS)
         """The settings that all of this node's stores share; see `StoreLimits.encodings`."""
@@ -156,13 +155,23 @@ class NodeContext:
         """The uncorrected system clock, in Unix milliseconds."""
         return self.wall_ms - self.clock_correction_ms
 
+    def allow_long_turns(
+        self, send_at_once: Callable[[Sequence[NodeId], Envelope], object], read_clock_ns: Callable[[], int]
+    ) -> None:
+        """Take the functions that send a message to peers, and read the time, in the middle of a turn.
+
+        An I/O driver whose turns take no time does not call this.
+        """
+        self._send_at_once = send_at_once
+        self.timeout_extension.read_clock_ns = read_clock_ns
+
     def _announce_extension(self, extension_ns: int, at_once: bool) -> None:
         self.on_fast_path = False
         if self.format < WITH_LARGE_REQUESTS:
             return
         peers, body = sorted(self.connected_peers), messages.encode(messages.LargeRequest(extension_ns))
-        if at_once and self.send_at_once is not None:
-            self.send_at_once(peers, (0, messages.KIND_LARGE_REQUEST, body))
+        if at_once and self._send_at_once is not None:
+            self._send_at_once(peers, (0, messages.KIND_LARGE_REQUEST, body))
         else:
             for peer in peers:
                 self.send(peer, 0, messages.KIND_LARGE_REQUEST, body)

@@ -61,7 +61,7 @@ class TimeoutExtension:
         self._announce = announce
         """Sends an extension to all peers: at once if the second argument is true, or else after the turn."""
         self.read_clock_ns = now_ns
-        """Returns the time in the middle of a turn. The I/O driver sets it, unless its turns take no time."""
+        """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:

@@ -6,7 +6,7 @@ A faulty leader can put anything into the log, so commands that clients may not 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 
 import msgspec
 
@@ -26,6 +26,7 @@ from comity.store.persistence.flush import FlushJob
 from comity.store.persistence.snapshots import CheckpointSender, SnapshotChunkData
 from comity.store.state.change_feed import ChangeFeed
 from comity.store.state.context import CommandContext
+from comity.store.values.rows import ignore_progress
 
 FORMAT = WITH_TRANSACTIONS
 """The storage format of a Byzantine group until its blocks name one, whichever cluster format is active."""
@@ -54,11 +55,18 @@ class ByzantineStateMachine(StateMachine):
     """The state machine of one Byzantine keyspace."""
 
     def __init__(
-        self, group: int, engine: Engine, limits: StoreLimits, own: tuple[int, int], changes: ChangeFeed
+        self,
+        group: int,
+        engine: Engine,
+        limits: StoreLimits,
+        own: tuple[int, int],
+        changes: ChangeFeed,
+        on_progress: Callable[[int], None] = ignore_progress,
     ) -> None:
         origins = SESSIONS_PER_ORIGIN * limits.replicated.origins
         replicated = msgspec.structs.replace(limits.replicated, origins=origins)
-        super().__init__(group, engine, msgspec.structs.replace(limits, replicated=replicated), own, changes)
+        limits = msgspec.structs.replace(limits, replicated=replicated)
+        super().__init__(group, engine, limits, own, changes, on_progress=on_progress)
         self._storage.sender = self._sender = CheckpointSender(engine, group, UNBOUNDED)
         self._own_origin = own
 

@@ -91,6 +91,7 @@ class StateMachine:
         changes: ChangeFeed = UNWATCHED,
         ordered: bool = False,
         cluster_format: Callable[[], int] = lambda: FIRST,
+        on_progress: Callable[[int], None] = ignore_progress,
     ) -> None:
         self._cluster_format = cluster_format
         self.group = group
@@ -115,7 +116,7 @@ class StateMachine:
         """The cursors of outgoing migrations, which are notified of flushes."""
         self.format_1_until = 0
         """The last index that was logged in format 1. Entries up to it keep the limits of format 1."""
-        self.on_progress: Callable[[int], None] = ignore_progress
+        self.on_progress = on_progress
         """Called during long commands; see `Rows.on_progress`."""
         self.stopped_at_long_read = False
         """Whether the last `read` has stopped before a command that `begin_long_read` should execute."""

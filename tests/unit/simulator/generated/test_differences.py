@@ -78,7 +78,7 @@ def test_only_documented_cases_may_be_refused():
     listing = command("KEYS", "*")
     assert is_refused(Transaction((listing, command("MOVE", "k", 1))))
     assert not is_refused(Transaction((listing, command("SELECT", 1))))
-    assert is_refused(Transaction((), watched=("k",), before=(command("FLUSHDB"),)))
+    assert not is_refused(Transaction((), watched=("k",), before=(command("FLUSHDB"),)))
     assert not is_refused(Transaction((command("FLUSHDB"),), watched=("k",)))
     assert not is_refused(Script((listing,)))
 

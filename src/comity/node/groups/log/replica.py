@@ -94,7 +94,6 @@ class LogReplica(LogReplicaBase):
         self.jobs = jobs
         self.core = core
         self.machine = machine
-        machine.on_progress = context.timeout_extension.on_progress
         self.entry_tracer = EntryTracer(self)
         self.traced_entries = self.entry_tracer.traced
         self.writes = WritePipeline(self, clients, self.entry_tracer, self.combines_batches)
