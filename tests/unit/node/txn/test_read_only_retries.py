@@ -99,6 +99,31 @@ def test_reader_is_logged_if_it_depends_on_the_time_or_lists_keys(cluster, write
     assert entries_for(cluster, 2, ("EVAL", f"return redis.call({call})", 1, "k")) == (b":1\r\n", 1)
 
 
+@pytest.mark.parametrize(
+    ("writes", "call"),
+    [
+        ([("SET", "k", "v", "PX", 10_000)], "redis.call('PTTL', 'k')"),
+        (
+            [("HSETEX", "k", "PX", 10_000, "FIELDS", 1, "f", "v")],
+            "redis.call('HPTTL', 'k', 'FIELDS', 1, 'f')[1]",
+        ),
+        (
+            [("XGROUP", "CREATE", "k", "g", "$", "MKSTREAM"), ("XGROUP", "CREATECONSUMER", "k", "g", "c")],
+            "redis.call('EXISTS', 'k') > 0 and 10000 - redis.call('XINFO', 'CONSUMERS', 'k', 'g')[1][6]",
+        ),
+    ],
+)
+def test_reader_at_a_lagging_follower_does_not_run_at_the_time_of_the_missed_write(cluster, writes, call):
+    leader = cluster.elect()
+    follower = leader % 3 + 1
+    cluster.cut = {(leader, follower)}
+    cluster.call(leader, *writes)
+    cluster.run(200)
+    cluster.cut = set()
+    reply = cluster.call(follower, ("EVAL", f"return {call}", 1, "k"), within_ms=1000)
+    assert 9000 < int(reply[1:]) <= 9800
+
+
 def test_reader_is_logged_if_it_watches_a_key(cluster):
     cluster.call(1, ("SET", "k", "new"))
     machine, connection = cluster.hosts[1].default.machine, cluster.connect(1)

@@ -57,6 +57,8 @@ class ConflictSet(msgspec.Struct, eq=False):
     """
     catalogue_version: int = 0
     """This node's catalogue version when the requests were proposed."""
+    is_logged: bool = False
+    """Whether a log entry validates the requests, as opposed to a read."""
 
     def add(
         self, position: int, txn: Transaction, effects: list[list[bytes]], footprint: set[object]
@@ -116,7 +118,7 @@ class GroupCommitter(Stage):
             with_format_check(reads, overlay.format) if data else reads, data, overlay.now_ms
         )
         self.expect_commit(overlay, len(data), len(command[2]))
-        proposed_ms = self.context.wall_ms
+        conflict_set.is_logged, proposed_ms = True, self.context.wall_ms
         submit(
             group,
             [command],

@@ -143,7 +143,8 @@ class ReplicaExecutor(Stage):
 
         They need no second validation. The first, a log entry or a ReadIndex round, began after they arrived,
         so the replica has now applied every write that was acknowledged before then. That holds only while
-        the group still owns the keys, and no cross-shard transaction is undecided in it.
+        the group still owns the keys, and no cross-shard transaction is undecided in it. Only a log entry has
+        also brought the replica's time up to date.
         """
         version = self.context.catalogue_version
         if group.has_locks or group.closed_reason or group.installing_snapshot or queue.long_request:
@@ -151,7 +152,7 @@ class ReplicaExecutor(Stage):
         if group.machine.frozen_version > version:
             return
         readers = {
-            txn
+            txn: each.is_logged
             for each in conflicted
             if (each.catalogue_version, each.swap_epoch) == (version, group.swap_epoch)
             for position, txn in each.items.items()
@@ -165,7 +166,11 @@ class ReplicaExecutor(Stage):
                 # No log entry will check the time of this run, so it must be the replica's own.
                 overlay = overlay or Overlay(group.machine.context)
                 _execute_on_overlay(group, txn, overlay)
-                if overlay.effects or overlay.abort_reason:
+                if (
+                    overlay.effects
+                    or overlay.abort_reason
+                    or not (readers[txn] or read_only.can_validate_last_request(group, overlay))
+                ):
                     overlay = None
                 else:
                     answered[txn] = txn.reply

@@ -14,7 +14,7 @@ from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LogReplicaBase
 from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import decode_versions_reply, encode_versions
-from comity.store.scripts.effects import ANY_DELETION, Read
+from comity.store.scripts.effects import ANY_DELETION, Read, ignoring_deletions
 from comity.store.scripts.overlay import Overlay
 from comity.store.state.key_versions import WATCHED
 from comity.store.values.value import STREAM, Value
@@ -36,6 +36,12 @@ def can_validate(group: LogReplicaBase, overlay: Overlay, reads: list[Read]) -> 
         ):
             return False  # Its idle times or its fields change with the time.
     return True
+
+
+def can_validate_last_request(group: LogReplicaBase, overlay: Overlay) -> bool:
+    """Return `can_validate` for the request that has run last on an overlay."""
+    keys = overlay.touched_keys & overlay.reads.keys()
+    return can_validate(group, overlay, [ignoring_deletions(overlay.reads[key]) for key in keys])
 
 
 def validate(group: LogReplicaBase, reads: list[Read], done: Callable[[bytes], None]) -> None:
