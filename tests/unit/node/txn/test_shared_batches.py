@@ -9,6 +9,7 @@ import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.node.txn.commit import coordinator
+from comity.node.txn.commit.plans import MIN_VOTE_PATIENCE_NS
 from comity.replica import TransferLeadership
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -117,6 +118,25 @@ def test_shard_without_a_leader_holds_up_no_other_transaction() -> None:
     connections = increment(cluster, 1, pairs)
     cluster.turn(1)
     cluster.run(40)
+    assert exec_replies(cluster, 1, connections) == expected
+
+
+def test_shard_with_a_silent_leader_holds_up_no_transaction_once_its_vote_is_overdue() -> None:
+    cluster, keys = sharded()
+    spread_leaders(cluster)
+    table = cluster.hosts[1].router.tables[0]
+    leader_of = {key: table.route_key(key.encode()).leader for each in keys for key in each}
+    cluster.cut = {(3, 1), (1, 3), (3, 2), (2, 3)}
+    increment(cluster, 1, [(keys[at - 1][6], keys[at][7]) for at in range(SHARDS)])
+    cluster.turn(1)
+    cluster.run(MIN_VOTE_PATIENCE_NS // MILLISECOND_NS + 1)
+    pairs = [(keys[a][b], keys[b][a]) for a in range(SHARDS) for b in range(a)]
+    connections = increment(cluster, 1, pairs)
+    cluster.turn(1)
+    cluster.run(40)
+    assert leader_of == {key: table.route_key(key.encode()).leader for key in leader_of}
+    expected = [b"" if 3 in (leader_of[a], leader_of[b]) else COMMITTED_ONCE for a, b in pairs]
+    assert set(expected) == {COMMITTED_ONCE, b""}
     assert exec_replies(cluster, 1, connections) == expected
 
 

@@ -146,12 +146,23 @@ class TxnCoordinator(Stage):
         transaction.
         """
         by_batch_key: dict[Hashable, list[CommitPlan]] = {}
+        stalled = self._stalled_groups()
         for plan in self._ready_txns:
+            if stalled and not stalled.isdisjoint(plan.parts):
+                plan.replica_set = None
             by_batch_key.setdefault(plan.batch_key() or id(plan), []).append(plan)
         self._ready_txns.clear()
         for plans in by_batch_key.values():
             for start in range(0, len(plans), MAX_BATCH_TXNS):
-                self._prepare(TxnBatch(plans[start : start + MAX_BATCH_TXNS]))
+                self._prepare(TxnBatch(plans[start : start + MAX_BATCH_TXNS], began_ns=self.context.now_ns))
+
+    def _stalled_groups(self) -> set[int]:
+        """Return the groups whose votes are overdue. They would hold up the other shards of a shared batch,
+        long before an election timeout shows that their leader is lost.
+        """
+        now_ns, states = self.context.now_ns, self.core.transactions
+        overdue = [name for name, batch in self._undecided_batches.items() if batch.overdue_ns <= now_ns]
+        return {number for name in overdue if name in states for number in states[name].missing_participants}
 
     def _prepare(self, batch: TxnBatch) -> None:
         first, groups = batch.plans[0], sorted(batch.plans_by_group)
@@ -304,6 +315,7 @@ class TxnCoordinator(Stage):
         elif reply == resp.OK or reply[:1] == b"$":
             if batch is not None and reply != resp.OK:
                 batch.record_replies(participant, reply, session)
+                batch.on_vote(now_ns)
             core.on_vote(name, participant, yes=True)
         elif reply in ABORT_VOTES or reply.startswith(two_phase.CLIENT_ERROR):
             is_conflict = reply in ABORT_VOTES and reply != two_phase.FORGOTTEN

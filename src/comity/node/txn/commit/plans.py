@@ -11,12 +11,16 @@ from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.txn.transaction import Transaction
+from comity.replica import NEVER
 from comity.store.machine.lock_checks import key_accesses
 from comity.store.payloads.batches import SET_SPELLINGS
 from comity.store.scripts.effects import Read
+from comity.units import MILLISECOND_NS
 
 MAX_BATCHED_TXN_BYTES = 4096
 """Transactions larger than this are never batched with others."""
+MIN_VOTE_PATIENCE_NS = 20 * MILLISECOND_NS
+"""A group's vote is not overdue until at least this long after the latest vote on the same batch."""
 
 _decode_replies = msgspec.msgpack.Decoder(list[bytes]).decode
 
@@ -123,12 +127,21 @@ class TxnBatch(msgspec.Struct, eq=False):
     abort_reason: bytes = b""
     """The reply with which a participant voted to abort, or b""."""
     trace: ActiveSpan | None = None
+    began_ns: int = 0
+    overdue_ns: int = NEVER
+    """The time from which the groups that have not voted count as stalled."""
 
     def __post_init__(self) -> None:
         for plan in self.plans:
             for number, part in plan.parts.items():
                 self.plans_by_group.setdefault(number, []).append(plan)
                 self.locked_keys.setdefault(number, []).extend(part.keys_to_lock)
+
+    def on_vote(self, now_ns: int) -> None:
+        """Expect the remaining votes. A busy node or a distant quorum delays this one too, so the time that
+        it has taken sets the scale.
+        """
+        self.overdue_ns = now_ns + max(2 * (now_ns - self.began_ns), MIN_VOTE_PATIENCE_NS)
 
     def prepare_payload(self, number: int) -> tuple[list[Read], Sequence[Sequence[bytes]]]:
         """Return the watched key versions and the commands for a group's prepare request."""
