@@ -7,7 +7,7 @@ import math
 import pkgutil
 import re
 import time  # noqa: TID251 - it only decides when to read the CPU clock, which limits scripts
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import hiredis
@@ -46,7 +46,7 @@ SHORT_SCRIPT_LIMITS = LuaLimits(64 << 20, 256 << 20, 16 << 20, 200_000, 3_000_00
 """The limits of a script that runs without interruption. Its one slice normally ends by work and not by time,
 which keeps simulations deterministic.
 """
-LONG_SCRIPT_LIMITS = LuaLimits(256 << 20, 1024 << 20, 128 << 20, 5_000_000, 1_000_000, 0.005)
+LONG_SCRIPT_LIMITS = LuaLimits(256 << 20, 1024 << 20, 128 << 20, 10_000_000, 1_000_000, 0.005)
 """The limits of a script that runs in many slices, between which the node does other work."""
 INSTRUCTIONS_PER_MS = 100_000
 """The instruction budget per millisecond of time limit. Counting instructions makes aborts nearly
@@ -69,7 +69,7 @@ MAX_VARARGS = 100
 MAX_UNPACKED_BYTES = 1024
 """Up to this size, the elements of a flat array are passed to Lua on its stack, and Lua builds the table."""
 MAX_UNSLICED_ELEMENTS, ELEMENTS_PER_SLICE = 5000, 250
-"""The longest array that is passed to a script in one step, and the size of the parts of a longer one."""
+"""The most entries of a table that is passed to a script in one step, and of each part of a larger one."""
 RESULT_ELEMENTS_PER_SLICE = 10_000
 """A slice ends after this many elements of an array that a script returns."""
 ELEMENT_OVERHEAD_BYTES = 16
@@ -484,7 +484,8 @@ class Lua:
             self.exceeded_size_limit = True
             return self._abort(b"ERR this reply has too many elements for a script")
         parsed = self._parse_reply(reply)
-        return self._to_lua(set(parsed) if kind == b"~" else parsed)
+        converted = self._to_lua(set(parsed) if kind == b"~" else parsed)
+        return (self._interruption[1:-2], False) if self._interruption else converted
 
     def _parse_reply(self, reply: bytes) -> Any:
         """Parse the reply to a command, with a parser of its own.
@@ -506,26 +507,34 @@ class Lua:
             return None if self._protocol == 3 else False
         if isinstance(value, list):
             if len(value) > MAX_UNSLICED_ELEMENTS:
-                return self._to_lua_in_slices(value)
+                return self._to_table(enumerate(value, 1), in_slices=True)
             return table([each if each.__class__ is bytes else self._to_lua(each) for each in value])
         if isinstance(value, dict):
-            pairs = {self._to_lua(key): self._to_lua(each) for key, each in value.items()}
-            return table({b"map": table(pairs)})
+            pairs = ((self._to_lua(key), each) for key, each in value.items())
+            return table({b"map": self._to_table(pairs, len(value) > MAX_UNSLICED_ELEMENTS)})
         if isinstance(value, set | frozenset):
-            return table({b"set": table({self._to_lua(each): True for each in value})})
+            members = ((self._to_lua(each), True) for each in value)
+            return table({b"set": self._to_table(members, len(value) > MAX_UNSLICED_ELEMENTS)})
         if isinstance(value, float):
             return table({b"double": value})
         return self._error(str(value).encode()) if isinstance(value, hiredis.ReplyError) else value
 
-    def _to_lua_in_slices(self, values: list[Any]) -> Any:
-        """Convert a long array, ending a slice after each part. Lua 5.1 hashes only a sample of a long
-        string's bytes, so creating many similar strings can take quadratic time.
+    def _to_table(self, entries: Iterable[tuple[Any, Any]], in_slices: bool) -> Any:
+        """Build a table from Lua keys and parsed values. It is incomplete if the script is interrupted.
+
+        With `in_slices`, a slice ends after each part. Lua 5.1 hashes only a sample of a long string's bytes,
+        so creating many similar strings can take quadratic time.
         """
         table = self._runtime.table()
-        for position, value in enumerate(values):
-            if not position % ELEMENTS_PER_SLICE and self._on_slice_ended():
-                return self._interruption[1:-2], False
-            table[position + 1] = self._to_lua(value)
+        for position, (key, value) in enumerate(entries):
+            if in_slices and not position % ELEMENTS_PER_SLICE:
+                # The other half is for a table that doubles its size.
+                if 2 * self.memory_bytes > self._limits.hard_limit_bytes:
+                    self.exceeded_size_limit = True
+                    self._abort(TOO_LARGE)
+                if self._on_slice_ended():
+                    break
+            table[key] = self._to_lua(value)
         return table
 
     # -- replies
