@@ -94,6 +94,17 @@ def test_reads_stop_before_a_long_one(machine):
     assert machine.stopped_at_long_read
 
 
+@pytest.mark.parametrize("options", ["COUNT 1", "COUNT 1 ANY"])
+def test_search_of_many_places_is_long_before_it_reads_them(monkeypatch, options):
+    monkeypatch.setattr(rows, "STEPS_PER_REPORT", 100)
+    replica = Replica(Log())
+    replica.run(words("GEOADD places " + " ".join(f"1 1 {n}" for n in range(3200))))
+    replica.machine.read(
+        [words(f"GEOSEARCH places FROMLONLAT 1 1 BYRADIUS 1 m {options}")], 2, stops_at_long=True
+    )
+    assert replica.machine.stopped_at_long_read == ("ANY" not in options)
+
+
 def test_many_short_reads_are_not_long(machine):
     assert machine.read([words("LINDEX list 99")] * 50, 2, stops_at_long=True) == [b"$2\r\n99\r\n"] * 50
     assert not machine.stopped_at_long_read

@@ -254,8 +254,8 @@ def _covering_score_ranges(area: _Area) -> list[tuple[int, int]]:
     return sorted((cell << shift, cell + 1 << shift) for cell in cells)
 
 
-def _search(ctx: CommandContext, order: Tree, area: _Area) -> Iterator[_Match]:
-    """Yield the members within an area, in score order."""
+def _search(ctx: CommandContext, order: Tree, area: _Area, *, takes_all: bool) -> Iterator[_Match]:
+    """Yield the members within an area, in score order. Without `takes_all`, the caller may stop early."""
     cells = [
         tuple(order.rank(sortable_score(float(end))) for end in ends) for ends in _covering_score_ranges(area)
     ]
@@ -263,6 +263,7 @@ def _search(ctx: CommandContext, order: Tree, area: _Area) -> Iterator[_Match]:
     if area.polygon is not None:
         visits += check_count(ctx, visits * len(area.polygon.edges) // EDGES_PER_VISIT)
     ctx.charge_visits(visits)
+    ctx.rows.expect(visits if takes_all else 0)
     for start, stop in cells:
         for keys, _ in order.spans(start, stop) if start < stop else ():
             for key in keys:
@@ -367,7 +368,7 @@ class _Options:
         else:
             area = _Area(self.center, self.radius * unit)
         count = min(self.count, len(self.order)) or len(self.order)
-        found = islice(_search(ctx, self.order, area), count if self.any else None)
+        found = islice(_search(ctx, self.order, area, takes_all=not self.any), count if self.any else None)
         sort = self.sort or (1 if self.count and not self.any else 0)
         if not sort:
             return list(found)
