@@ -9,7 +9,9 @@ from comity.store.commands.excerpts import encode_fetch
 from comity.store.engines.memory import MemoryEngine
 from comity.store.limits import ELEMENTS_SETTING, ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
+from comity.store.rdb.listpack import encode_listpack
 from comity.store.rdb.payloads import with_footer
+from comity.store.rdb.writing import length, string
 
 MEGABYTE = b"x" * (1 << 20)
 
@@ -119,6 +121,55 @@ def test_restore_of_a_stream_with_too_many_entries_has_no_effect() -> None:
     reply, exists = replica.run([b"RESTORE", b"k", b"0", dump.partition(b"\r\n")[2][:-2]], words("EXISTS k"))
     assert reply.startswith(b"-ERR more than 19 elements")
     assert exists == b":0\r\n"
+
+
+def compressed_listpack(count: int, element: bytes = b"\1\1", declared: int = 0xFFFF) -> bytes:
+    """Return an LZF string of a listpack that has one encoded element `1 + 100 * count` times."""
+    head = bytes(4) + declared.to_bytes(2, "little") + element
+    repeats = bytes([0xE0, 100 - 9, len(element) - 1]) * (count * len(element))
+    data = bytes([len(head) - 1]) + head + repeats + b"\0\xff"
+    return b"\xc3" + length(len(data)) + length(len(head) + 100 * count * len(element) + 1) + data
+
+
+def restore(replica: Replica, body: bytes) -> bytes:
+    return replica.run([b"RESTORE", b"k", b"0", with_footer(body), b"REPLACE"])[0]
+
+
+def test_restore_counts_a_list_by_the_headers_of_its_nodes() -> None:
+    nodes = [b"\2" + compressed_listpack(1, declared=101), b"\1" + string(b"plain")]
+    body = b"\x12\3" + b"".join(nodes) + b"\2" + string(encode_listpack([1, 2]))
+    assert restore(Replica(Log(max_elements=104)), body) == b"+OK\r\n"
+    malformed = body[:-1] + b"\xf5"
+    assert restore(Replica(Log(max_elements=104)), malformed) == b"-ERR Bad data format\r\n"
+    assert restore(Replica(Log(max_elements=103)), malformed).startswith(b"-ERR more than 103 elements")
+
+
+def test_restore_counts_a_stream_before_it_decodes_the_entries() -> None:
+    body = b"\x15\1" + string(bytes(16)) + compressed_listpack(1, b"\xf5") + length(20)
+    assert restore(Replica(Log(max_elements=19)), body).startswith(b"-ERR more than 19 elements")
+    assert restore(Replica(Log(max_elements=20)), body) == b"-ERR Bad data format\r\n"
+
+
+@pytest.mark.parametrize("head", [b"\x10", b"\x11", b"\x14", b"\x12\1\2"])
+def test_restore_stops_decoding_a_container_at_the_limit(head: bytes) -> None:
+    malformed = head + compressed_listpack(100, declared=0)[:-1] + b"\xf5"
+    assert restore(Replica(Log(max_elements=1000)), malformed).startswith(b"-ERR more than 1000 elements")
+    assert restore(Replica(Log(format=9)), malformed) == b"-ERR Bad data format\r\n"
+
+
+def test_restore_stops_decoding_at_the_limit_on_bytes() -> None:
+    replica = Replica(Log(), limits=StoreLimits(replicated=ReplicatedLimits(answer_bytes=10_000)))
+    malformed = b"\x12\1\2" + compressed_listpack(50, b"\x8a0123456789\x0b", 0)[:-1] + b"\xf5"
+    assert restore(replica, malformed).startswith(b"-ERR this would make more than 20000 bytes")
+
+
+@pytest.mark.parametrize("entry_format", [9, 10])
+def test_restore_reports_progress_while_it_decodes(entry_format: int) -> None:
+    replica, reports = Replica(Log(format=entry_format)), []
+    replica.machine.on_progress = reports.append
+    malformed = b"\x12\1\2" + compressed_listpack(150, declared=0)[:-1] + b"\xf5"
+    assert restore(replica, malformed) == b"-ERR Bad data format\r\n"
+    assert reports
 
 
 def test_fetch_is_limited_by_the_size_of_its_reply_and_by_its_elements() -> None:

@@ -1,30 +1,36 @@
-"""Redis's packed containers: listpacks, ziplists, zipmaps and intsets."""
+"""Redis's packed containers: listpacks, ziplists, zipmaps and intsets.
+
+They are decoded lazily, so that a caller can stop at its limits: a short compressed string can hold millions
+of elements.
+"""
 
 from __future__ import annotations
+
+from collections.abc import Iterator
 
 from comity.formats.errors import FormatError
 
 END = 0xFF
 WIDTHS = {2: 0xF1, 3: 0xF2, 4: 0xF3, 8: 0xF4}
 """The listpack type byte for each integer width in bytes."""
+LISTPACK_COUNT, ZIPLIST_COUNT = slice(4, 6), slice(8, 10)
+"""Where the headers have the number of elements, or 65,535 if there are more."""
 
 
 def _signed(data: bytes, at: int, size: int) -> bytes:
     return b"%d" % int.from_bytes(data[at : at + size], "little", signed=True)
 
 
-def listpack(data: bytes) -> list[bytes]:
+def listpack(data: bytes) -> Iterator[bytes]:
     """Decode the elements of a listpack."""
-    found = []
     at = 6
     try:
         while data[at] != END:
             element, size = _listpack_element(data, at)
-            found.append(element)
+            yield element
             at += size + _backlen_size(size)
     except IndexError:
         raise FormatError("truncated listpack") from None
-    return found
 
 
 def _listpack_element(data: bytes, at: int) -> tuple[bytes, int]:
@@ -93,9 +99,8 @@ def _encode_string(data: bytes) -> bytes:
     return head + data
 
 
-def ziplist(data: bytes) -> list[bytes]:
+def ziplist(data: bytes) -> Iterator[bytes]:
     """Decode the elements of a ziplist, the predecessor of the listpack."""
-    found = []
     at = 10
     try:
         while data[at] != END:
@@ -106,35 +111,33 @@ def ziplist(data: bytes) -> list[bytes]:
                 size = first & 63 if first < 0x40 else (first & 63) << 8 | data[at + 1]
                 if first >= 0x80:
                     head, size = 5, int.from_bytes(data[at + 1 : at + 5], "big")
-                found.append(_string(data, at + head, size))
+                yield _string(data, at + head, size)
                 at += head + size
                 continue
             if 0xF1 <= first <= 0xFD:
-                found.append(b"%d" % ((first & 15) - 1))
+                yield b"%d" % ((first & 15) - 1)
                 at += 1
                 continue
             width = {0xC0: 2, 0xD0: 4, 0xE0: 8, 0xF0: 3, 0xFE: 1}.get(first)
             if width is None:
                 raise FormatError(f"invalid ziplist element type {first}")
-            found.append(_signed(data, at + 1, width))
+            yield _signed(data, at + 1, width)
             at += 1 + width
     except IndexError:
         raise FormatError("truncated ziplist") from None
-    return found
 
 
-def decode_intset(data: bytes) -> list[bytes]:
+def decode_intset(data: bytes) -> Iterator[bytes]:
     """Decode the members of an intset as decimal strings."""
     width, count = int.from_bytes(data[:4], "little"), int.from_bytes(data[4:8], "little")
     if width not in (2, 4, 8) or len(data) != 8 + width * count:
         raise FormatError("invalid intset")
-    return [_signed(data, at, width) for at in range(8, len(data), width)]
+    return (_signed(data, at, width) for at in range(8, len(data), width))
 
 
-def zipmap(data: bytes) -> list[bytes]:
+def zipmap(data: bytes) -> Iterator[bytes]:
     """Decode the alternating fields and values of a zipmap, the small hash of Redis 2.4 and earlier."""
-    found: list[bytes] = []
-    at = 1
+    at, is_value = 1, False
     try:
         while data[at] != END:
             size = data[at]
@@ -143,11 +146,10 @@ def zipmap(data: bytes) -> list[bytes]:
                 size = int.from_bytes(data[at : at + 4], "little")
                 at += 4
             padding = 0
-            if len(found) % 2:  # Unused bytes may follow a value.
+            if is_value:  # Unused bytes may follow a value.
                 padding = data[at]
                 at += 1
-            found.append(_string(data, at, size))
-            at += size + padding
+            yield _string(data, at, size)
+            at, is_value = at + size + padding, not is_value
     except IndexError:
         raise FormatError("truncated zipmap") from None
-    return found

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from comity.formats.errors import FormatError
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.rdb.flavors import Flavor
+
+_LZF_STRING = b"\xc3"
+"""The first byte of a compressed string."""
 
 
 class Reader:
@@ -61,6 +64,15 @@ class Reader:
         compressed, whole = self.length()[0], self.length()[0]
         return lzf_decompress(self.take(compressed), whole, self.max_string_bytes)
 
+    def string_head(self, size: int) -> bytes:
+        """Read a string and return its first `size` bytes. The rest of it is not decompressed."""
+        if self.data[self.offset : self.offset + 1] != _LZF_STRING:
+            return self.string()[:size]
+        self.take(1)
+        compressed, whole = self.number(), self.number()
+        data = self.take(compressed)
+        return bytes(_lzf_expand(data, min(len(data), 2 * size), whole)[:size])
+
     def number(self) -> int:
         """Read a length-encoded integer."""
         return self.length()[0]
@@ -72,6 +84,13 @@ class Reader:
             self.check_count(count)
         return count
 
+    def check_count_ahead(self, count: Callable[[Reader], int]) -> None:
+        """Call `check_count` with a number of items that `count` finds by skimming the unread data."""
+        if self.check_count is not None:
+            ahead = Reader(self.data)
+            ahead.offset = self.offset
+            self.check_count(count(ahead))
+
     def time(self) -> int:
         """Read a time in Unix milliseconds."""
         return int.from_bytes(self.take(8), "little", signed=True)
@@ -81,10 +100,18 @@ def lzf_decompress(data: bytes, size: int, max_bytes: int = MAX_STRING_BYTES) ->
     """Decompress LZF data that must expand to exactly `size` bytes."""
     if size > max_bytes:
         raise FormatError("a string is too long")
+    found = _lzf_expand(data, len(data), size)
+    if len(found) != size:
+        raise FormatError(f"expected {size} bytes, found {len(found)}")
+    return bytes(found)
+
+
+def _lzf_expand(data: bytes, stop: int, size: int) -> bytearray:
+    """Expand the tokens that begin before the offset `stop`. Each yields at least half of its own bytes."""
     found = bytearray()
     at = 0
     try:
-        while at < len(data):
+        while at < stop:
             control = data[at]
             at += 1
             if control < 32:
@@ -106,21 +133,19 @@ def lzf_decompress(data: bytes, size: int, max_bytes: int = MAX_STRING_BYTES) ->
             found += copied if length <= back + 1 else (copied * (length // (back + 1) + 1))[:length]
     except IndexError:
         raise FormatError("truncated compressed data") from None
-    if len(found) != size:
-        raise FormatError(f"expected {size} bytes, found {len(found)}")
-    return bytes(found)
+    return found
 
 
-Decoder = Callable[[Reader], Iterator[list[bytes]]]
+Decoder = Callable[[Reader], Iterator[Iterable[bytes]]]
 """Reads a value, and yields its elements: one item or one packed container at a time."""
 
 
-def counted(read_item: Callable[[Reader], list[bytes]]) -> Decoder:
+def counted(read_item: Callable[[Reader], Iterable[bytes]]) -> Decoder:
     """Return the decoder of a count that is followed by that many items."""
     return lambda reader: (read_item(reader) for _ in range(reader.item_count()))
 
 
-def packed(unpack: Callable[[bytes], list[bytes]]) -> Decoder:
+def packed(unpack: Callable[[bytes], Iterable[bytes]]) -> Decoder:
     """Return the decoder of a single string that holds all elements."""
     return lambda reader: iter([unpack(reader.string())])
 

@@ -12,7 +12,7 @@ from comity.formats.versions import FIRST, WITH_LARGE_COLLECTIONS
 from comity.store.rdb.reading import Decoder, Reader
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import PAGE, RdbCodec, RdbType, RdbValue, Source, SourceReader, Words
-from comity.store.types.elements import check_count, members_of
+from comity.store.types.elements import check_count, check_decoded, members_of
 from comity.store.types.small_order import inserted
 from comity.store.values.node import ENTRY_BYTES
 from comity.store.values.value import Value
@@ -69,7 +69,7 @@ class _Codec(NamedTuple):
     route: Literal["either"] = "either"
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value:
-        found = read_payload(reader, self.decode, self.elements.width)
+        found = read_payload(reader, self.decode, self.elements.width, ctx)
         charge_elements(ctx, found, self.elements.width)
         return self.elements.build(ctx, found)
 
@@ -80,12 +80,20 @@ class _Codec(NamedTuple):
         return self.elements.comparable(read_payload(reader, self.decode, self.elements.width))
 
 
-def read_payload(reader: Reader, decode: Decoder, width: int) -> list[bytes]:
-    """Return all elements of a payload, or raise `FormatError`."""
-    found = list(chain.from_iterable(decode(reader)))
+def read_payload(
+    reader: Reader, decode: Decoder, width: int, ctx: CommandContext | None = None
+) -> list[bytes]:
+    """Return all elements of a payload, or raise `FormatError`. With `ctx`, stop at a command's limits."""
+    found: list[bytes] = []
+    size = 0
+    for chunk in chunks(chain.from_iterable(decode(reader)), width):
+        found += chunk
+        if ctx is not None:
+            size += sum(map(len, chunk))
+            check_decoded(ctx, len(found) // width, size)
     reader.expect_end()
-    if not found or len(found) % width:
-        raise FormatError("the value is empty, or its last item is incomplete")
+    if not found:
+        raise FormatError("the value is empty")
     return found
 
 

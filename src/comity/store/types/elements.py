@@ -17,7 +17,8 @@ from comity.store.compat.cursors import bucket_start, parse_cursor
 from comity.store.compat.glob import matcher
 from comity.store.compat.replies import joined_bulks
 from comity.store.errors import CommandError, LimitError
-from comity.store.state.context import CommandContext
+from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
+from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
 
@@ -79,6 +80,17 @@ def check_count(ctx: CommandContext, count: int) -> int:
         raise LimitError((TOO_MANY_ELEMENTS if is_adjustable else TOO_MANY_BEFORE_FORMAT_10) % limit)
     ctx.rows.expect(count)
     return count
+
+
+def check_decoded(ctx: CommandContext, count: int, size: int) -> None:
+    """Report that a payload has yielded `count` elements of `size` bytes so far, and from format 10 on raise
+    `CommandError` if that is too much. The length of a compressed payload tells little about either.
+    """
+    ctx.rows.expect(max(count, size // REPLY_BYTES_PER_SCANNED_KEY))
+    if ctx.format >= WITH_LARGE_COLLECTIONS:
+        check_count(ctx, count)
+        if size > ctx.limits.written_bytes:
+            raise LimitError(COMMAND_OUTPUT_EXCEEDED % ctx.limits.written_bytes)
 
 
 def stepwise(ctx: CommandContext, elements: list[bytes]) -> Iterator[bytes]:

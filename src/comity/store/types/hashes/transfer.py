@@ -78,7 +78,7 @@ def _read_redis_fields(reader: Reader, first_ms: int) -> Iterator[list[bytes]]:
         yield [reader.string(), reader.string(), b"%d" % (offset and first_ms + offset - 1)]
 
 
-def _read_redis_packed_fields(reader: Reader) -> Iterator[list[bytes]]:
+def _read_redis_packed_fields(reader: Reader) -> Iterator[Iterable[bytes]]:
     reader.time()  # The earliest expiry time, which the listpack repeats.
     yield listpack(reader.string())
 
@@ -100,7 +100,7 @@ class _ExpiringCodec(NamedTuple):
     route: Literal["commands"] = "commands"
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value | None:
-        found = read_payload(reader, self.decode, 3)
+        found = read_payload(reader, self.decode, 3, ctx)
         fields = _unexpired(found, ctx.now_ms)
         distinct(found[::3])
         charge_elements(ctx, found, 3)

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.listpack import listpack, ziplist
-from comity.store.rdb.reading import Reader, counted, packed
+from comity.store.rdb.listpack import LISTPACK_COUNT, ZIPLIST_COUNT, listpack, ziplist
+from comity.store.rdb.reading import Decoder, Reader, counted, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import PAGE_ELEMENTS, Call, Page, Preview, Source, SourceReader, Words
@@ -38,9 +38,25 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     yield from (b"".join(map(string, values)) for _, values in value.trees[0].spans())
 
 
-def _read_quicklist_node(reader: Reader) -> list[bytes]:
-    is_plain = reader.number() == 1
-    return [reader.string()] if is_plain else listpack(reader.string())
+def _quicklist(unpack: Callable[[bytes], Iterable[bytes]], count_at: slice, *, has_kinds: bool) -> Decoder:
+    """Return the decoder of a series of packed nodes, whose headers have their lengths at `count_at`. With
+    `has_kinds`, a node may instead be one plain element.
+    """
+
+    def is_plain(reader: Reader) -> bool:
+        return has_kinds and reader.number() == 1
+
+    def node_length(reader: Reader) -> int:
+        plain, head = is_plain(reader), reader.string_head(count_at.stop)
+        return 1 if plain else int.from_bytes(head[count_at], "little")
+
+    def decode(reader: Reader) -> Iterator[Iterable[bytes]]:
+        nodes = range(reader.item_count())
+        reader.check_count_ahead(lambda ahead: sum(node_length(ahead) for _ in nodes))
+        for _ in nodes:
+            yield [reader.string()] if is_plain(reader) else unpack(reader.string())
+
+    return decode
 
 
 def new_list(ctx: CommandContext, found: list[bytes]) -> Value:
@@ -71,8 +87,8 @@ RDB_CODECS = ELEMENTS.codecs(
     {
         1: counted(lambda reader: [reader.string()]),
         10: packed(ziplist),
-        14: counted(lambda reader: ziplist(reader.string())),
-        18: counted(_read_quicklist_node),
+        14: _quicklist(ziplist, ZIPLIST_COUNT, has_kinds=False),
+        18: _quicklist(listpack, LISTPACK_COUNT, has_kinds=True),
     }
 )
 SOURCE_READER = SourceReader(lambda key, replies: None if replies else _range(key, 0), _source_commands)

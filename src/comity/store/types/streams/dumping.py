@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import Iterable, Iterator
 
 from comity.formats.errors import FormatError
-from comity.formats.versions import WITH_LARGE_COLLECTIONS
 from comity.store.errors import LimitError
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
-from comity.store.types.elements import check_count
+from comity.store.types.elements import check_count, check_decoded
 from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import (
     LAST_ID,
@@ -103,7 +103,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
             yield from map(b"".join, in_steps(own))
 
 
-def node_entries(master: bytes, elements: list[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
+def node_entries(master: bytes, elements: Iterable[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
     """Yield (ID, alternating fields and values) for each undeleted entry of a listpack node. The node stores
     IDs relative to the ID `master`.
     """
@@ -147,11 +147,20 @@ class _StreamReader(Reader):
         return found
 
 
-def decode_stream(ctx: CommandContext, data: bytes, revision: int) -> Value:
+def _declared_length(reader: Reader) -> int:
+    """Skip the nodes of a stream, and return the number of entries that follows them."""
+    for _ in range(2 * reader.number()):
+        reader.string_head(0)
+    return reader.number()
+
+
+def decode_stream(ctx: CommandContext, payload: Reader, revision: int) -> Value:
     """Decode a stream from a DUMP payload without its type and footer, or raise `FormatError`."""
-    value = new_value(STREAM, ctx.rows)
+    payload.check_count_ahead(_declared_length)
+    value, reader = new_value(STREAM, ctx.rows), _StreamReader(payload.data)
+    reader.check_count = payload.check_count
     try:
-        return _read_stream(ctx, value, _StreamReader(data), revision)
+        return _read_stream(ctx, value, reader, revision)
     except LimitError:
         ctx.discard(value)
         raise
@@ -161,18 +170,22 @@ def decode_stream(ctx: CommandContext, data: bytes, revision: int) -> Value:
 
 
 def _read_stream(ctx: CommandContext, value: Value, reader: _StreamReader, revision: int) -> Value:
-    tree, last = value.trees[0], b""
+    tree, last, count, size = value.trees[0], b"", 0, 0
     for _ in range(reader.length()[0]):
         master = reader.string()
         places, entries = [], []
-        for place, fields in node_entries(master, listpack(reader.string())):
+        elements = listpack(reader.string())
+        for place, fields in node_entries(master, elements):
             if place <= last or len(master) != len(ZERO_ID):
                 raise FormatError("ids that do not rise")
             last = place
             places.append(place)
             entries.append(pack(fields))
-        if ctx.format >= WITH_LARGE_COLLECTIONS:
-            check_count(ctx, len(tree) + len(places))
+            count, size = count + 1, size + len(entries[-1])
+            if not count % ENTRIES_PER_LISTPACK:
+                check_decoded(ctx, count, size)
+        deque(elements, maxlen=0)  # The deleted entries at the end must be well-formed too.
+        check_decoded(ctx, count, size)
         tree.put_sorted(places, entries)
     if reader.length()[0] != len(tree):
         raise FormatError("another number of entries than it says")
@@ -201,7 +214,7 @@ def _read_group(
     read = reader.length()[0] if revision >= 2 else INT64_LIMIT
     number = metadata.numbers + 1
     group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN_READ_COUNT, {})
-    pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.length()[0])}
+    pending = {reader.take(16): (reader.time(), reader.count()) for _ in range(reader.item_count())}
     deliveries = []
     for _ in range(reader.length()[0]):
         number += 1

@@ -32,7 +32,7 @@ class _Codec(NamedTuple):
     route: Literal["payload"] = "payload"
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value:
-        return decode_stream(ctx, reader.data, self.revision)
+        return decode_stream(ctx, reader, self.revision)
 
     def commands(self, value: RdbValue) -> Iterator[Words]:
         """Restore the groups without the entries, and then add those.
@@ -50,7 +50,7 @@ class _Codec(NamedTuple):
         yield b"RESTORE", key, b"0", with_footer(groups, int.from_bytes(value.version, "little")), b"REPLACE"
         for _ in range(node_count):
             try:
-                found = list(node_entries(nodes.string(), listpack(nodes.string())))
+                found = list(node_entries(nodes.string(), list(listpack(nodes.string()))))
             except (ValueError, RuntimeError):
                 raise FormatError("invalid stream entries") from None
             yield from ((b"XADD", key, format_id(place), *fields) for place, fields in found)
