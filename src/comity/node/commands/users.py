@@ -27,6 +27,7 @@ from comity.node.dispatch.local import (
     subcommand,
 )
 from comity.security import tokens, users
+from comity.security.names import commands_in_category
 from comity.security.rights import COMMAND, DATABASE, Denial
 from comity.security.rule_formats import rule_needing_upgrade
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
@@ -170,10 +171,12 @@ class UserCommands(Commands):
     def _cat(self, connection: Connection, args: list[bytes]) -> bytes:
         if len(args) > 3:
             return resp.error("ERR unknown subcommand or wrong number of arguments for 'CAT'. Try ACL HELP.")
-        names = tuple(CATEGORIES) if len(args) == 2 else CATEGORIES.get(printable(args[2]).lower())
+        if len(args) == 2:
+            return resp.array([resp.bulk(name.encode()) for name in CATEGORIES])
+        names = commands_in_category(printable(args[2]).lower())
         if names is None:
             return resp.error(f"ERR Unknown category '{printable(args[2])}'")
-        return resp.array([resp.bulk(name.encode()) for name in names])
+        return resp.array([resp.bulk(name.encode()) for name in sorted(names)])
 
     def _genpass(self, connection: Connection, args: list[bytes]) -> bytes:
         bits = integer(args[2]) if len(args) > 2 else 256
