@@ -45,6 +45,7 @@ FEATURES = {
     "streams": Feature("Streams", probes.streams, NOT_ATOMIC),
     "bitmaps": Feature("Bitmaps", probes.bitmaps, NOT_ATOMIC),
     "hyperloglogs": Feature("HyperLogLogs", probes.hyperloglogs, NOT_ATOMIC),
+    "bloom-filters": Feature("Bloom filters", probes.bloom_filters, NOT_ATOMIC),
     "geo": Feature("Geospatial indexes", probes.geo, ("quorum",)),
     "key-ttl": Feature("Key TTLs, with reclaiming", probes.key_ttl),
     "field-ttl": Feature("Hash field TTLs, with reclaiming", probes.field_ttl, NOT_ATOMIC),
