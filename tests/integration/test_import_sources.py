@@ -164,6 +164,20 @@ def test_import_from_comity_keeps_keyspaces_and_field_ttls_without_probe_keys(st
         assert store.get(probe_key) is None
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_filter_that_is_too_large_for_its_keyspace_leaves_the_existing_key(store, tmp_path, dry_run):
+    store.execute("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")
+    store.set("p:large", "kept")
+    with comity.open(str(tmp_path / "source")) as old:
+        old.execute("BF.RESERVE", "p:large", "0.01", 7_000_000)
+        old.execute("BF.RESERVE", "p:fits", "0.01", 6_000_000)
+        keys, rejected = run_import(f"unix://{socket_path(old)}", store, dry_run=dry_run)
+    assert (keys, list(rejected)) == (1, [b"p:large"])
+    assert store.get("p:large") == b"kept"
+    assert "8,388,608 bytes" in rejected[b"p:large"]
+
+
 @pytest.mark.soak
 @needs_redis
 def test_collection_with_more_elements_than_restore_takes_arrives(store):

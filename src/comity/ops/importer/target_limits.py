@@ -5,6 +5,8 @@ from __future__ import annotations
 from comity.ops.importer.connection import BulkConnection, Command, is_error
 from comity.store.command_table import TABLE
 from comity.store.limits import MAX_STRING_BYTES
+from comity.store.types.bloom_filters.scalable import MAX_LEADERLESS_BYTES
+from comity.store.types.bloom_filters.transfer import declared_bytes
 from comity.store.types.registry import TYPE_BY_GROUP, open_payload
 
 MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
@@ -76,6 +78,8 @@ class TargetLimits:
             return (
                 f"value too large: the limit in a {mode} keyspace is {MAX_VALUE_BYTES_BY_MODE[mode]:,} bytes"
             )
+        if mode in ("paxos", "engine") and declared_bytes(command) > MAX_LEADERLESS_BYTES:
+            return f"Bloom filter too large: the limit in {mode} keyspaces is {MAX_LEADERLESS_BYTES:,} bytes"
         if value_bytes > self.argument_bytes and (size := max(map(len, command))) > self.argument_bytes:
             return f"value too large: {size:,} bytes (proto-max-bulk-len is {self.argument_bytes:,})"
         return ""

@@ -146,6 +146,8 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     if 0 < expires_ms <= ctx.now_ms:
         ctx.delete(args[1])
         return OK
+    if check_copy := TYPE_BY_KIND[kind].check_copy:
+        check_copy(ctx, args[1], part.facts)
     value = new_value(kind, ctx.rows) if part.first else ctx.for_update(args[1], kind)
     if any(number >= len(value.trees) for number, _, _ in part.trees):
         value.add_optional_trees()

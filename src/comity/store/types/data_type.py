@@ -141,6 +141,8 @@ class DataType:
     """
     check_dump: Callable[[CommandContext, Value], None] | None
     """Raises `LimitError` if DUMP would list too many elements of the trees after the first."""
+    check_copy: Callable[[CommandContext, bytes, Any], None] | None
+    """Raises `LimitError` if the keyspace cannot hold a key's value from another one, given its metadata."""
     rdb_codecs: Mapping[RdbType, RdbCodec]
     rebuild: Callable[[bytes, Any], Iterator[Words]]
     """Yields the client commands that create a stored value at a key, or raises `LimitError`."""

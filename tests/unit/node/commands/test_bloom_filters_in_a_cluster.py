@@ -46,6 +46,20 @@ def test_filter_that_would_outgrow_a_register_is_rejected_in_advance(client):
     assert client.pipeline("BF.RESERVE paxos:large 0.01 6000000", "BF.ADD paxos:large a") == [OK, 1]
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(("capacity", "fits"), [(6_000_000, True), (7_000_000, False)])
+def test_migration_applies_the_size_limit_of_the_new_mode(capacity, fits):
+    client = Client(started(1))
+    assert client("KEYSPACE CREATE moving REPLICAS 1") == OK
+    client.cluster.run(500)
+    assert client.pipeline(f"BF.RESERVE moving:k 0.01 {capacity}", "BF.ADD moving:k a") == [OK, 1]
+    assert client("KEYSPACE ALTER moving REPLICATION paxos") == OK
+    client.cluster.run(5000)
+    assert {row[0]: row[1] for row in client("KEYSPACE LIST")}[b"moving"] == (b"paxos" if fits else b"raft")
+    assert ("'moving:k' is a Bloom filter of more than" in str(client.cluster.notes)) != fits
+    assert client("BF.MEXISTS moving:k a b") == [1, 0]
+
+
 def test_transaction_and_script_use_a_large_filter_across_keyspaces(client):
     many = " ".join(map(str, range(150)))
     assert client("BF.RESERVE raft:large 1e-20 1000000") == OK

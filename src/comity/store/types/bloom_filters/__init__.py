@@ -20,6 +20,7 @@ DATA_TYPE = DataType(
     encoding_name=lambda _value, _limits: b"raw",
     to_rdb=transfer.to_rdb,
     check_dump=None,
+    check_copy=transfer.check_copy,
     rdb_codecs={RdbType(MODULE, module=BLOOM_FILTER.name.decode()): transfer.Codec()},
     rebuild=transfer.rebuild,
     source_reader=SourceReader(transfer.read_ahead, transfer.source_commands),

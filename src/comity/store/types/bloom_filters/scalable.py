@@ -43,6 +43,11 @@ ERROR_RATE_TOO_LOW = b"ERR the error rate of a sub-filter would be below %g" % M
 TOO_MANY_LAYERS = b"ERR the Bloom filter would have more than %d sub-filters" % MAX_LAYERS
 
 
+def size_limit(ctx: CommandContext) -> int:
+    """Return the size of the largest filter that a keyspace can hold."""
+    return MAX_FILTER_BYTES if ctx.rows.max_inline_entries else MAX_LEADERLESS_BYTES
+
+
 class BloomFilter:
     """A filter as one command sees it. Nothing is stored before `save`."""
 
@@ -96,8 +101,7 @@ class BloomFilter:
 
     def check_size(self) -> None:
         """Raise `LimitError` if the filter is too large for its keyspace."""
-        limit = MAX_FILTER_BYTES if self._ctx.rows.max_inline_entries else MAX_LEADERLESS_BYTES
-        if self.header.size_bytes > limit:
+        if self.header.size_bytes > (limit := size_limit(self._ctx)):
             raise LimitError(b"ERR the Bloom filter would be larger than %d bytes" % limit)
 
     def _hash(self, item: bytes) -> tuple[int, int]:

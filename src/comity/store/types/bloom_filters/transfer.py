@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from struct import Struct
 from typing import Any, Literal
 
 from comity.formats.errors import FormatError
 from comity.formats.versions import WITH_BLOOM_FILTERS
-from comity.store.errors import CommandError
+from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import BAD_FORMAT
@@ -27,7 +27,7 @@ from comity.store.types.bloom_filters.header import (
     Layer,
     decode_header,
 )
-from comity.store.types.bloom_filters.scalable import BloomFilter
+from comity.store.types.bloom_filters.scalable import BloomFilter, size_limit
 from comity.store.types.data_type import Call, Page, RdbValue, Source, UnsupportedValueError, Words
 from comity.store.types.previews import pairs
 from comity.store.values.pages import read_bytes
@@ -41,6 +41,15 @@ END, UNSIGNED, DOUBLE, STRING = 0, 2, 4, 5
 NEWER_ENCODING = "the Bloom filter has an encoding that is newer than version 4"
 
 _DOUBLE = Struct("<d")
+
+
+def check_copy(ctx: CommandContext, key: bytes, metadata: bytes) -> None:
+    """Raise `LimitError` if a filter from another keyspace is too large for this one."""
+    if decode_header(metadata).size_bytes > (limit := size_limit(ctx)):
+        raise LimitError(
+            b"ERR '%b' is a Bloom filter of more than %d bytes, the limit of the replication mode"
+            % (key, limit)
+        )
 
 
 # -- RDB
@@ -172,6 +181,12 @@ def _load_commands(key: bytes, chunks: Iterable[Chunk]) -> Iterator[Words]:
             part = data[offset : offset + CHUNK_BYTES]
             if part.count(0) < len(part):
                 yield b"BF.LOADCHUNK", key, b"%d" % (cursor - len(data) + offset + len(part)), part
+
+
+def declared_bytes(command: Sequence[bytes]) -> int:
+    """Return the size of the filter that one of the loading commands creates, or 0 for any other command."""
+    is_header = command[0] == b"BF.LOADCHUNK" and command[2] == b"1"
+    return decode_header(command[3]).size_bytes if is_header else 0
 
 
 def rebuild(key: bytes, value: Value) -> Iterator[Words]:

@@ -14,6 +14,7 @@ DATA_TYPE = DataType(
     encoding_name=listpack_or(b"hashtable"),
     to_rdb=transfer.to_rdb,
     check_dump=None,
+    check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
     source_reader=transfer.SOURCE_READER,

@@ -13,6 +13,7 @@ DATA_TYPE = DataType(
     encoding_name=transfer.encoding_name,
     to_rdb=transfer.to_rdb,
     check_dump=None,
+    check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.ELEMENTS.rebuild,
     source_reader=transfer.ELEMENTS.scanner(b"SSCAN"),

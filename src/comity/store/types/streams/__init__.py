@@ -22,6 +22,7 @@ DATA_TYPE = DataType(
     encoding_name=lambda *_: b"stream",
     to_rdb=dumping.to_rdb,
     check_dump=dumping.check_pending_counts,
+    check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
     source_reader=source_reader.SOURCE_READER,
