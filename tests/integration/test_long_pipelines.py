@@ -56,6 +56,32 @@ def test_half_closed_client_does_not_block(node: NodeProcess, is_blocked: bool) 
     client.close()
 
 
+@pytest.mark.parametrize(
+    ("ending", "last_reply"),
+    [(encode(("QUIT",)), b"OK"), (b"*1\r\n!\r\n", "ERR Protocol error: expected '$', got '!'")],
+    ids=["quit", "malformed"],
+)
+def test_pipeline_that_ends_its_connection_gets_the_replies_up_to_there(
+    node: NodeProcess, ending: bytes, last_reply: bytes | str
+) -> None:
+    assert node.call("SETRANGE", "wide", str((20 << 20) - 1), "x") == 20 << 20
+    client = node.connect()
+    client.socket.sendall(encode(("GET", "wide")) + ending + PIPELINE)
+    assert [len(client.reply()), client.reply(), client.reply()] == [20 << 20, last_reply, b""]
+    assert node.call("PING") == b"PONG"
+    client.close()
+
+
+def test_message_for_a_rejected_subscriber_is_discarded(node: NodeProcess) -> None:
+    client = node.connect()
+    client("SUBSCRIBE", "news")
+    assert client.raw(b"*1\r\n!\r\n").startswith("ERR Protocol error")
+    assert client.reply() == b""
+    node.call("PUBLISH", "news", "late")
+    assert node.call("PING") == b"PONG"
+    client.close()
+
+
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running_cluster(tmp_path_factory.mktemp("nodes"), 3) as nodes:

@@ -12,6 +12,9 @@ executing, both sides would wait forever. So a client that does not read goes th
 A client that only sends faster than the node executes is not read ahead, since it is never stuck. A large
 backlog alone disconnects no client. While the replies of all clients together exceed their limit, large reads
 wait, see `comity.node.clients.output_room`.
+
+A connection that the node closes may still be sending its pipeline. Its input is read and discarded until
+its last replies are sent.
 """
 
 from __future__ import annotations
@@ -19,8 +22,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 
 from comity.server.host_loop import HostLoop
+from comity.server.lingering_close import close_after_input
 from comity.units import SECOND_NS
 
 PIECE_BYTES = 256 << 10
@@ -36,6 +41,16 @@ STALLED_AFTER_S = 1.0
 """A client that has read nothing for this long is the first to be dropped when buffers are full."""
 MAX_WAIT_FACTOR = 3
 """Large reads wait for slow readers to free any room for at most this many times `output_patience_ns`."""
+
+
+@dataclass
+class Closing:
+    """How to close a connection once its replies are sent."""
+
+    is_requested: bool
+    """Whether the client has caused it. Any other client must keep reading to get its last replies."""
+    is_sending: bool
+    """Whether the client may send more, so that a plain close would reset the connection."""
 
 
 class Backlog:
@@ -58,6 +73,8 @@ class Backlog:
         self.is_feed_scheduled = False
         self.has_ended = False
         """Whether the client has closed its direction of the connection."""
+        self.closing: Closing | None = None
+        """Set once the node has ended the connection."""
         self._replies: deque[bytes | memoryview] = deque()
         self._queued_bytes = 0
         self._written_bytes = 0
@@ -170,6 +187,22 @@ class Backlogs:
             backlog.discard()
             backlog.is_paused = False
 
+    def close(self, number: int, transport: asyncio.Transport, closing: Closing) -> None:
+        """Close a connection once its replies are sent, and drop its requests."""
+        if number not in self.by_number and not transport.get_write_buffer_size():
+            _close(transport, closing)
+            return
+        backlog = self.open(number, transport)
+        backlog.closing = closing
+        closing.is_sending |= bool(backlog.requests)
+        self._request_bytes -= backlog.request_bytes
+        backlog.requests.clear()
+        backlog.request_bytes = 0
+        if not (backlog.is_reading or backlog.has_ended):
+            backlog.is_reading = True
+            transport.resume_reading()
+        self._update(backlog)
+
     def shut_down(self) -> None:
         """Stop checking the limits."""
         if self._check_timer is not None:
@@ -179,6 +212,9 @@ class Backlogs:
 
     def receive(self, backlog: Backlog, data: bytes) -> None:
         """Handle input from a client."""
+        if backlog.closing is not None:
+            backlog.closing.is_sending = True
+            return
         backlog.add_requests(data)
         self._request_bytes += len(data)
         self._update(backlog)
@@ -224,6 +260,11 @@ class Backlogs:
         backlog.send()
         number, transport = backlog.number, backlog.transport
         if transport.is_closing() or number not in self.by_number:
+            return
+        if backlog.closing is not None:
+            if not backlog.reply_bytes:
+                self.remove(number)
+                self.driver.loop.call_soon(_close, transport, backlog.closing)  # Not inside its callback.
             return
         reads_ahead = self._may_read_ahead(backlog)
         writable = not backlog.is_buffer_full or (not reads_ahead and self._may_add_replies(backlog))
@@ -341,7 +382,10 @@ class Backlogs:
             self._update(backlog)
             if backlog.number not in self.by_number or not self._has_lost_patience(backlog):
                 continue
-            if backlog.has_ended:
+            if backlog.closing is not None:
+                if not backlog.closing.is_requested:
+                    self._drop(backlog, "the node has ended its connection, and it reads no replies")
+            elif backlog.has_ended:
                 if backlog.is_waiting and not backlog.reply_bytes:
                     backlog.transport.close()  # The client is probably gone.
             elif not (backlog.is_writable or backlog.is_reading):
@@ -360,3 +404,10 @@ class Backlogs:
         )
         backlog.transport.abort()
         self.remove(backlog.number)
+
+
+def _close(transport: asyncio.Transport, closing: Closing) -> None:
+    if closing.is_sending:
+        close_after_input(transport)
+    else:
+        transport.close()

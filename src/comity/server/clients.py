@@ -17,9 +17,8 @@ from typing import cast
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.connection import MASTER
 from comity.parsing.addresses import join_address
-from comity.server.backlogs import PIECE_BYTES, Backlogs
+from comity.server.backlogs import PIECE_BYTES, Backlogs, Closing
 from comity.server.host_loop import HostLoop
-from comity.server.lingering_close import close_after_input
 from comity.server.listener import Listener, bind
 from comity.server.tls import Tls
 from comity.system.calls import tune_connection
@@ -48,6 +47,8 @@ class Client(asyncio.Protocol):
         self.role = role
         """The role that the node reports on the client's port."""
         self.transport: asyncio.Transport | None = None
+        self.is_closing = False
+        """Whether the node has ended the connection. Further output, such as a push, is discarded."""
         self.max_collected_bytes = SINGLE_BYTES
         """The largest input that may wait for that of other clients. It is 0 while there is a backlog."""
 
@@ -253,7 +254,9 @@ class ClientPort:
             return
         has_backlog = number in self.backlogs.by_number
         client.max_collected_bytes = 0 if has_backlog else SINGLE_BYTES
-        if has_backlog or client.uses_tls:
+        if client.is_closing:
+            self._writers[number] = lambda _data: None
+        elif has_backlog or client.uses_tls:
             self._writers[number] = partial(self._write_to_socket, number, client.transport)
         else:
             self._writers[number] = client.transport.write
@@ -368,15 +371,17 @@ class ClientPort:
     def close(self, number: int) -> None:
         """Close a client's connection after its replies are flushed."""
         client = self.clients.get(number)
-        if client is None or client.transport is None:
-            return
-        self.backlogs.flush(number)
-        connection = self.driver.host.clients.connections.get(number)
-        rejected = connection is not None and connection.final_error and connection.permissions is not None
-        if rejected and isinstance(client, Client):
-            close_after_input(client.transport)  # The client may be in the middle of a request.
-        else:
-            client.transport.close()
+        if isinstance(client, Loopback):
+            client.close()
+        elif client is not None and client.transport is not None and not client.is_closing:
+            client.is_closing = True
+            self._choose_paths(number)
+            closing = Closing(is_requested=False, is_sending=False)
+            if (connection := self.driver.host.clients.connections.get(number)) is not None:
+                closing.is_requested = connection.final_error is not None or connection.last_command == "quit"
+                # A rejected client may be in the middle of a request.
+                closing.is_sending = bool(connection.final_error) and connection.permissions is not None
+            self.backlogs.close(number, client.transport, closing)
 
     async def shut_down(self) -> None:
         """Close the port and every client."""

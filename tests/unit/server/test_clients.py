@@ -205,6 +205,22 @@ def test_execution_resumes_at_the_input_limit_while_replies_are_few(monkeypatch:
     assert port.writable_events == [(client.number, False), (client.number, True)]
 
 
+@pytest.mark.parametrize(("last_command", "is_dropped"), [("quit", False), ("get", True)])
+def test_killed_client_that_reads_nothing_is_closed_but_one_that_quits_is_not(
+    monkeypatch: pytest.MonkeyPatch, last_command: str, is_dropped: bool
+) -> None:
+    port = Port(monkeypatch)
+    client, transport = port.client()
+    connection = port.port.driver.host.clients.connections[client.number]
+    connection.final_error, connection.last_command = None, last_command
+    port.answer(client, 2 * MEGABYTE)
+    port.port.close(client.number)
+    port.advance(9.9)
+    assert (transport.reading, transport.is_closing()) == (True, False)
+    port.advance(0.2)
+    assert transport.is_closing() == is_dropped
+
+
 class Input:
     """A Redis port with a few clients, whose node records its input and may ask for a pause."""
 

@@ -259,7 +259,7 @@ class ClientInput:
 
     def _reject_and_close(self, connection: Connection) -> None:
         """Send a connection's final error and close it. All earlier commands must have been answered."""
-        if connection.final_error:
+        if connection.final_error and not connection.closing:
             self.clients.answer(connection, connection.final_error)
         self.clients.close(connection)
 
