@@ -6,11 +6,12 @@ import socket
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import redis
 from tests.support.memory_cluster import encode
-from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, running_cluster
+from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, running_cluster, running_node
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
@@ -70,6 +71,22 @@ def test_pipeline_that_ends_its_connection_gets_the_replies_up_to_there(
     assert [len(client.reply()), client.reply(), client.reply()] == [20 << 20, last_reply, b""]
     assert node.call("PING") == b"PONG"
     client.close()
+
+
+def test_slow_reader_over_the_output_limit_stays_connected(tmp_path: Path) -> None:
+    with running_node(tmp_path) as node:
+        node.environment = {
+            "COMITY_BOUNDS_CONNECTION_OUTPUT_BYTES": "4mb",
+            "COMITY_BOUNDS_OUTPUT_PATIENCE_NS": "1500ms",
+        }
+        client = node.start().ready().connect()
+        assert client("SETRANGE", "wide", str((20 << 20) - 1), "x") == 20 << 20
+        client.send("GET", "wide")
+        for _ in range(35):  # Far less than the kernel's send buffer holds.
+            client.reader.feed(client.socket.recv(25_000))
+            time.sleep(0.1)
+        assert len(client.reply()) == 20 << 20
+        client.close()
 
 
 def test_message_for_a_rejected_subscriber_is_discarded(node: NodeProcess) -> None:

@@ -26,6 +26,7 @@ from dataclasses import dataclass
 
 from comity.server.host_loop import HostLoop
 from comity.server.lingering_close import close_after_input
+from comity.system.calls import unacknowledged_bytes
 from comity.units import SECOND_NS
 
 PIECE_BYTES = 256 << 10
@@ -78,7 +79,7 @@ class Backlog:
         self._replies: deque[bytes | memoryview] = deque()
         self._queued_bytes = 0
         self._written_bytes = 0
-        self._taken_bytes = -transport.get_write_buffer_size()
+        self._taken_bytes = -self._unread_bytes()
         """A count that grows as the client reads. Only its changes matter."""
         self._progress_s = now_s
 
@@ -127,11 +128,19 @@ class Backlog:
 
     def stalled_s(self, now_s: float) -> float:
         """Return the seconds since the client was last seen to read anything."""
-        taken = self._written_bytes - self.transport.get_write_buffer_size()
+        taken = self._written_bytes - self._unread_bytes()
         if taken > self._taken_bytes:
             self._progress_s = now_s
         self._taken_bytes = taken
         return now_s - self._progress_s
+
+    def _unread_bytes(self) -> int:
+        """Return the size of the replies in the transport and in the kernel. The transport alone would hide a
+        slow reader, because the kernel takes more only after it has sent up to a megabyte or two.
+        """
+        connection = self.transport.get_extra_info("socket")
+        in_kernel = 0 if connection is None else unacknowledged_bytes(connection)
+        return self.transport.get_write_buffer_size() + in_kernel
 
 
 class Backlogs:

@@ -13,6 +13,7 @@ import os
 import resource
 import socket
 import sys
+import termios
 from typing import Any, Protocol
 
 PROC = "/proc"
@@ -266,6 +267,14 @@ def tune_connection(connection: socket.socket, idle_s: int) -> None:
     _set_tcp_option(connection, idle_s, "TCP_KEEPIDLE", "TCP_KEEPALIVE")
     _set_tcp_option(connection, max(1, idle_s // 3), "TCP_KEEPINTVL")
     _set_tcp_option(connection, 3, "TCP_KEEPCNT")
+
+
+def unacknowledged_bytes(connection: socket.socket) -> int:
+    """Return how much of a socket's output the kernel still holds, or 0 if the system does not tell."""
+    try:
+        return int.from_bytes(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
+    except (OSError, ValueError):  # A closed socket has a negative descriptor.
+        return 0
 
 
 def set_ack_timeout(connection: socket.socket, timeout_s: int) -> None:
