@@ -12,13 +12,14 @@ from tests.support.backup_cluster import parse_replies
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 
+from comity.formats.versions import SUPPORTED
 from comity.node.groups.local import LocalReplica
 from comity.replica import Done, Member
 from comity.replica.members import AddMember, PromoteMember
 
 NAME = "vault"
 """The keyspace under test. The Byzantine test cluster fixes this name."""
-UNSUPPORTED = re.compile(r"ERR (\w+ is not supported in keyspace|keyspace '\S+' is leaderless and ).*: .+")
+UNSUPPORTED = re.compile(r"ERR (\S+ is not supported in keyspace|keyspace '\S+' is leaderless and ).*: .+")
 RETRYABLE = ("TRYAGAIN", "CLUSTERDOWN", "LOADING")
 """Errors which guarantee that nothing was done."""
 
@@ -111,7 +112,11 @@ class Deployment:
     def __init__(self, mode, shards, database=0):
         self.node, self.database = 1, database
         self.keyspace = f":db{database}" if database else NAME
-        self.cluster = ByzantineCluster(open_=True) if mode == "byzantine" else GrowingCluster(3)
+        self.cluster = (
+            ByzantineCluster(open_=True, charter_format=SUPPORTED.newest)
+            if mode == "byzantine"
+            else GrowingCluster(3)
+        )
         self.wait_until_ready()
         if mode != "byzantine":
             self.change(f"CREATE {self.keyspace} {definition(mode, shards)} REPLICAS 3")

@@ -11,7 +11,7 @@ from tests.support.memory_cluster import Cluster
 
 from comity.node import HostConfig, NodeLimits
 from comity.node.groups.log.byzantine import ByzantineReplica
-from comity.protocols.byzantine.charter import Charter, Replica, write_charters
+from comity.protocols.byzantine.charter import ORIGINAL_FORMAT, Charter, Replica, write_charters
 from comity.protocols.byzantine.client import BftClient
 from comity.protocols.byzantine.signatures import public_key_of
 from comity.simulator.byzantine.charters import SMALL_LOG_OPTIONS, signing_key_of
@@ -29,7 +29,9 @@ def replicas(*nodes: int, open_: bool = False) -> dict[int, Replica]:
 class ByzantineCluster(Cluster):
     """A cluster whose nodes 1 to 4 replicate `vault`, with limits so small that logs compact constantly."""
 
-    def __init__(self, count: int = 4, open_: bool = False, **more: Any) -> None:
+    def __init__(
+        self, count: int = 4, open_: bool = False, charter_format: int = ORIGINAL_FORMAT, **more: Any
+    ) -> None:
         first = Charter(
             name="vault",
             identity=bytes(32),
@@ -38,7 +40,7 @@ class ByzantineCluster(Cluster):
             clients={"app": public_key_of(CLIENT)},
             options=SMALL_LOG_OPTIONS,
         )
-        self.versions = [first.signed(OPERATOR)]
+        self.versions = [first.in_format(charter_format).signed(OPERATOR)]
         self.charters_only = False
         self.asking = self.session(b"first")
         super().__init__(count, bounds=NodeLimits(log_bytes=16 << 10, segment_bytes=8 << 10), **more)
