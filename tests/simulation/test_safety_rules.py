@@ -26,13 +26,13 @@ RULES = {
     "WAL framing": ("frames-lose-indexes", 0, 0),
     "deduplication": ("retry-applied-twice", 1, 4),
     "fencing": ("move-takes-by-old-map", 1, 2),
-    "acknowledgement after fsync": ("gate-open", 1, 5),
+    "acknowledgement after fsync": ("gate-open", 1, 67),
     "own copy after fsync": ("own-ack-before-fsync", 0, 0),
     "confirmed reads": ("deposed-leader-reads", 5, 11),
     "reads that a follower's request confirms": ("any-follower-confirms", 0, 11),
 }
 """For each rule: its mutant, and a seed that catches it without the fast path and one that does with it."""
-SEARCHED_SEEDS = 60
+SEARCHED_SEEDS = 200
 """A change of timing can move a catching seed, so the search goes on from the recorded one."""
 STEP_FILES = {leader.__file__, follower.__file__}
 

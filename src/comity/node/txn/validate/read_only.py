@@ -17,7 +17,7 @@ from comity.store.commands.two_phase import decode_versions_reply, encode_versio
 from comity.store.scripts.effects import ANY_DELETION, Read, ignoring_deletions
 from comity.store.scripts.overlay import Overlay
 from comity.store.state.key_versions import WATCHED
-from comity.store.values.value import STREAM, Value
+from comity.store.values.value import Value
 
 
 def can_validate(group: LogReplicaBase, overlay: Overlay, reads: list[Read]) -> bool:
@@ -32,7 +32,7 @@ def can_validate(group: LogReplicaBase, overlay: Overlay, reads: list[Read]) -> 
         if expires_ms:
             return False
         if isinstance(value, Value) and (
-            value.kind is STREAM or (value.kind.has_field_ttls and value.metadata)
+            value.kind.has_idle_times or (value.kind.has_field_ttls and value.metadata)
         ):
             return False  # Its idle times or its fields change with the time.
     return True
