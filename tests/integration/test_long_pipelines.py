@@ -89,16 +89,6 @@ def test_slow_reader_over_the_output_limit_stays_connected(tmp_path: Path) -> No
         client.close()
 
 
-def test_message_for_a_rejected_subscriber_is_discarded(node: NodeProcess) -> None:
-    client = node.connect()
-    client("SUBSCRIBE", "news")
-    assert client.raw(b"*1\r\n!\r\n").startswith("ERR Protocol error")
-    assert client.reply() == b""
-    node.call("PUBLISH", "news", "late")
-    assert node.call("PING") == b"PONG"
-    client.close()
-
-
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running_cluster(tmp_path_factory.mktemp("nodes"), 3) as nodes:

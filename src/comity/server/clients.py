@@ -48,7 +48,7 @@ class Client(asyncio.Protocol):
         """The role that the node reports on the client's port."""
         self.transport: asyncio.Transport | None = None
         self.is_closing = False
-        """Whether the node has ended the connection. Further output, such as a push, is discarded."""
+        """Whether the node has ended the connection. Further output is discarded."""
         self.max_collected_bytes = SINGLE_BYTES
         """The largest input that may wait for that of other clients. It is 0 while there is a backlog."""
 
