@@ -288,6 +288,7 @@ class CatalogueReconciler:
                 )
                 return
         before, self.metadata.catalogue = self.metadata.catalogue, catalogue
+        has_skipped = version > self.metadata.version + 1
         self.metadata.version = self.context.catalogue_version = version
         self.cluster_version.adopt_format()
         self._adopted_ns = self.context.now_ns
@@ -328,6 +329,8 @@ class CatalogueReconciler:
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
+        if has_skipped:
+            self._reroute_writes()
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
         self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
@@ -370,6 +373,14 @@ class CatalogueReconciler:
                 group.requeue_unsent()
                 group.close(group.closed_reason)
             self.on_keys_moved(number)
+
+    def _reroute_writes(self) -> None:
+        """Keep new writes from overtaking those routed before a version that this node has skipped. In that
+        version, a migration or swap may have frozen a group, and then been cancelled.
+        """
+        for replica in self.router.replicas.values():
+            if isinstance(replica, LogReplica) and replica.writes.oldest_ns() != NEVER:
+                replica.requeue_unsent()
 
     def _reconcile_group(self, keyspace: GroupSpec) -> None:
         """Create or update the local replica or proxy of one group, so that it matches its definition."""

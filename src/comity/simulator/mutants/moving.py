@@ -103,7 +103,7 @@ def find_by_sequence(self: Receipts, sequence: int, scope: int, digest: bytes) -
 
 
 def _crash_during_migration(stream: SeededRng, nodes: int, at_ms: int) -> Iterable[Fault]:
-    down_ms = at_ms + stream.between(45, 90)
+    down_ms = at_ms + stream.between(120, 155)  # About when the last keys are copied.
     return (
         random_fault(stream, "reshape", nodes, at_ms),
         Fault(at_ms=down_ms, kind="crash-all", nodes=(1,), duration_ms=20),

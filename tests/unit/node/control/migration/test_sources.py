@@ -86,3 +86,30 @@ def test_dirty_keys_response_of_a_gossip_replica_carries_a_session_token() -> No
     cluster.turn(3)
     assert [(each.keys, each.over) for each in responses] == [([], False), ([b"k:1"], False)]
     assert responses[1].token
+
+
+def test_writes_keep_their_order_at_a_node_that_missed_a_cancelled_freeze(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect()
+    cluster.run(500)
+    late = next(node for node in cluster.hosts if node != leader)
+    host, connection = cluster.hosts[leader], cluster.connect(late)
+    with monkeypatch.context() as patch:
+        patch.setattr(host.default.writes.proposer, "on_forward", lambda *_: None)
+        cluster.send(late, connection, ("RPUSH", "list", "first"))
+        cluster.cut = {(leader, late)}
+        for length in (10, 20):
+            cluster.send(leader, cluster.connect(leader), ("CONFIG", "SET", "slowlog-max-len", length))
+            cluster.run(20)
+        LogSource(host.default, b"k:", lambda _: None).freeze(host.context.catalogue_version, ())
+        cluster.run(5)
+        assert cluster.hosts[late].context.catalogue_version == host.context.catalogue_version - 2
+        cluster.cut = set()
+        while cluster.hosts[late].context.catalogue_version < host.context.catalogue_version:
+            cluster.run(1)
+        cluster.send(late, connection, ("RPUSH", "list", "second"))
+    cluster.run(2000)
+    assert cluster.received(late, connection) == b":1\r\n:2\r\n"
+    assert cluster.call(late, ("LINDEX", "list", 0)) == b"$5\r\nfirst\r\n"
