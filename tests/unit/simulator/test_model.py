@@ -89,6 +89,12 @@ def test_expiry_is_a_change_only_after_watch() -> None:
     assert not fits([[*start, ("GET a", resp.bulk(b"1"), 4, 5), *end]], {})
 
 
+def test_exec_may_fail_for_a_ttl_that_nobody_has_seen_end() -> None:
+    end = [("WATCH a", OK, 2, 3), ("MULTI", OK, 8, 9), ("EXEC", b"*-1\r\n", 8, 9)]
+    assert fits([[("SET a 1 PX 20", OK, 0, 1), *end]], {})
+    assert not fits([[("SET a 1", OK, 0, 1), *end]], {"a": "1"})
+
+
 def test_search_that_reaches_its_limit_gives_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "MAX_STATES", 3)
     with pytest.raises(Undecided):

@@ -8,7 +8,7 @@ the actions in the order of their replies, and reorders only those that share a 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -198,6 +198,8 @@ class _Search:
         if action.watches and action.reply == resp.null_array(action.request.protocol):
             if watched != _UNCHANGED:
                 yield _State(done, state.data, notes)
+            else:
+                yield from self._after_expiry(action.watches, _State(done, state.data, notes))
             self._note_obstacle(state, f"client {action.connection.client}: EXEC fails without a change")
             return
         if watched == _CHANGED:
@@ -258,10 +260,21 @@ class _Search:
         watch = self._actions[number]
         is_exact = self._history.causes.isdisjoint({allowed.MIGRATION, allowed.UPGRADE})
         level = _UNCHANGED if is_exact else _MAY_ABORT
-        lookup = Request([[b"EXISTS", watch.commands[0][1]]], watch.request.database)
-        for outcome in self._model.outcomes(lookup, state.data, self._history.rules):
+        for outcome in self._lookups(watch, state.data):
             notes = dict(state.notes)
             yield _State(state.done, self._apply(outcome, state.data, notes), notes | {number: level})
+
+    def _after_expiry(self, watches: Iterable[Action], state: _State) -> Iterator[_State]:
+        """Yield the states in which a TTL of a watched key has ended, which no other request has noticed."""
+        for watch in watches:
+            for outcome in self._lookups(watch, state.data):
+                if outcome.writes:
+                    notes = dict(state.notes)
+                    yield _State(state.done, self._apply(outcome, state.data, notes), notes)
+
+    def _lookups(self, watch: Action, data: Data) -> Iterable[Outcome]:
+        lookup = Request([[b"EXISTS", watch.commands[0][1]]], watch.request.database)
+        return self._model.outcomes(lookup, data, self._history.rules)
 
     def _mark_watches(self, notes: dict[int, int], outcome: Outcome) -> None:
         for number, level in notes.items():
