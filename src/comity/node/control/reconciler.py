@@ -288,7 +288,7 @@ class CatalogueReconciler:
                 )
                 return
         before, self.metadata.catalogue = self.metadata.catalogue, catalogue
-        has_skipped = version > self.metadata.version + 1
+        has_skipped_versions = version > self.metadata.version + 1
         self.metadata.version = self.context.catalogue_version = version
         self.cluster_version.adopt_format()
         self._adopted_ns = self.context.now_ns
@@ -329,7 +329,7 @@ class CatalogueReconciler:
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
-        if has_skipped:
+        if has_skipped_versions:
             self._reroute_writes()
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
