@@ -28,6 +28,7 @@ class FakeCluster:
         self.statuses = {}
         self.addresses = {}
         self.bursts = Counter()
+        self.verdicts = Counter()
         self.discoveries = 0
         self.operations_fail = False
         for node in (1, 2, 3):
@@ -69,6 +70,8 @@ class FakeCluster:
     def execute(self, node, words):
         if node not in self.statuses:
             raise DefiniteFailureError
+        if words[0] == "COMITY.VERDICT":
+            self.verdicts[node] += 1
         if words[0] == "KEYSPACE":
             return [(name, "raft", "linearizable", "active") for name in self.keyspaces]
         return json.dumps(self.statuses[node])
@@ -165,3 +168,15 @@ def test_idle_rate_above_the_rate_is_rejected(cluster, idle_rate):
     result = CliRunner().invoke(application({"probe"}), ["probe", "--idle-rate", idle_rate])
     assert result.exit_code == 2
     assert "--idle-rate" in result.output
+
+
+def test_violation_is_reported_although_a_verdict_was_just_sent(cluster, monkeypatch):
+    cluster.start(None)
+    cluster.runner.on_violation = lambda probe: None
+    monkeypatch.setattr(runner_module, "REPORT_INTERVAL_S", 3600.0)
+    cluster.verdicts.clear()
+    cluster.rate_during(5)
+    assert not cluster.verdicts
+    monkeypatch.setattr(runner_module.KeyspaceProbe, "check", lambda probe: False)
+    cluster.rate_during(5)
+    assert sorted(cluster.verdicts) == [1, 2, 3]

@@ -118,7 +118,7 @@ class ProbeRunner:
             self.on_violation(probe)
         if not holds or probe.failures != failures:
             self._activity.record_activity(time.monotonic())
-        self._report(probe)
+        self._report(probe, at_once=not holds)
         return operations
 
     def _sessions_in(self, database: int) -> list[Session]:
@@ -196,10 +196,13 @@ class ProbeRunner:
             }
         return {name: probe.level for name, probe in self.probes.items()}
 
-    def _report(self, probe: KeyspaceProbe) -> None:
-        """Send a keyspace's verdict to every node, unless one was sent within `REPORT_INTERVAL_S`."""
+    def _report(self, probe: KeyspaceProbe, *, at_once: bool) -> None:
+        """Send a keyspace's verdict to every node, unless one was sent within `REPORT_INTERVAL_S`.
+
+        A violation is sent `at_once`, because the probe may end before the next report is due.
+        """
         now_s = time.monotonic()
-        if now_s - self._reported_s.get(probe.name, 0.0) < REPORT_INTERVAL_S:
+        if not at_once and now_s - self._reported_s.get(probe.name, 0.0) < REPORT_INTERVAL_S:
             return
         self._reported_s[probe.name] = now_s
         verdict = msgspec.json.encode(probe.verdict).decode()
