@@ -17,6 +17,8 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
+from comity.system.files import replace_file
+
 INITIAL_NODES = (1, 2, 3)
 REBUILD_ID_STEP = 1000
 """`comity rebuild` adds this to a node's ID. Nodes 3 and 1003 run in the same pod or container."""
@@ -47,14 +49,14 @@ class Authority:
             self.path.mkdir(0o700, parents=True, exist_ok=True)
             for name in (*(f"{user}.password" for user in USERS), "encryption.key", "backup.key"):
                 if not (self.path / name).exists():
-                    write_private(self.path / name, secrets.token_hex(32).encode())
+                    replace_file(self.path / name, secrets.token_hex(32).encode())
             run_comity("init", str(self.path), *(f"--at={self._subject(node)}" for node in INITIAL_NODES))
         elif not (self.path / "backup.password").exists():
             raise SecretsError(
                 f"{self.path} has a CA that this script did not create; pass another --authority"
             )
         if b"user backup " not in self.read("users.acl"):
-            write_private(self.path / "users.acl", self._users())
+            replace_file(self.path / "users.acl", self._users())
         for node in (*INITIAL_NODES, *further_nodes):
             if not (self.path / f"node-{node}/node.crt").exists():
                 run_comity("certs", "issue", self._subject(node), "--secrets", str(self.path))
@@ -116,21 +118,6 @@ def run_comity(*args: str) -> None:
         raise SecretsError(done.stderr.strip())
 
 
-def write_private(path: Path, data: bytes) -> None:
-    """Write a file that only its owner can read. This is atomic, because a running node may reload it."""
-    draft = path.with_name(path.name + ".new")
-    with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-        file.write(data)
-        file.flush()
-        os.fsync(file.fileno())
-    draft.replace(path)
-    directory = os.open(path.parent, os.O_RDONLY)
-    try:
-        os.fsync(directory)
-    finally:
-        os.close(directory)
-
-
 def print_kubernetes_secrets(authority: Authority, namespace: str | None) -> None:
     """Print the Secrets as JSON. The CA's key is in none of them."""
     nodes = authority.shared_files()
@@ -157,7 +144,7 @@ def fill_compose_volumes(authority: Authority) -> None:
         if not directory.is_dir():
             raise SecretsError(f"no volume is mounted at {directory}; add one to the setup service")
         for name, data in files.items():
-            write_private(directory / name, data)
+            replace_file(directory / name, data)
 
 
 def node_id(text: str) -> int:

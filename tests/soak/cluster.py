@@ -25,7 +25,8 @@ from comity.chaos.faults import FAULT_FAMILIES, Fault, FaultFamilies
 from comity.chaos.network import Endpoint, Namespaces
 from comity.ops.admin_http import post_json
 from comity.ops.keyspace_status import KeyspaceStatus, query_keyspaces
-from comity.server.pki_dir import ADMIN_PASSWORD_FILE, PkiDirectory, write_private_file
+from comity.server.pki_dir import ADMIN_PASSWORD_FILE, PkiDirectory
+from comity.system.files import replace_file
 
 SETTINGS = """\
 cache_bytes = "1mb"
@@ -78,7 +79,7 @@ class SoakCluster(Cluster):
         options = ["--config", str(directory / "comity.toml"), "--encryption-key", self.disk_key]
         super().__init__(3, network=Machines(), directory=directory, secure=True, options=options)
         # With the password, an engineer can inspect a run that is stuck, or the data that a failure leaves.
-        write_private_file(directory / "secrets" / ADMIN_PASSWORD_FILE, self.login.password.encode())
+        replace_file(directory / "secrets" / ADMIN_PASSWORD_FILE, self.login.password.encode())
 
     def node(self, number: int) -> Node:
         return next(node for node in self.nodes if node.number == number)

@@ -12,7 +12,7 @@ from urllib.parse import unquote, urlsplit
 
 from comity.backup.errors import BackupError, TargetError
 from comity.security.redaction import redact_url
-from comity.server.pki_dir import write_private_file
+from comity.system.files import DRAFT_SUFFIX, replace_file
 
 
 class Target(Protocol):
@@ -62,7 +62,7 @@ class Folder:
             if not self._directory_created:
                 self.path.mkdir(0o700, parents=True, exist_ok=True)
                 self._directory_created = True
-            write_private_file(self.path / name, data)
+            replace_file(self.path / name, data)
 
     def get(self, name: str) -> bytes | None:
         return self.get_start(name, -1)
@@ -80,7 +80,7 @@ class Folder:
         found = {}
         with _as_target_error(self.url):
             for name in os.listdir(self.path) if self.path.exists() else ():
-                if not name.endswith(".new"):
+                if not name.endswith(DRAFT_SUFFIX):
                     with suppress(FileNotFoundError):  # The backup process has just deleted it.
                         found[name] = (self.path / name).stat().st_size
         return found

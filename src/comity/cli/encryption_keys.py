@@ -38,6 +38,8 @@ def change(
         number = DataKeys(str(data), encryption_key, created=False).rotate(to)
     except StartError as error:
         fail("encryption-keys", str(error), 2)
+    except OSError as error:
+        fail("encryption-keys", f"cannot replace the key file in {data}: {error.strerror}", 1)
     typer.echo(
         f"rotated to data key {number}" + (f"; restart the node with --encryption-key {to}" if to else "")
     )

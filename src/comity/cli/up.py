@@ -16,6 +16,7 @@ from comity.ops.local.data_dir import DISK_KEY_FILE, LOG, current_node_id, node_
 from comity.ops.login import Login, use
 from comity.parsing import read_password
 from comity.parsing.addresses import bracketed
+from comity.system.files import replace_file
 
 if TYPE_CHECKING:
     from comity.server.config import ServerConfig
@@ -225,9 +226,9 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
             kept.renew()
         else:
             _, password = pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts))
-            pki_dir.write_private_file(path / pki_dir.ADMIN_PASSWORD_FILE, password.encode())
+            replace_file(path / pki_dir.ADMIN_PASSWORD_FILE, password.encode())
             if not any((data / f"node-{node}").exists() for node in numbers):
-                pki_dir.write_private_file(data / DISK_KEY_FILE, token_hex(32).encode())
+                replace_file(data / DISK_KEY_FILE, token_hex(32).encode())
             else:
                 print_status(
                     "if this cluster already has users, the generated password will not work; write the "

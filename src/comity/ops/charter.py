@@ -27,7 +27,7 @@ from comity.protocols.byzantine.messages import DoubleVote
 from comity.protocols.byzantine.signatures import KEY_BYTES, public_key_of
 from comity.server.charters import read_charter_file, read_signing_key_file
 from comity.server.config import ServerConfig
-from comity.server.pki_dir import write_private_file
+from comity.system.files import replace_file
 
 ACTIVATE_TIMEOUT_S = 20.0
 MEMBERS_SYNTAX = "1=PEER/REDIS,2=PEER/REDIS,... as for comity serve"
@@ -219,7 +219,7 @@ def _public_key(directory: Path, owner: str) -> bytes:
     """Return the owner's public key. Generate the private key file if it is missing."""
     path = directory / f"{_safe_file_name(owner)}.key"
     if not path.exists():
-        write_private_file(path, secrets.token_hex(KEY_BYTES).encode() + b"\n")
+        replace_file(path, secrets.token_hex(KEY_BYTES).encode() + b"\n")
     return public_key_of(read_signing_key_file(path))
 
 
@@ -230,4 +230,4 @@ def _sign(path: Path, before: list[Charter], charter: Charter) -> None:
     signed = charter.signed(read_signing_key_file(path.parent / "operator.key"))
     if error := signed.invalid_reason(before[-1] if before else None):
         raise CharterError(f"invalid charter: {error}")
-    write_private_file(path, write_charters([*before, signed]))
+    replace_file(path, write_charters([*before, signed]))

@@ -11,7 +11,7 @@ import os
 
 from comity.parsing import MAX_KEY_BYTES, read_utf8
 from comity.server.errors import SettingsError
-from comity.system.calls import file_calls
+from comity.system.files import replace_file
 
 KEY_FILE_NAME = "cluster.key"
 MIN_KEY_LENGTH = 32
@@ -44,18 +44,7 @@ class ClusterKeyFile:
 
     def write(self, text: str) -> None:
         """Save the key durably, readable only by this user. Raises `OSError`."""
-        draft = self.path + ".new"
-        descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o600)
-        with open(descriptor, "w", encoding="ascii") as file:
-            file.write(text + "\n")
-            file.flush()
-            file_calls.fsync(file.fileno())
-        os.replace(draft, self.path)
-        directory = os.open(os.path.dirname(self.path), os.O_RDONLY | os.O_DIRECTORY)
-        try:
-            file_calls.fsync(directory)
-        finally:
-            os.close(directory)
+        replace_file(self.path, f"{text}\n".encode("ascii"))
 
 
 def _from_settings(file: str) -> str:

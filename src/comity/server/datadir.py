@@ -28,9 +28,10 @@ import msgspec
 
 from comity.node import NodeLimits
 from comity.server.errors import CorruptDataError, DataDirectoryError
-from comity.server.replacement import read_replacement, sync_directory
+from comity.server.replacement import read_replacement
 from comity.store.errors import REBUILD_ADVICE
 from comity.system.calls import file_calls, holds_lock_file
+from comity.system.files import DRAFT_SUFFIX, replace_file, sync_directory
 
 FORMAT = 1
 """The version of the data directory's layout, which its identity file records."""
@@ -283,7 +284,7 @@ class DataDirectory:
         successor = read_replacement(self.path)
         if successor is not None and not (successor.begun and {"wal", "state"} & set(present)):
             return
-        strange = [name for name in present if name not in {_LOCK, _IDENTITY + ".new", "lost+found"}]
+        strange = [name for name in present if name not in {_LOCK, _IDENTITY + DRAFT_SUFFIX, "lost+found"}]
         if strange:
             shown = ", ".join(strange[:3]) + (", ..." if len(strange) > 3 else "")
             raise DataDirectoryError(
@@ -383,14 +384,8 @@ class DataDirectory:
             self._write_identity(path, {**found, **began.as_json()})
 
     def _write_identity(self, path: str, identity: dict[str, Any]) -> None:
-        draft = path + ".new"
         try:
-            with open(draft, "w", encoding="utf-8") as file:
-                file.write(json.dumps(identity) + "\n")
-                file.flush()
-                file_calls.fsync(file.fileno())
-            os.replace(draft, path)
-            sync_directory(self.path)
+            replace_file(path, json.dumps(identity).encode() + b"\n", 0o644)
         except OSError as error:
             raise self._unusable_error(path, error) from error
 

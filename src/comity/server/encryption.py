@@ -21,9 +21,8 @@ from typing import Any
 
 from comity.parsing import MAX_KEY_BYTES, read_text
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
-from comity.server.errors import DataDirectoryError, SettingsError, StartError
-from comity.server.replacement import sync_directory
-from comity.system.calls import file_calls
+from comity.server.errors import DataDirectoryError, KeyCommandError, SettingsError, StartError
+from comity.system.files import replace_file
 
 KEYS_FILE = "keys.json"
 NAMES_KEY_BYTES = 64
@@ -38,12 +37,13 @@ KEY_SOURCE_SYNTAX = "file:PATH, env:NAME or command:COMMAND"
 def load_master_key(source: str) -> bytes:
     """Load the 32-byte master key, in hex or base64, from `source`. Raises `SettingsError`."""
     kind, _, rest = source.partition(":")
+    failure = KeyCommandError if kind == "command" else SettingsError
     try:
         if kind == "file":
             text = read_text(rest, MAX_KEY_BYTES)
         elif kind == "env":
             text = os.environ.get(rest, "")
-        elif kind == "command":
+        elif kind == "command" and rest.strip():
             done = subprocess.run(  # noqa: S603  # The operator configures this command.
                 shlex.split(rest), capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=True
             )
@@ -52,10 +52,12 @@ def load_master_key(source: str) -> bytes:
             raise SettingsError(f"encryption_key is {source!r}; it must be {KEY_SOURCE_SYNTAX}")
     except (OSError, ValueError, subprocess.SubprocessError) as error:
         reason = getattr(error, "strerror", None) or error
-        raise SettingsError(f"encryption_key: cannot read a key from {kind}:{rest}: {reason}") from error
+        if not isinstance(error, subprocess.SubprocessError):
+            failure = SettingsError  # The command is malformed or not installed.
+        raise failure(f"encryption_key: cannot read a key from {kind}:{rest}: {reason}") from error
     found = _decoded(text.strip())
     if len(found) != KEY_BYTES:
-        raise SettingsError(
+        raise failure(
             f"encryption_key: {kind}:{rest} is not a {KEY_BYTES}-byte key in hex or base64",
             "generate one with: openssl rand -hex 32",
         )
@@ -72,8 +74,10 @@ def _decoded(text: str) -> bytes:
 class DataKeys:
     """The data keys of one data directory."""
 
-    def __init__(self, directory: str, source: str, *, created: bool) -> None:
-        """Load or generate the keys. They are generated only if the directory was just `created`."""
+    def __init__(self, directory: str, source: str, *, created: bool, master_key: bytes = b"") -> None:
+        """Load or generate the keys. They are generated only if the directory was just `created`.
+        `master_key` is the key from `source`, if the caller has already loaded it.
+        """
         self.path = os.path.join(directory, KEYS_FILE)
         self._source = source
         self._ciphers: list[Cipher] = []
@@ -86,12 +90,12 @@ class DataKeys:
                 )
             self._keys = {1: secrets.token_bytes(KEY_BYTES)}
             self._names_key = secrets.token_bytes(NAMES_KEY_BYTES)
-            self._write(load_master_key(source))
+            self._write(master_key or load_master_key(source))
         else:
-            self._read()
+            self._read(master_key)
 
-    def _read(self) -> None:
-        outer = _cipher_of(load_master_key(self._source))
+    def _read(self, master_key: bytes = b"") -> None:
+        outer = _cipher_of(master_key or load_master_key(self._source))
         try:
             with open(self.path, encoding="utf-8") as file:
                 found: dict[str, Any] = json.load(file)
@@ -118,15 +122,7 @@ class DataKeys:
         encrypted = {
             name: base64.b64encode(outer.encrypt(key, name.encode())).decode() for name, key in held.items()
         }
-        draft = self.path + ".new"
-        with open(
-            os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "w", encoding="utf-8"
-        ) as file:
-            file.write(json.dumps(encrypted) + "\n")
-            file.flush()
-            file_calls.fsync(file.fileno())
-        os.replace(draft, self.path)
-        sync_directory(os.path.dirname(self.path) or os.curdir)
+        replace_file(self.path, json.dumps(encrypted).encode() + b"\n")
 
     def cipher(self) -> Cipher:
         """Return a new cipher with its own nonce prefix. It picks up rotated data keys while the key file is

@@ -27,6 +27,14 @@ class SettingsError(StartError):
     code = EXIT_USAGE
 
 
+class KeyCommandError(SettingsError):
+    """The command that prints the master key has failed. Its service may come back, so a supervisor should
+    restart the node.
+    """
+
+    code = EXIT_FAILURE
+
+
 class AddressError(StartError):
     """A listen address cannot be bound."""
 

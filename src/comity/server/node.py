@@ -104,9 +104,6 @@ class Node:
             self._tls = Tls(settings.secrets, optional=settings.tls == "optional", log_event=self.log_event)
             self._check_identity(self._tls)
             self._tls.watch()
-        if settings.encryption_key and not os.path.exists(settings.data):
-            # Check the key before creating a directory that would need it.
-            load_master_key(settings.encryption_key)
         self._exports = ExportProcesses(settings.export_dir, self._deliver)
         secret = await choose_cluster_key(settings, self._tls)
         files, journal = self._recover(config, settings.bootstrap(), settings.reserve_bytes if listen else 0)
@@ -287,9 +284,12 @@ class Node:
         if self.settings.engine == "memory":
             # No start count is stored, so use the time to keep the batches of different starts apart.
             return NoFiles(), WriteAheadLog(incarnation=time.time_ns() // 1_000_000)
+        # Load the key first, because a directory that was initialized without it can never be encrypted.
+        source = self.settings.encryption_key
+        master_key = load_master_key(source) if source else b""
         directory = self._directory = DataDirectory(self.settings.data, config.cluster, config.node, began)
-        if self.settings.encryption_key:
-            self._keys = DataKeys(directory.path, self.settings.encryption_key, created=directory.created)
+        if source:
+            self._keys = DataKeys(directory.path, source, created=directory.created, master_key=master_key)
         elif is_encrypted(directory.path):
             raise DataDirectoryError(f"{directory.path} is encrypted", "pass its key with --encryption-key")
         try:

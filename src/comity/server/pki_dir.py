@@ -11,7 +11,6 @@ DIR/user-NAME.crt, .key    user certificates
 from __future__ import annotations
 
 import json
-import os
 import secrets
 import time
 from collections.abc import Mapping, Sequence
@@ -24,8 +23,7 @@ from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_VALIDITY_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
-from comity.server.replacement import sync_directory
-from comity.system.calls import file_calls
+from comity.system.files import hand_over, replace_file
 
 CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"
@@ -93,28 +91,29 @@ class PkiDirectory:
             {"cluster": self.cluster, "portable_names": self.portable_names, "certificates": self.issued},
             indent=1,
         )
-        write_private_file(self.path / ISSUED_FILE, text.encode())
+        replace_file(self.path / ISSUED_FILE, text.encode())
 
     def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a node's certificate, and return the directory that now holds it and the shared secrets."""
         directory = self.path / f"node-{node}"
         directory.mkdir(mode=0o700, exist_ok=True)
+        hand_over(directory, self.path)
         signed = self._sign(Identity(self.cluster, NODE, str(node)), days, hosts)
         # Write the certificate last. A node that reloads in between finds a mismatched pair and keeps the old
         # one.
-        write_private_file(directory / tls.PRIVATE_KEY_FILE, signed.key)
-        write_private_file(directory / tls.CERTIFICATE_FILE, signed.certificate)
-        write_private_file(directory / tls.CA_CERTIFICATE_FILE, self.authority.certificate)
+        replace_file(directory / tls.PRIVATE_KEY_FILE, signed.key)
+        replace_file(directory / tls.CERTIFICATE_FILE, signed.certificate)
+        replace_file(directory / tls.CA_CERTIFICATE_FILE, self.authority.certificate)
         for name in (tls.CLUSTER_KEY_FILE, tls.USERS_FILE, tls.REVOCATION_LIST_FILE):
             if (self.path / name).exists():
-                write_private_file(directory / name, (self.path / name).read_bytes())
+                replace_file(directory / name, (self.path / name).read_bytes())
         return directory
 
     def issue_user(self, name: str, days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a client certificate that authenticates as this user, and return its path."""
         signed = self._sign(Identity(self.cluster, USER, name), days, ())
-        write_private_file(self.path / f"user-{name}.key", signed.key)
-        write_private_file(self.path / f"user-{name}.crt", signed.certificate)
+        replace_file(self.path / f"user-{name}.key", signed.key)
+        replace_file(self.path / f"user-{name}.crt", signed.certificate)
         return self.path / f"user-{name}.crt"
 
     def renew(self, within_days: int = RENEW_DAYS) -> list[IssuedCertificate]:
@@ -150,7 +149,7 @@ class PkiDirectory:
         now = datetime.fromtimestamp(time.time(), UTC)
         crl = certificates.revoke(self.authority, serials, now)
         for directory in (self.path, *self.path.glob("node-*")):
-            write_private_file(directory / tls.REVOCATION_LIST_FILE, crl)
+            replace_file(directory / tls.REVOCATION_LIST_FILE, crl)
         return revoked
 
 
@@ -173,27 +172,15 @@ def create_pki_directory(
     authority = certificates.create_authority(cluster, datetime.fromtimestamp(time.time(), UTC))
     password = secrets.token_urlsafe(18)
     users = f"user default off resetpass -@all\nuser {ADMIN} on {argon2_hash(password)} ~* &* +@all\n"
-    write_private_file(path / CA_KEY_FILE, authority.key)
-    write_private_file(
+    replace_file(path / CA_KEY_FILE, authority.key)
+    replace_file(
         path / ISSUED_FILE,
         json.dumps({"cluster": cluster, "portable_names": True, "certificates": []}).encode(),
     )
-    write_private_file(path / tls.CLUSTER_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
-    write_private_file(path / tls.USERS_FILE, users.encode())
-    write_private_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
+    replace_file(path / tls.CLUSTER_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
+    replace_file(path / tls.USERS_FILE, users.encode())
+    replace_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
     pki = PkiDirectory(path)
     for node, hosts in nodes.items():
         pki.issue_node(node, hosts)
     return pki, password
-
-
-def write_private_file(path: Path, data: bytes) -> None:
-    """Replace a file atomically and durably, readable only by its owner."""
-    draft = path.with_name(path.name + ".new")
-    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with open(descriptor, "wb") as file:
-        file.write(data)
-        file.flush()
-        file_calls.fsync(file.fileno())
-    os.replace(draft, path)
-    sync_directory(path.parent)

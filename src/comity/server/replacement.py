@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from comity.server.errors import CorruptDataError
-from comity.system.calls import file_calls
+from comity.system.files import replace_file, sync_directory
 
 REPLACEMENT_FILE = "successor.json"
 DAMAGED_DIR_PREFIX = "damaged-"
@@ -43,16 +43,7 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
 
     def write(self, directory: Path) -> None:
         """Write the file durably, readable only by the directory's owner. Raises `OSError`."""
-        draft, owner = directory / f"{REPLACEMENT_FILE}.new", directory.stat()
-        draft.unlink(missing_ok=True)
-        with open(os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
-            if not os.geteuid():
-                os.fchown(file.fileno(), owner.st_uid, owner.st_gid)
-            file.write(msgspec.json.encode(self) + b"\n")
-            file.flush()
-            file_calls.fsync(file.fileno())
-        draft.replace(directory / REPLACEMENT_FILE)
-        sync_directory(directory)
+        replace_file(directory / REPLACEMENT_FILE, msgspec.json.encode(self) + b"\n")
 
     def move_old_files_aside(self, directory: Path) -> None:
         """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
@@ -84,12 +75,3 @@ def read_replacement(directory: str | Path) -> Replacement | None:
         raise CorruptDataError(
             f"{path} is damaged: {error}", "remove it, then see `comity rebuild`"
         ) from error
-
-
-def sync_directory(path: str | Path) -> None:
-    """Fsync a directory, to make its entries durable."""
-    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        file_calls.fsync(descriptor)
-    finally:
-        os.close(descriptor)

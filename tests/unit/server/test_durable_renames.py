@@ -6,7 +6,7 @@ import os
 import pytest
 
 from comity.server.encryption import KEYS_FILE, DataKeys
-from comity.server.pki_dir import write_private_file
+from comity.system.files import replace_file
 
 
 @pytest.fixture
@@ -30,5 +30,5 @@ def test_new_data_keys_are_durable(tmp_path, monkeypatch, synced_listings):
 
 
 def test_private_file_is_durable(tmp_path, synced_listings):
-    write_private_file(tmp_path / "ca.key", b"secret")
+    replace_file(tmp_path / "ca.key", b"secret")
     assert synced_listings == [["ca.key"]]

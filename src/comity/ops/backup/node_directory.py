@@ -13,7 +13,7 @@ from comity.server.config import ServerConfig
 from comity.server.datadir import SCRATCH_PREFIX, lock_holder
 from comity.server.encryption import load_master_key
 from comity.server.listener import split_address
-from comity.server.replacement import sync_directory
+from comity.system.files import hand_over, sync_directory
 
 CONNECT_TIMEOUT_S = 1.0
 
@@ -77,10 +77,7 @@ def install(staged: Path, data: Path) -> None:
     a part of the files. If root runs the restore, the files go to the owner of `data`.
     """
     _check_empty(data, staged.parent.name)
-    if not os.geteuid():
-        owner = data.stat()
-        for each in staged.rglob("*"):
-            os.chown(each, owner.st_uid, owner.st_gid)
+    hand_over(staged, data)
     for each in sorted(staged.iterdir(), key=lambda each: each.name == "identity.json"):
         each.rename(data / each.name)
         sync_directory(data)

@@ -30,8 +30,9 @@ from comity.replica import ReplicaError
 from comity.server.config import ServerConfig
 from comity.server.datadir import lock_holder
 from comity.server.errors import CorruptDataError, StartError
-from comity.server.replacement import read_replacement, sync_directory
+from comity.server.replacement import read_replacement
 from comity.store.errors import StoreError
+from comity.system.files import hand_over, sync_directory
 
 CROSS_SHARD_NOTE = (
     "Each log ends at a different point, so a recent cross-shard transaction may be only partly recovered."
@@ -108,6 +109,7 @@ class Recovery:
         new_files = staged.rename(self.directory / f"new-{old_files.name}")
         self._stack.close()
         _swap_files(self.directory, new_files, old_files, self._paths)
+        hand_over(self.directory, self.directory)
         return node, keys, old_files
 
 
@@ -130,6 +132,8 @@ def _open_survivors(
     """Open the survivors that are readable and have applied at least one log entry."""
     hosts = {}
     for path in paths:
+        # Opening a directory rewrites some of its files, even if the recovery is then not applied.
+        stack.callback(hand_over, path, path)
         try:
             identity = msgspec.json.decode((path / "identity.json").read_bytes(), type=Identity)
             own = msgspec.structs.replace(

@@ -38,8 +38,8 @@ from comity.protocols.engine.contract import ERASED, VALUES, EngineError, Fenced
 from comity.replica import NEVER
 from comity.server import external as drivers
 from comity.server.config import ServerConfig
-from comity.server.replacement import sync_directory
 from comity.system.calls import trim_heap
+from comity.system.files import sync_directory
 from comity.system.limits import scaled_cache_bytes
 
 SCRATCH_MEMORY_BYTES = 32 << 20

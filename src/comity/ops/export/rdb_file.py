@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 import gzip
-import os
-import tempfile
+import secrets
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
 from comity.keyspaces import databases
 from comity.ops.export.snapshot import Snapshot
-from comity.server.replacement import sync_directory
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.files import AUX, DATABASE, END, FUNCTIONS
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.writing import length, string
 from comity.store.types.registry import key_pieces, type_of
 from comity.store.values.field_ttl import last_expiry_ms
-from comity.system.calls import file_calls
+from comity.system.files import replacing
 from comity.version import __version__
 
 GZIP_LEVEL = 6
@@ -63,21 +61,14 @@ class RdbFile:
         yield part + crc64(part, checksum).to_bytes(8, "little")
 
     def save(self, path: Path, *, gzipped: bool = False) -> None:
-        """Replace a file atomically and durably. Only its owner can read the new one. Raises `OSError`."""
-        descriptor, draft = tempfile.mkstemp(prefix=".comity-export-", dir=path.parent)
-        try:
-            with open(descriptor, "wb") as file:
-                if gzipped:
-                    with gzip.GzipFile("", "wb", GZIP_LEVEL, file) as compressed:
-                        compressed.writelines(self.parts())
-                else:
-                    file.writelines(self.parts())
-                file.flush()
-                file_calls.fsync(descriptor)
-            os.replace(draft, path)
-        finally:
-            Path(draft).unlink(missing_ok=True)
-        sync_directory(path.parent)
+        """Replace a file atomically and durably. Only its owner can read a new one. Raises `OSError`."""
+        draft_name = f".comity-export-{secrets.token_hex(4)}"
+        with replacing(path, for_directory_owner=False, draft_name=draft_name) as file:
+            if gzipped:
+                with gzip.GzipFile("", "wb", GZIP_LEVEL, file) as compressed:
+                    compressed.writelines(self.parts())
+            else:
+                file.writelines(self.parts())
 
     def _pieces(self) -> Iterator[bytes]:
         """Yield the file without its checksum, in pieces of any size, and count its keys."""

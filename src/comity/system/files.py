@@ -1,0 +1,95 @@
+"""Atomic, durable replacement of files that keeps them readable for the account that uses them.
+
+Operators run commands as root on the files of a service account. A file that is written beside the old one
+and renamed would then belong to root, and the service would fail at its next start.
+"""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import BinaryIO
+
+from comity.system.calls import file_calls
+
+DRAFT_SUFFIX = ".new"
+PRIVATE_MODE = 0o600
+ROOT = 0
+
+
+@contextmanager
+def replacing(
+    path: str | Path, mode: int = PRIVATE_MODE, *, for_directory_owner: bool = True, draft_name: str = ""
+) -> Iterator[BinaryIO]:
+    """Yield a file that atomically and durably replaces `path` if the block succeeds. Raises `OSError`.
+
+    An existing file keeps its owner, group and mode. A new one gets `mode`, and if root creates it
+    `for_directory_owner`, the owner of its directory. `draft_name` is the file's name until it is complete.
+    """
+    path = Path(path)
+    draft = path.with_name(draft_name or path.name + DRAFT_SUFFIX)
+    try:
+        old = path.stat()
+    except FileNotFoundError:
+        old = None
+    draft.unlink(missing_ok=True)  # A leftover could have another owner or mode, or be a link.
+    descriptor = os.open(draft, os.O_WRONLY | os.O_CREAT | os.O_EXCL, PRIVATE_MODE if old else mode)
+    try:
+        with open(descriptor, "wb") as file:
+            if old is not None:
+                _copy_owner_and_mode(descriptor, old)
+            elif for_directory_owner and os.geteuid() == ROOT and (home := path.parent.stat()).st_uid != ROOT:
+                os.fchown(descriptor, home.st_uid, home.st_gid)
+            yield file
+            file.flush()
+            file_calls.fsync(descriptor)
+        os.replace(draft, path)
+    except BaseException:
+        draft.unlink(missing_ok=True)
+        raise
+    sync_directory(path.parent)
+
+
+def replace_file(path: str | Path, data: bytes, mode: int = PRIVATE_MODE) -> None:
+    """Create or replace a file with these contents, as `replacing` does. Raises `OSError`."""
+    with replacing(path, mode) as file:
+        file.write(data)
+
+
+def _copy_owner_and_mode(descriptor: int, old: os.stat_result) -> None:
+    """Raise `PermissionError` rather than take a file from an owner who would lose access to it."""
+    new, mode = os.fstat(descriptor), old.st_mode & 0o777
+    if old.st_uid not in (new.st_uid, ROOT):
+        os.fchown(descriptor, old.st_uid, -1)
+    if new.st_gid != old.st_gid:
+        try:
+            os.fchown(descriptor, -1, old.st_gid)
+        except PermissionError:  # The owner is not in that group. Another must not inherit its access.
+            mode &= ~stat.S_IRWXG
+    if new.st_mode & 0o777 != mode:
+        os.fchmod(descriptor, mode)
+
+
+def hand_over(tree: Path, home: Path) -> None:
+    """If this process is root, give root's files in and including `tree` to the owner of the directory
+    `home`. Links are not followed. Raises `OSError`.
+    """
+    if os.geteuid() != ROOT or (owner := home.stat()).st_uid == ROOT:
+        return
+    for _, directories, files, descriptor in os.fwalk(tree):
+        directories[:] = [name for name in directories if name != "lost+found"]
+        for name in (os.curdir, *files):
+            if os.stat(name, dir_fd=descriptor, follow_symlinks=False).st_uid == ROOT:
+                os.chown(name, owner.st_uid, owner.st_gid, dir_fd=descriptor, follow_symlinks=False)
+
+
+def sync_directory(path: str | Path) -> None:
+    """Fsync a directory, to make its entries durable."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        file_calls.fsync(descriptor)
+    finally:
+        os.close(descriptor)
