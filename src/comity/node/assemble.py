@@ -88,6 +88,7 @@ from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
+from comity.node.status.delivery_watch import DeliveryWatch
 from comity.node.status.history.keeper import HistoryKeeper
 from comity.node.status.local import LocalStatus
 from comity.node.status.readiness import Readiness
@@ -232,7 +233,7 @@ class Components:
         self.databases = Databases(*common, upcalls.create_database, self.catalogue_lease)
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
-        self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local)
+        self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client)
 
     def _build_transactions(self, upcalls: _Upcalls) -> None:
         """Build the stages of `comity.node.txn`, from the last to the first."""
@@ -302,6 +303,7 @@ class Components:
         self.readiness = Readiness(
             context, config, self.router, peers, self.access, self.audit, self.reconciler
         )
+        self.delivery_watch = DeliveryWatch(context, self.router, self.readiness)
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
         self.exports = Exports(context, self.backup, hooks.export_launcher)
         self.cluster_status = ClusterStatus(
@@ -523,6 +525,9 @@ class _Upcalls:
 
     def on_tracked_reply(self, connection: Connection, commands: list[list[bytes]], writes: int) -> None:
         self._node.tracking.on_reply(connection, commands, writes)
+
+    def kill_client(self, connection: Connection) -> None:
+        self._node.client_commands.kill(connection)
 
     def describe_client(self, connection: Connection) -> str:
         return self._node.client_commands.describe(connection)

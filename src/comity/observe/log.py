@@ -35,6 +35,7 @@ WARNINGS = frozenset(
         "quorum lost",
         "raft.no_quorum",
         "save ignored",
+        "waiting clients interrupted",
         "state engine cannot write, and is tried until it can",
         "compaction failed and will be retried",
         "the clock of a peer is far ahead",

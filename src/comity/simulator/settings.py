@@ -65,6 +65,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     listeners: bool = True
     """Whether to run the background clients that check client-side caching and Pub/Sub."""
+    waiters: bool = False
+    """Whether nodes mind their waiting clients, as servers always do, and background clients check that."""
     steady: bool = False
     """Whether random timing is off once the workload starts: everything takes its minimum time, and only the
     case's faults and delays lose, duplicate or reorder frames.

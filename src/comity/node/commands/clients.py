@@ -200,9 +200,13 @@ class ClientCommands(Commands):
             reply = UNBLOCKED if args[-1].upper() == b"ERROR" else b""
             return sum([self._unblock(each.number, reply) for each, _ in found]), b""
         for connection, _ in found:
-            self._unblock(connection.number, b"")
-            self.clients.close(connection)
+            self.kill(connection)
         return len(found), b""
+
+    def kill(self, connection: Connection) -> None:
+        """Close a connection, even if it waits for a command that has no timeout."""
+        self._unblock(connection.number, b"")
+        self.clients.close(connection)
 
     def _unblock(self, number: int, reply: bytes) -> bool:
         return self.blocked_clients.unblock(number, reply) or self.waits.unblock(number, reply)

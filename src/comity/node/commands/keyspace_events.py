@@ -2,17 +2,20 @@
 
 Every replica applies every write, but few nodes have a subscriber for its notifications. A node collects the
 changes of keys only while one of its subscriptions could match a notification's channel.
+
+Pub/Sub has no message for a gap, so a subscriber that may miss notifications is disconnected.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from comity.node.commands.remote_subscribers import PATTERN, SHARD_CHANNEL
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
+from comity.node.runtime.interruptions import Interruption
 from comity.store.compat.glob import may_match_prefix
 from comity.store.machine.notifications import events_of
 
@@ -30,6 +33,8 @@ class KeyspaceEvents:
     """Sends a notification to this node's subscribers, given its channel, its message and its key."""
     has_subscribers: Callable[[bytes], bool]
     """Returns whether this node has a subscriber of a channel."""
+    disconnect: Callable[[Callable[[str, bytes], bool]], None]
+    """Closes the connections with a subscription whose kind and name satisfy a condition."""
 
     def __post_init__(self) -> None:
         self._subscriptions = dict.fromkeys(_PREFIXES, 0)
@@ -40,9 +45,8 @@ class KeyspaceEvents:
 
     def count_subscription(self, kind: str, name: bytes, change: int) -> None:
         """Record that a channel or pattern has got its first subscriber (1), or has lost its last (-1)."""
-        may_start_with = may_match_prefix if kind == PATTERN else bytes.startswith
         for letter, prefix in _PREFIXES.items():
-            if kind != SHARD_CHANNEL and may_start_with(name, prefix):
+            if _may_start_with(kind, name, prefix):
                 self._subscriptions[letter] += change
                 self._configure()
 
@@ -50,7 +54,33 @@ class KeyspaceEvents:
         chosen = self.context.settings.text("notify-keyspace-events")
         unheard = {letter for letter, count in self._subscriptions.items() if not count}
         self._wanted = {*chosen, *(ALL_EVENT_CLASSES if "A" in chosen else "")} - unheard
-        self.context.changes.listen(self._send, wanted=not self._wanted.isdisjoint(_PREFIXES))
+        self.context.changes.listen(self._send, wanted=self._is_heard)
+        if self._is_heard:
+            self.context.interruptions.listen(self)
+
+    @property
+    def _is_heard(self) -> bool:
+        return not self._wanted.isdisjoint(_PREFIXES)
+
+    def awaited_groups(self) -> Iterable[int]:
+        """Return all groups if there may be a subscriber of notifications."""
+        return [group.number for group in self.router.groups()] if self._is_heard else ()
+
+    def on_interruption(self, group: int, cause: Interruption) -> None:
+        """Disconnect the clients whose subscriptions may match a notification of the group."""
+        if group not in self.awaited_groups():
+            return  # It owns no keys, as while a migration fills it.
+        database = self.router.database_of(group)
+        starts = [b"%b%d__:" % (prefix, database) for at, prefix in _PREFIXES.items() if at in self._wanted]
+        of_key = b"%b%d__:" % (_PREFIXES["K"], database)
+
+        def is_affected(kind: str, name: bytes) -> bool:
+            names_key = kind != PATTERN and name.startswith(of_key)
+            if names_key and not self.router.still_owns(group, name.removeprefix(of_key)):
+                return False
+            return any(_may_start_with(kind, name, start) for start in starts)
+
+        self.disconnect(is_affected)
 
     def _send(self) -> None:
         """Send the notifications of the log entry that has just been applied."""
@@ -69,3 +99,10 @@ class KeyspaceEvents:
                     channel = event_channels[event] = channel if is_heard else b""
                 if channel:
                     self.deliver(channel, key, key)
+
+
+def _may_start_with(kind: str, name: bytes, prefix: bytes) -> bool:
+    """Return whether a subscription may receive notifications on a channel that starts with `prefix`."""
+    if kind == PATTERN:
+        return may_match_prefix(name, prefix)
+    return kind != SHARD_CHANNEL and name.startswith(prefix)

@@ -58,6 +58,7 @@ class PubSub(Commands):
     slots: SlotMap
     run_local: Callable[[ClientRequest], None]
     """Runs a command that the node answers itself."""
+    kill_client: Callable[[Connection], None]
     channels: Subscribers = field(default_factory=dict)
     patterns: Subscribers = field(default_factory=dict)
     shard_channels: Subscribers = field(default_factory=dict)
@@ -117,7 +118,9 @@ class PubSub(Commands):
                 "Count the subscribers of shard channels"),
             subcommand("PUBSUB HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
         )  # fmt: skip
-        self.events = KeyspaceEvents(self.context, self.router, self.deliver, self._has_subscribers)
+        self.events = KeyspaceEvents(
+            self.context, self.router, self.deliver, self._has_subscribers, self._disconnect
+        )
 
     def submit(self, request: ClientRequest) -> None:
         """Handle a command from a subscribed RESP2 client.
@@ -216,6 +219,13 @@ class PubSub(Commands):
         for (kind, channel), subscribers in subscriptions.items():
             self._unsubscribe(connection, kind, subscribers, channel)
         self.feed.announce(connection, subscriptions)
+
+    def _disconnect(self, is_affected: Callable[[str, bytes], bool]) -> None:
+        """Close the connections with a subscription whose kind and name satisfy a condition."""
+        for kind, subscribers in self._by_kind.items():
+            for name, connections in subscribers.items():
+                for connection in connections.values() if is_affected(kind, name) else ():
+                    self.kill_client(connection)
 
     # -- messages
 

@@ -11,14 +11,15 @@ a change wakes all blocked readers. No client is woken for a list or sorted set 
 Only an attempt that finds nothing ends such a chain. A client that leaves otherwise wakes the next ones.
 
 A null reply promises that an attempt was executed and found nothing. Until one has been, the command outlasts
-a short timeout, and it ends with an error like any other command that cannot be executed.
+a short timeout, and it ends with an error like any other command that cannot be executed. So does a client
+whose attempts have not been executed, or whose replica has not kept up, for the request deadline.
 """
 
 from __future__ import annotations
 
 import re
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from heapq import heappop, heappush
@@ -35,6 +36,7 @@ from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
+from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command import Command
@@ -89,6 +91,8 @@ class Waiter(msgspec.Struct, eq=False):
     """Whether a check of the single keys has found data just before the latest attempt."""
     give_up_ns: int = 0
     """The request deadline, until which the command is retried in any case if no attempt is executed."""
+    refused_since_ns: int = NEVER
+    """The start of the first of the latest attempts, if none of them was executed."""
     poll_ns: int = POLL_MIN_NS
     """The delay before the next retry, if the client has to poll."""
     unblock_reply: bytes = b""
@@ -202,6 +206,7 @@ class BlockedClients(Commands):
         has_seen_data, waiter.has_seen_data = waiter.has_seen_data, False
         if reply in NULL_REPLIES:
             waiter.found_nothing, waiter.owes_wake = True, False
+            waiter.refused_since_ns = NEVER
         elif waiter.blocked and waiter.request.info.name != "xreadgroup":
             # A blocked client stays blocked through elections, and until one of its keys has data for it.
             if waiter.found_nothing and reply.startswith(b"-WRONGTYPE") and not has_seen_data:
@@ -227,6 +232,8 @@ class BlockedClients(Commands):
         if not (waiter.finished or connection.closed):
             if waiter.expires_ns <= self.context.now_ns:
                 reply = waiter.last_reply(PARK_TIMEOUT if postponed else reply)
+            elif (postponed or reply == NO_QUORUM) and self._is_refused_too_long(waiter):
+                reply = PARK_TIMEOUT if postponed else reply
             elif self._block(waiter, poll=reply not in NULL_REPLIES):
                 if not connection.half_closed:
                     return None
@@ -238,6 +245,13 @@ class BlockedClients(Commands):
         self._finish(waiter)
         return [reply]
 
+    def _is_refused_too_long(self, waiter: Waiter) -> bool:
+        """Record that an attempt was not executed. Return whether none has been for the request deadline."""
+        context = self.context
+        waiter.refused_since_ns = min(waiter.refused_since_ns, waiter.request.arrived_ns)
+        refused_ns = context.now_ns - waiter.refused_since_ns
+        return context.interruptions.enabled and refused_ns >= context.request_timeout_ns
+
     def _check_keys(self, waiter: Waiter, checks: list[list[bytes]], error: bytes) -> list[bytes] | None:
         """After a WRONGTYPE `error`, run `checks` in turn until one finds data, then make an attempt whose
         error is final. Redis executes a blocked command again only if one of its keys has data for it.
@@ -247,6 +261,7 @@ class BlockedClients(Commands):
 
         def on_checked(replies: list[bytes]) -> list[bytes] | None:
             self._on_answered(waiter)
+            waiter.refused_since_ns = NEVER
             if waiter.finished or not _shows_data(waiter, replies[0]):
                 return self._check_keys(waiter, checks[1:], error)
             waiter.has_seen_data = True
@@ -305,6 +320,7 @@ class BlockedClients(Commands):
             request.connection.close_callbacks.add(self.on_disconnect)
             self.waiters[number] = waiter
             waiter.blocked = True
+            self.context.interruptions.listen(self)
         group = self._register(waiter)
         poll = poll or _claims_idle_entries(waiter)
         if not isinstance(group, LogReplicaBase) or poll or group is not request.executor:
@@ -386,6 +402,19 @@ class BlockedClients(Commands):
         waiter.unblock_reply, waiter.deadline_ns, waiter.give_up_ns = reply, 0, 0
         self._time_out(waiter)
         return True
+
+    def awaited_groups(self) -> Iterable[int]:
+        """Return the groups of the keys that clients are blocked on."""
+        return {waiter.keys[0][0] for waiter in self.waiters.values()}
+
+    def on_interruption(self, group: int, cause: Interruption) -> None:
+        """Fail the clients that a replica cannot wake. Skipped changes make them retry instead."""
+        if cause is Interruption.UNAVAILABLE:
+            stranded = [number for number, waiter in self.waiters.items() if waiter.keys[0][0] == group]
+            for number in stranded:
+                self.waiters[number].owes_wake = False  # The clients that it would wake fail too.
+            for number in stranded:
+                self.unblock(number, NO_QUORUM)
 
     def _time_out(self, waiter: Waiter) -> None:
         """Send the timeout or unblock reply. If an attempt is in flight, its result decides instead."""

@@ -13,13 +13,13 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import cast
 
-from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import Connection
 from comity.node.dispatch.local import Commands, Handler
-from comity.node.groups.internal_requests import new_session
+from comity.node.groups.internal_requests import submit_empty_read
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
 from comity.node.runtime.timers import TimerId
-from comity.replica import LINEARIZABLE, NEVER
+from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 
 LEASE_NS = 25 * MILLISECOND_NS
@@ -116,11 +116,7 @@ class CatalogueLease(Commands):
             self._read_ns = max(self._read_ns, now_ns)
             done(None)
 
-        info, session = self.admission.command_index.by_name[b"WATCH"], new_session(self.context)
-        commands = [[b"WATCH", b""]]
-        metadata.submit(
-            ClientRequest(session, metadata, info, READ, LINEARIZABLE, commands, now_ns, finish=finish)
-        )
+        submit_empty_read(metadata, finish)
 
     def _delay(self, until_ns: int, then: Callable[[], None]) -> None:
         self._delayed.append((until_ns, then))

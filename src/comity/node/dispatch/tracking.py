@@ -1,9 +1,9 @@
 """CLIENT TRACKING: invalidation messages for client-side caches.
 
 A caching client must not miss a change, so it is notified after each log entry is applied here, before any
-reply from a newer state. If changes may have been missed (a snapshot was installed, the leader was lost, or
-keyspaces moved), its whole cache is invalidated. Keys in groups whose changes this node cannot observe are
-invalidated as soon as they are read.
+reply from a newer state. If changes may have been missed (a snapshot was installed, the leader was lost, a
+replica does not keep up, or keyspaces moved), its whole cache is invalidated. Keys in groups whose changes
+this node cannot observe are invalidated as soon as they are read.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ from comity.node.clients.connection import Connection, Tracking
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.interruptions import Interruption
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.state.change_feed import EXPIRED
 
@@ -57,6 +58,7 @@ class TrackingTable:
         connection.close_callbacks.add(self.disable)
         self.tracking_connections[connection.number] = connection
         self.context.changes.listen(self._on_change, wanted=True)
+        self.context.interruptions.listen(self)
 
     def disable(self, connection: Connection) -> None:
         """Turn tracking off for a connection."""
@@ -147,6 +149,15 @@ class TrackingTable:
                     key for key in changed if key.startswith(prefix) and self._may_see(tracking, key)
                 ]:
                     self._invalidate(tracking, found)
+
+    def awaited_groups(self) -> Iterable[int]:
+        """Return all groups if any client tracks keys, because the table does not record their groups."""
+        return [group.number for group in self.router.groups()] if self.tracking_connections else ()
+
+    def on_interruption(self, group: int, cause: Interruption) -> None:
+        """Flush the caches that a replica no longer keeps current. `_on_change` covers skipped changes."""
+        if cause is Interruption.UNAVAILABLE:
+            self._invalidate_all()
 
     def _may_see(self, tracking: Tracking, key: bytes) -> bool:
         """Return whether a client's ACL allows it to see a key that matches one of its BCAST prefixes."""

@@ -15,7 +15,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.keyed.replica import KeyedReplica
-from comity.node.groups.local import Replica
+from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.peers import Peers
@@ -24,6 +24,7 @@ from comity.node.groups.router import KeyOwners, KeyRouter
 from comity.node.groups.unsupported import UnsupportedProtocolGroup
 from comity.node.runtime.config import HostConfig, KeyspaceConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.interruptions import Interruption
 from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.charter import read_charters
@@ -163,6 +164,8 @@ class ReplicaFactory:
             directory.proxies[number] = remote
             if replica is not None and replica.has_log:
                 self.clients.on_replica_retired(number, replica)
+                if replica.machine.applied:  # Otherwise it was just created, and has never served.
+                    self.context.interruptions.report(number, Interruption.SKIPPED)
         directory.by_name[keyspace.name.encode()] = remote
         remote.apply_view(keyspace.view)
         remote.preferred_leader = (keyspace.view if remote.uses_views else keyspace).nodes[0]
@@ -219,9 +222,19 @@ class ReplicaFactory:
         """Pass new key owners to `KeyRouter.set_owners`. If they have changed, invalidate the client-side
         caches and make all queued reads take a ReadIndex round.
         """
+        before = self.router.groups()
         if self.router.set_owners(owners, ready, missing):
             self.clients.reset_covered_reads()
             self.context.changes.invalidate_all()
+            self._report_unobserved_owners({group.number for group in before})
+
+    def _report_unobserved_owners(self, earlier_owners: Collection[int]) -> None:
+        """Report the groups without a log replica here to which a local replica may have lost keys."""
+        observed = {log.keyspace_name for log in self.router.log_replicas() if not log.is_standby}
+        for group in self.router.groups():
+            is_new = group.number not in earlier_owners
+            if is_new and group.keyspace_name in observed and not isinstance(group, LogReplicaBase):
+                self.context.interruptions.report(group.number, Interruption.SKIPPED)
 
     # -- stored data
 

@@ -60,6 +60,13 @@ def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | Non
     return session
 
 
+def submit_empty_read(replica: GroupHandle, finish: OnReplies) -> None:
+    """Call `finish` once a local log replica has applied everything committed so far, or with an error."""
+    context, info, commands = replica.context, COMMAND_INFO_BY_NAME[b"WATCH"], [[b"WATCH", b""]]
+    session, now_ns = new_session(context), context.now_ns
+    replica.submit(ClientRequest(session, replica, info, READ, LINEARIZABLE, commands, now_ns, finish=finish))
+
+
 def submit(
     group: GroupHandle, commands: list[list[bytes]], done: OnReplies | None, session: Connection | None = None
 ) -> bytes:

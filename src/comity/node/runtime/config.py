@@ -144,6 +144,9 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     alerts: bool = False
     # Whether the system clock is checked against the peers, see `comity.node.control.clock`.
     checks_clock: bool = True
+    # Whether clients are held until a new cluster has its first format, and told when the node can no longer
+    # deliver what they wait for. Only the simulator turns this off, see its `Settings.waiters`.
+    minds_waiting_clients: bool = True
     # The contents of the charter files of Byzantine keyspaces.
     charters: tuple[bytes, ...] = ()
     # This node's private key for those keyspaces.

@@ -12,6 +12,7 @@ from comity.node.runtime.backup_buffer import BackupBuffers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.event_log import EventRecorder
+from comity.node.runtime.interruptions import Interruptions
 from comity.node.runtime.latency import LatencyMonitor
 from comity.node.runtime.metrics import Metrics
 from comity.node.runtime.request_limits import RequestLimits
@@ -60,6 +61,8 @@ class NodeContext:
         """The settings that all of this node's stores share; see `StoreLimits.encodings`."""
         self.changes = ChangeFeed()
         """The key changes made by applied log entries, recorded only while there is a listener."""
+        self.interruptions = Interruptions(self.timers, config.minds_waiting_clients)
+        """Tells waiting clients that this node cannot deliver all changes of a group."""
         self.events = EventRecorder(config.node, self, log_event)
         self.log_event = self.events.record
         """Logs an event, given its name and keyword fields."""

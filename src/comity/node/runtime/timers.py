@@ -26,6 +26,7 @@ class TimerId(IntEnum):
     REMOTE_SUBSCRIBERS = auto()
     CLIENT_QUERIES = auto()
     BLOCKED_CLIENTS = auto()
+    DELIVERY_WATCH = auto()
     WAITS = auto()
     CLIENT_PAUSE = auto()
     IDLE_CLIENTS = auto()

@@ -52,6 +52,10 @@ class Readiness:
             group.frozen or self._can_serve_group(group) for group in self._shards_of(name)
         )
 
+    def can_serve_shard(self, group: GroupHandle) -> bool:
+        """Return whether this node can serve one group."""
+        return self._accepts_clients() and self._can_serve_group(group)
+
     def _accepts_clients(self) -> bool:
         context = self.context
         return (

@@ -187,6 +187,7 @@ class Process:
             bounds=msgspec.convert(bounds, NodeLimits),
             directory=self.directory,
             checks_clock=case.checks_clocks,
+            minds_waiting_clients=case.settings.waiters,
             formats=self.formats,
             machine=self._machine,
             charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),

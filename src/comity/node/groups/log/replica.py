@@ -29,6 +29,7 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED
+from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.timers import TimerId
 from comity.replica import (
     LINEARIZABLE,
@@ -431,6 +432,8 @@ class LogReplica(LogReplicaBase):
         self.machine.invalidate_migrations()
         self.context.backup_buffers.drop(self.number)
         self.context.changes.invalidate_all()
+        if not self.is_standby:
+            self.context.interruptions.report(self.number, Interruption.SKIPPED)
         self.peers.members_changed()
         if self.reads.awaiting_apply:
             self.reads.execute_ready_reads()
