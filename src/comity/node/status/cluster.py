@@ -367,14 +367,11 @@ def _count_keys(group: Replica, limit: int) -> tuple[int | None, bool]:
 def _group_status(group: Replica, keys: int | None, is_exact: bool) -> GroupStatus:
     """Return the status of a local replica."""
     status = group.status()
-    last, peers = status.get("last", 0), status.get("peers", {})
     return GroupStatus(
         number=group.number,
         role=str(status.get("role", "")),
         leader=group.leader,
-        lacks={
-            int(node): last - peer["match"] for node, peer in peers.items() if peer.get("match", last) < last
-        },
+        lacks={int(node): peer["lag"] for node, peer in status.get("peers", {}).items() if peer.get("lag")},
         waiting=int(status.get("waiting_commands", 0)),
         bytes=group.size_bytes(),
         commands=group.submitted_commands,

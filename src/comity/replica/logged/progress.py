@@ -143,6 +143,16 @@ class Progress:
         self.match = min(self.match, index)
         self.has_lost_entries = True
 
+    def lag(self, last: int) -> int:
+        """Return how many of the entries up to `last` the follower lacks.
+
+        `match` is 0 until the first acknowledgement, which says nothing about the follower's log. Until
+        then, count only from where the probe starts: the entries that this leader has added, or more after a
+        rejection.
+        """
+        known = self.match if self.match or self.state is REPLICATE else self.next - 1
+        return max(0, last - known)
+
     def overdue(self, now_ns: int, retry_ns: int) -> bool:
         """Return True if the Appends in flight have timed out. `retry_ns` is the timeout of a small one."""
         size_bytes = self.probe_bytes if self.paused else self.inflight_bytes

@@ -257,6 +257,7 @@ class Replicator:
             str(peer.node): {
                 "state": peer.state.name.lower(),
                 "match": peer.match,
+                "lag": peer.lag(self.log.last),
                 "next": peer.next,
                 "inflight": len(peer.inflight),
                 "inflight_bytes": peer.inflight_bytes,

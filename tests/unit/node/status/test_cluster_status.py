@@ -101,3 +101,20 @@ def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) 
         host.peer_input.on_frame(2, [(0, messages.KIND_STATUS, body)])
         assert cluster.notes[-1][1] == "peer message refused"
     assert host.cluster_status.recent_statuses().keys() == {1}
+
+
+@pytest.mark.parametrize("replication", ["raft", "primary-backup", "chain"])
+def test_dead_leader_lags_by_the_entries_since_the_failover(cluster: Cluster, replication: str) -> None:
+    create = ("KEYSPACE", "CREATE", "carts", "REPLICATION", replication)
+    assert cluster.call(1, create, within_ms=3000) == b"+OK\r\n"
+    for _ in range(60):
+        assert cluster.call(1, ("SET", "carts:a", "1"), within_ms=3000) == b"+OK\r\n"
+    (group,) = (each for each in cluster.hosts[1].router.replicas.values() if each.number)
+    number, dead = group.number, group.leader
+    cluster.kill(dead)
+    cluster.run(3000)
+    for _ in range(5):
+        assert cluster.call(min(cluster.hosts), ("SET", "carts:a", "2"), within_ms=3000) == b"+OK\r\n"
+    groups = [each for host in cluster.hosts.values() for each in host.cluster_status.group_statuses()]
+    lag = max(each.lacks.get(dead, 0) for each in groups if each.number == number)
+    assert (5 if replication == "raft" else 0) <= lag < 15
