@@ -188,7 +188,7 @@ def acls(db):
     reply = db.connect().attempt(
         "ACL SETUSER reader on >secret-of-the-reader ~@allowed +get +config -config|set"
     )
-    assert reply == "OK" or "not confirmed by nodes 3" in str(reply)
+    assert reply == "OK" or "is stored, but not confirmed by node 3" in str(reply)
     yield
     client = db.connect()
     db.expect("GET @allowed", "v")

@@ -6,7 +6,7 @@ change is a compare-and-swap of the whole catalogue: it succeeds only if the ver
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 import msgspec
 
@@ -56,7 +56,24 @@ class PendingChange(msgspec.Struct, eq=False):
     """Whether the metadata group has committed the edit. Tracked only for long-running changes; for others it
     starts as True.
     """
+    is_stored: bool = False
+    """Whether the catalogue is known to contain the edit, whether or not it has taken effect."""
     attempts: int = 0
+
+    def timeout_error(self, unconfirmed: Sequence[int]) -> bytes:
+        """Return the reply for a change that has not taken effect by its deadline. It is not OK even if the
+        change is stored, because a node that has missed it may still serve clients as before.
+        """
+        what, nodes = self.description, ", ".join(map(str, unconfirmed))
+        if not self.is_stored:
+            return resp.error(f"INDETERMINATE {what} has not taken effect yet, but still may")
+        if not unconfirmed:
+            return resp.error(f"INDETERMINATE {what} is stored, but is not in effect on every node yet")
+        subject = f"nodes {nodes}" if len(unconfirmed) > 1 else f"node {nodes}"
+        return resp.error(
+            f"INDETERMINATE {what} is stored, but not confirmed by {subject}, where it may not be in effect "
+            "yet; it completes by itself once every member is reachable (see `comity status`)"
+        )
 
 
 class MetadataGroup:
@@ -187,11 +204,14 @@ class MetadataGroup:
         except KeyspaceError as error:
             self._finish(change, resp.error(f"ERR {error}"))
             return
-        if after is not self.catalogue:
+        if after is self.catalogue:
+            change.is_stored = True
+        else:
             self.propose(after, lambda replies: self._on_attempt_reply(change, replies[0]))
 
     def _on_attempt_reply(self, change: PendingChange, reply: bytes) -> None:
-        change.committed = change.committed or reply == resp.OK
+        if reply == resp.OK:
+            change.committed = change.is_stored = True
         if change not in self.pending_changes or reply == resp.OK:
             return
         if (reply.startswith(b"-CONFLICT") or reply == HELD) and change.attempts < MAX_ATTEMPTS:
@@ -238,15 +258,7 @@ class MetadataGroup:
             elif started and self.context.now_ns >= change.background_after_ns:
                 self._finish(change, resp.OK)  # The change continues in the background.
             elif self.context.now_ns >= change.deadline_ns:
-                missing = unconfirmed()
-                detail = f"; not confirmed by nodes {', '.join(map(str, missing))}" if missing else ""
-                self._finish(
-                    change,
-                    resp.error(
-                        f"INDETERMINATE {change.description} has not taken effect yet, but still "
-                        f"may{detail}; see KEYSPACE LIST"
-                    ),
-                )
+                self._finish(change, change.timeout_error(unconfirmed()))
 
     def _finish(self, change: PendingChange, reply: bytes) -> None:
         if change in self.pending_changes:

@@ -21,6 +21,7 @@ from comity.node.auth.acl import AccessControl
 from comity.node.control.acl_lease import AclLease
 from comity.node.control.cluster_key import ClusterKey
 from comity.node.control.cluster_version import ClusterVersion
+from comity.node.control.confirmations import Confirmations
 from comity.node.control.controller import Controller
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
@@ -99,6 +100,7 @@ class CatalogueReconciler:
         self.identities = DirectoryIdentities(context, metadata, self.peers)
         self.acl_lease = AclLease(context, metadata, self.access)
         self.cluster_version = ClusterVersion(context, metadata, self.disk.wal, self.peers)
+        self._confirmations = Confirmations(context, metadata, self.peers, self.controller)
         self.confirmed_version = 0
         """The newest catalogue version for which no request from an older version is still in flight here."""
         self._static_groups = [group for group in router.replicas.values() if group.number]
@@ -198,7 +200,8 @@ class CatalogueReconciler:
         upgrades, recording members' data directory names, and creating configured keyspaces.
         """
         if self.metadata.pending_changes:
-            self.metadata.resolve_pending_changes(self.controller.unconfirmed_nodes)
+            self._confirmations.probe_peers()
+            self.metadata.resolve_pending_changes(self._confirmations.missing)
         if not self.cluster_key.delivered_key:
             self.cluster_key.tick()
         if not self.cluster_version.is_up_to_date:
