@@ -22,6 +22,11 @@ groups:
         for: 30s
         annotations:
           summary: "More than 1% of WAL fsyncs take over 100 ms, which can delay writes. Check the disk for competing I/O and hardware errors. The cluster moves leaders off the node where it can."
+      - alert: ComityDiskStalled
+        expr: "max by (stalled_node, directory) (comity_disk_stalled) > 0"
+        for: 0s
+        annotations:
+          summary: "A write or another job on a node's disk does not finish. If writes depend on it, the other nodes take over. Check the disk of that directory. The node recovers by itself when the disk does."
       - alert: ComityDiskFullSoon
         expr: "comity_disk_free_bytes < comity_disk_bytes / 10"
         for: 60s

@@ -83,6 +83,7 @@ WITH_EXACT_WATCHES = 10
 WITH_LARGE_COLLECTIONS = 10
 WITH_PAGED_STRINGS = 10
 WITH_ACCESS_REPORTS = 10
+WITH_STALL_NOTICES = 10
 WITH_PARTIAL_RELAYS = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"

@@ -55,6 +55,7 @@ from comity.node.commands.wait import WaitCommands
 from comity.node.control.clock import ClusterClock
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.database_creation import DatabaseCreator
+from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.join_tokens import JoinTokens
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
@@ -287,6 +288,7 @@ class Components:
             self.reconciler.static_keyspaces.specs,
             self.reconciler.controller.candidate_nodes,
         )
+        self.stalls = DiskStalls(context, self.jobs, peers, self.audit)
         local = LocalStatus(
             context,
             config,
@@ -298,10 +300,11 @@ class Components:
             self.access,
             self.audit,
             self.reconciler,
+            self.stalls,
         )
         self.health, self.status = local.health, local.status
         self.readiness = Readiness(
-            context, config, self.router, peers, self.access, self.audit, self.reconciler
+            context, config, self.router, peers, self.access, self.audit, self.reconciler, self.stalls
         )
         self.delivery_watch = DeliveryWatch(context, self.router, self.readiness)
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
@@ -319,7 +322,9 @@ class Components:
         )
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)
-        self.alerts = AlertManager(context, control, self.cluster_status, hooks.send_alert, self.history.tick)
+        self.alerts = AlertManager(
+            context, control, self.cluster_status, self.stalls, hooks.send_alert, self.history.tick
+        )
 
     def _build_commands(self, upcalls: _Upcalls, process: ProcessInfo | None) -> None:
         """Build the table of the commands that the node answers itself."""
@@ -425,6 +430,7 @@ class Components:
                 lambda _, __, notice: self.context.timeout_extension.extend(notice.extension_ns),
             ),
             messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
+            messages.KIND_DISK_STALL: decoding_handler(messages.DiskStall, self.stalls.on_notice),
             messages.KIND_RELAY: decoding_handler(messages.Relay, proxy_server.on_relay),
             messages.KIND_REPORT: decoding_handler(messages.NodeReport, keyspaces.controller.on_report),
             messages.KIND_DIRTY_KEYS_REQUEST: decoding_handler(

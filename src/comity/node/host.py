@@ -17,7 +17,7 @@ from comity.node.fast_path import FastPath
 from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.messages import KIND_CORE
+from comity.node.runtime.messages import KIND_CORE, REPLICATION_KINDS
 from comity.node.runtime.outgoing_frames import pack_frames
 from comity.node.runtime.turn import Envelope, Turn
 from comity.node.storage.wal import WriteAheadLog
@@ -40,6 +40,15 @@ divided among the groups that had a backlog in the previous turn.
 MANAGED_BY_METADATA_GROUP = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
 """How long a graceful shutdown waits for clients, requests and leadership transfers."""
+
+
+def _without_replication(frames: Mapping[int, list[Envelope]]) -> dict[int, list[Envelope]]:
+    """Return the frames that a withdrawn node may send."""
+    return {
+        peer: kept
+        for peer, envelopes in frames.items()
+        if (kept := [envelope for envelope in envelopes if envelope[1] not in REPLICATION_KINDS])
+    }
 
 
 class Host(Components):
@@ -281,6 +290,8 @@ class Host(Components):
             context.tracer.on_wal_write_started(due=turn.wal_write is not None)
         if frames := context.frames:
             context.frames = {}
+            if context.withdrawn:
+                frames = _without_replication(frames)
             if context.events.unannounced:
                 context.events.announce_time(frames, self.peers.up)
             turn.frames = pack_frames(frames, self.config.bounds.frame_bytes)

@@ -20,6 +20,7 @@ WARNINGS = frozenset(
         "a replica has voted twice",
         "audit log cannot be written",
         "disk full, reserve in use",
+        "disk stalled",
         "export is incomplete",
         "gray failure",
         "insecure: whoever reaches a port of this node may do everything, unless there are users",

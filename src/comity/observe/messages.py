@@ -37,6 +37,8 @@ MESSAGES = {
     ),
     "disk full, reserve in use": "Disk is full; using the reserved space",
     "disk has room again": "Disk space is available again",
+    "disk stall ended": "Disk responds again",
+    "disk stalled": "Disk is stalled",
     "divided anew": "Splitting or merging shards",
     "engine failed": "External backend request failed",
     "engine is back": "External backend is available again",

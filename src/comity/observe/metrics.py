@@ -15,7 +15,10 @@ from prometheus_client.core import (
 )
 
 from comity.system.calls import peak_resident_bytes, resident_bytes
+from comity.units import SECOND_NS
 
+STALL_MEMORY_NS = 120 * SECOND_NS
+"""How long a disk stall stays in the metrics, so that scrapes a minute apart see a brief one."""
 LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
 # fmt: off
@@ -227,6 +230,14 @@ class _Collector:
         yield GaugeMetricFamily(
             "comity_ready", "1 if this node can serve every keyspace.", value=float(host.health()[0])
         )
+        stalled = GaugeMetricFamily(
+            "comity_disk_stalled",
+            "1 for each node, this or another, whose disk has stalled in the last two minutes.",
+            labels=["stalled_node", "directory"],
+        )
+        for node, stall in host.stalls.recent(STALL_MEMORY_NS).items():
+            stalled.add_metric([str(node), stall.directory], 1)
+        yield stalled
         resources = host.cluster_status.resources()
         yield GaugeMetricFamily("comity_disk_bytes", "Size of the data disk.", value=resources.disk_bytes)
         yield GaugeMetricFamily(

@@ -7,6 +7,7 @@ wait gets a backlog, and `comity.server.backlogs` then controls its flow.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import socket
 from bisect import bisect_left
 from collections.abc import Callable, Iterable
@@ -382,6 +383,30 @@ class ClientPort:
                 # A rejected client may be in the middle of a request.
                 closing.is_sending = bool(connection.final_error) and connection.permissions is not None
             self.backlogs.close(number, client.transport, closing)
+
+    def _remote_transports(self) -> list[asyncio.Transport]:
+        """Return the open transports of the clients that could use another node."""
+        return [
+            client.transport
+            for client in self.clients.values()
+            if isinstance(client, Client) and client.transport and not client.transport.is_closing()
+            if client.transport.get_extra_info("peername")
+        ]
+
+    def disconnect_all(self) -> None:
+        """Close the TCP connections without waiting for replies, so that their clients use other nodes."""
+        for transport in self._remote_transports():
+            transport.abort()
+
+    def turn_away_without_loop(self) -> None:
+        """End the TCP connections, also those that wait to be accepted. The event loop must be blocked."""
+        for transport in self._remote_transports():
+            with contextlib.suppress(OSError):
+                if (opened := transport.get_extra_info("socket")) is not None:
+                    with socket.fromfd(opened.fileno(), opened.family, opened.type) as duplicate:
+                        duplicate.shutdown(socket.SHUT_RDWR)
+        for listener in self._listeners:
+            listener.reject_waiting()
 
     async def shut_down(self) -> None:
         """Close the port and every client."""

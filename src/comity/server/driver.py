@@ -7,6 +7,7 @@ from functools import partial
 from operator import attrgetter
 
 from comity.node import Host, Job, Turn, WalWrite
+from comity.node.control.disk_stalls import DiskWork
 from comity.node.fast_path import StepOutput
 from comity.node.runtime.turn import LongTask
 from comity.server.audit import AuditLog
@@ -20,6 +21,7 @@ from comity.server.sync_policy import SyncPolicy
 from comity.server.threads import Worker
 from comity.server.tls import Tls
 from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, NoFiles, WalFiles
+from comity.server.watchdog import DiskWatchdog
 from comity.system.elapsed import elapsed_ns
 
 FULL_DISK_RETRY_S = 1.0
@@ -68,6 +70,18 @@ class AsyncioDriver(HostLoop):
         self._task_worker = Worker(self.loop, "comity-checks")
         self._read_workers = [Worker(self.loop, "comity-reads") for _ in range(READ_THREADS)]
         self._audit_worker = Worker(self.loop, "comity-audit")
+        self.watchdog = DiskWatchdog(
+            self,
+            self.clients,
+            self.peers,
+            [
+                (DiskWork.WAL, self._wal_worker),
+                (DiskWork.ENGINE, self._engine_worker),
+                (DiskWork.AUDIT, self._audit_worker),
+                *((DiskWork.READ, worker) for worker in self._read_workers),
+            ],
+        )
+        self._loop_lock = self.watchdog.loop_lock
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
         self._sync_policy = SyncPolicy()
@@ -161,8 +175,12 @@ class AsyncioDriver(HostLoop):
 
     def _write_now(self, sequence: int, frame: bytes) -> int | None:
         """Append to the WAL within a step of the fast path, see `StepOutput.write_now`."""
+        self._loop_lock.release()
         try:
-            took_ns = self.files.append_in_place(sequence, frame)
+            try:
+                took_ns = self.files.append_in_place(sequence, frame)
+            finally:
+                self._loop_lock.acquire()
         except DiskFailedError as error:
             self.fail(str(error))
             return None
@@ -195,8 +213,12 @@ class AsyncioDriver(HostLoop):
             if not self.host.stopped:
                 self.set_timer(self.host.deadline_ns)
             return
+        self._loop_lock.release()
         try:
-            self.files.append(write)
+            try:
+                self.files.append(write)
+            finally:
+                self._loop_lock.acquire()
         except Exception as error:  # noqa: BLE001  # Handled like an error from the WAL thread.
             self._on_append_failed(write, error)
         else:
@@ -309,6 +331,7 @@ class AsyncioDriver(HostLoop):
 
     async def close(self) -> None:
         """Close all sockets and stop all threads, briefly flushing pending replies."""
+        self.watchdog.stop()
         await self.clients.shut_down()
         self.peers.shut_down()
         self._engine_calls.close()

@@ -8,6 +8,7 @@ backlog at no cost.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import errno
 import os
 import socket
@@ -204,6 +205,13 @@ class Listener:
             opening = self.loop.create_task(self._open(accepted))
             self.opening_connections[opening] = None
             opening.add_done_callback(self.opening_connections.pop)
+
+    def reject_waiting(self) -> None:
+        """Close the TCP connections that wait to be accepted. This does not need the event loop."""
+        for listener in self.sockets if self.port else ():
+            with contextlib.suppress(OSError):
+                for _ in range(BACKLOG):
+                    listener.accept()[0].close()
 
     async def _open(self, accepted: socket.socket) -> None:
         loop, tls = self.loop, self._tls

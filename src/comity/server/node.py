@@ -157,6 +157,9 @@ class Node:
                 self._admin_sockets = bind(settings.admin, "admin", "--admin")
         self._bootstrap_wait = hold_until_members_are_known(host)
         driver.start()
+        if path:
+            host.stalls.directory = os.path.abspath(path)
+            driver.watchdog.start()
         if tables is not None:
             host.reclaimer.attach_tables(tables)
         if self._keys is not None:

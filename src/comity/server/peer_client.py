@@ -51,6 +51,7 @@ MAX_RETRY_S = 1.0
 DIAL_TIMEOUT_S = 2.0
 """The time limit for connecting to one IP address. It excludes the DNS lookup."""
 HANDSHAKE_TIMEOUT_S = 5.0
+DETACHED_TIMEOUT_S = 1.5
 ACK_TIMEOUT_S = 5
 """A connection without TCP acknowledgements for this long is closed. Reconnecting finds a returning peer
 sooner than TCP's exponential backoff would.
@@ -87,7 +88,7 @@ class Outbound(asyncio.Protocol):
         self.peer = peer
         self.hello = hello
         self.transport: asyncio.Transport | None = None
-        loop = auth.driver.loop
+        loop = asyncio.get_running_loop()
         self.handshake: asyncio.Future[str] = loop.create_future()
         """Resolves to "" when the handshake succeeds, and to the reason when it fails."""
         self.lost: asyncio.Future[None] = loop.create_future()
@@ -174,6 +175,13 @@ class Outbound(asyncio.Protocol):
         self._aborted = True
         if self.transport is not None:
             self.transport.abort()
+
+
+class _DetachedOutbound(Outbound):
+    """A connection on another event loop than the node's, which must therefore not report to the node."""
+
+    def _fail(self, reason: str) -> None:
+        self.abort()
 
 
 class PeerLink:
@@ -281,7 +289,7 @@ class PeerLink:
 
     async def _dial(self, outbound: Outbound, host: str, resolved: Sequence[str], port: int) -> None:
         """Open the connection, with TLS if configured. If optional TLS fails, the next attempt omits it."""
-        loop, tls = self.auth.driver.loop, self.auth.tls
+        loop, tls = asyncio.get_running_loop(), self.auth.tls
         context = tls.outgoing_context if tls is not None and not self._try_plaintext else None
         name, self._try_plaintext = host if context is not None else None, False
         try:
@@ -323,6 +331,21 @@ class PeerLink:
         except OSError:
             written = 0  # The transport waits for room, or reports the error.
         return written < len(frame) and self.write(frame[written:])
+
+    async def send_detached(self, frame: bytes) -> None:
+        """Try to send one frame over a connection of its own, see `send_without_loop`."""
+        outbound = _DetachedOutbound(self.auth, self.peer, self.auth.hello(secrets.token_bytes(NONCE_BYTES)))
+        try:
+            with contextlib.suppress(OSError, ValueError):
+                async with asyncio.timeout(DETACHED_TIMEOUT_S):
+                    host, port = split_address(self.address)
+                    await self._dial(outbound, host, self.resolved, port)
+                    if not await outbound.handshake and outbound.transport is not None:
+                        outbound.transport.write(frame)
+                        outbound.transport.close()
+                        await outbound.lost
+        finally:
+            outbound.abort()
 
     def send_large(self, messages: Sequence[Message]) -> None:
         """Send messages of which the last is large, or drop them if the connection is down or full.
@@ -368,3 +391,16 @@ class PeerLink:
     def close(self) -> None:
         """Close the connection and stop reconnecting."""
         self._task.cancel()
+
+
+def send_without_loop(links: Sequence[PeerLink], frame: bytes) -> None:
+    """Try to send a frame to each peer from another thread, while the node's event loop is blocked.
+
+    The links' own connections cannot be used, because the loop owns their buffers and their TLS state.
+    """
+
+    async def send() -> None:
+        await asyncio.gather(*(link.send_detached(frame) for link in links))
+
+    with contextlib.suppress(OSError):  # The process may be out of file descriptors.
+        asyncio.run(send())

@@ -7,6 +7,8 @@ import threading
 from collections.abc import Callable
 from queue import SimpleQueue
 
+from comity.system.calls import thread_cpu_clock
+
 Work = Callable[[], object]
 Done = Callable[[BaseException | None], None]
 """The callback after a task. It receives the task's exception, or None."""
@@ -22,6 +24,9 @@ class Worker:
     def __init__(self, loop: asyncio.AbstractEventLoop, name: str) -> None:
         self._loop = loop
         self._queue: SimpleQueue[tuple[Work, Done] | None] = SimpleQueue()
+        self._task_count = 0
+        self._running_task: int | None = None
+        self._cpu_ns: Callable[[], int] = lambda: 0
         self._thread = threading.Thread(target=self._run, name=name, daemon=True)
         self._thread.start()
         self.pending_tasks = 0
@@ -32,6 +37,10 @@ class Worker:
         self.pending_tasks += 1
         self._queue.put((work, done))
 
+    def progress(self) -> tuple[int | None, int]:
+        """Return the number of the running task or None, and the thread's CPU time. Any thread may ask."""
+        return self._running_task, self._cpu_ns()
+
     def stop(self, timeout_s: float) -> bool:
         """Finish the queued tasks and stop the thread. Return False on timeout."""
         self._queue.put(None)
@@ -39,16 +48,19 @@ class Worker:
         return not self._thread.is_alive()
 
     def _run(self) -> None:
+        self._cpu_ns = thread_cpu_clock()
         while True:
             task = self._queue.get()
             if task is None:
                 return
             work, done = task
             error: BaseException | None = None
+            self._running_task = self._task_count = self._task_count + 1
             try:
                 work()
             except BaseException as raised:  # noqa: BLE001  # The `done` callback decides what to do.
                 error = raised
+            self._running_task = None
             try:
                 self._loop.call_soon_threadsafe(self._on_task_finished, done, error)
             except RuntimeError:

@@ -31,6 +31,7 @@ FAULT_TEMPLATES = {
     "flap": "the links of node {node} flap",
     "slow-link": "the link from node {node} to node {other} is {factor} times slower for {duration}",
     "slow-disk": "the disk of node {node} is {factor} times slower for {duration}",
+    "hung-disk": "the disk of node {node} hangs for {duration}",
     "full-disk": "the disk of node {node} is full for {duration}",
     "rot": "the log of node {node} rots while it is down for {duration}",
     "jump": "the clock of node {node} jumps by {amount} ms",

@@ -14,6 +14,9 @@ import resource
 import socket
 import sys
 import termios
+import threading
+import time
+from collections.abc import Callable
 from typing import Any, Protocol
 
 PROC = "/proc"
@@ -160,6 +163,23 @@ def cpu_wait_ns() -> int:
     """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unknown."""
     waited = _read_proc("self/schedstat").split()[1:2]
     return int(waited[0]) if waited else 0
+
+
+def thread_cpu_clock() -> Callable[[], int]:
+    """Return a function with which any thread can read the calling thread's CPU time in nanoseconds. It
+    returns 0 if the system has no such clock, or the thread has ended.
+    """
+    if not hasattr(time, "pthread_getcpuclockid"):
+        return lambda: 0
+    clock = time.pthread_getcpuclockid(threading.get_ident())
+
+    def read() -> int:
+        try:
+            return time.clock_gettime_ns(clock)
+        except OSError:
+            return 0
+
+    return read
 
 
 def thread_usage() -> resource.struct_rusage | None:

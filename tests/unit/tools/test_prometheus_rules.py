@@ -65,6 +65,7 @@ HEALTHY: Series = {
 DOWN: Series = dict.fromkeys(HEALTHY) | {"up": 0, "scrape_duration_seconds": 10}
 BUSY: Series = {"comity_processor_lacked_seconds_total": lambda t: 0.4 * t}
 SKEWED: Series = {LOAD_ON_ORDERS: lambda t: 9 * t}
+STALLED = "stalled_node='1',directory='/data'"
 A, ORDERS = "instance='a'", "keyspace='orders'"
 
 CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
@@ -78,6 +79,11 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "slow disk": ({FAST_SYNCS: lambda t: 0.8 * t}, {}, {"SlowDisk": A}),
     "brief disk stall": ({FAST_SYNCS: lambda t: t - 5 * (t > 200)}, {}, {}),
     "few slow fsyncs of many": ({SYNCS: lambda t: 1000 * t, FAST_SYNCS: lambda t: 999 * t}, {}, {}),
+    "stall that only the peers report": (
+        DOWN,
+        {f"comity_disk_stalled {STALLED.replace(',', ' ')}": 1},
+        {"NodeAway": A, "DiskStalled": STALLED},
+    ),
     "disk full": ({"comity_disk_free_bytes": 5}, {}, {"DiskFullSoon": A}),
     "certificate": ({"comity_certificate_ends_seconds": 1000}, {}, {"CertificateEnds": A}),
     "violation": ({f"comity_promise_holds {ORDERS}": 0}, {}, {"PromiseBroken": ORDERS}),

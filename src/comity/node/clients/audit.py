@@ -237,6 +237,12 @@ class AuditTrail:
         if self._has_own_lines and self.timer.deadline_ns == NEVER:
             self.timer.set(self.context.now_ns + HEAD_INTERVAL_NS)
 
+    def on_stalled(self, reason: str) -> None:
+        """Treat a write that does not finish as failed, until `on_written` reports it."""
+        self.context.log_event("audit log cannot be written", reason=reason)
+        self.write_error = reason
+        self.context.admission_epoch += 1
+
     def on_timer(self) -> None:
         """Log the counts of suppressed denials, and send the head of the hash chain to the peers if it has
         advanced.

@@ -11,6 +11,7 @@ ERROR_TEXTS = (
     "BUSYKEY Target key name already exists.",
     "CLUSTERDOWN external backend of keyspace '…':",
     "CLUSTERDOWN no quorum: nothing was done; try again, or see comity status",
+    "CLUSTERDOWN the disk of this node is stalled: nothing was done; use another node",
     "CLUSTERDOWN the engine",
     "CLUSTERDOWN the engine of '…':",
     "CLUSTERDOWN the engine of '…': …",

@@ -82,8 +82,8 @@ class SlotMap:
             return
         self._last_refresh_stamp = now
         addresses = self._cluster_addresses()
-        here = self.context.node
-        live_nodes = frozenset(node for node in addresses if node == here or self._is_up(node))
+        live_nodes = frozenset(filter(self.peers.is_in_service, addresses))
+        live_nodes = live_nodes or frozenset(addresses.keys() & {self.context.node})
         if (addresses, live_nodes, self.context.catalogue_version) == (
             self.addresses,
             self.live_nodes,
@@ -104,9 +104,6 @@ class SlotMap:
         self._owners = []
         for slot_range in self.ranges:
             self._owners += [slot_range.nodes] * (slot_range.last + 1 - slot_range.first)
-
-    def _is_up(self, node: int) -> bool:
-        return node in self.peers.up and node not in self.peers.silent
 
     def _cluster_addresses(self) -> dict[int, ClusterAddress]:
         """Return each member's cluster address.

@@ -83,7 +83,7 @@ class NodeHeartbeats:
             missed = self._missed_rounds[peer] = 0 if received else self._missed_rounds.get(peer, 0) + 1
             if peer in peers.up and peer not in peers.silent:
                 max_missed += self.context.timeout_extension.ns // HEARTBEAT_INTERVAL_NS
-            if (missed >= max_missed) != (peer in peers.silent):
+            if (missed >= max_missed or peers.is_withdrawn(peer)) != (peer in peers.silent):
                 self._toggle_silent(peer)
         for peer in peers.silent - peers.links.keys():
             self._toggle_silent(peer)

@@ -53,8 +53,8 @@ class NodeLocator:
         return [node for node in self.members() if node in self.metadata.members.voters] or self.members()
 
     def is_up(self, node: int) -> bool:
-        """Return whether a node is connected and has sent recent heartbeats."""
-        return node == self.context.node or (node in self.peers.up and node not in self.peers.silent)
+        """Return whether a node is connected, has sent recent heartbeats, and has not withdrawn."""
+        return self.peers.is_in_service(node)
 
     def address_of(self, node: int) -> HostPort:
         """Return the host and port at which a node accepts clients."""

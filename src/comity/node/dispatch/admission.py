@@ -18,7 +18,7 @@ from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, LOADING, STOPPING
+from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
@@ -109,8 +109,9 @@ class Admission:
         """
         context = self.context
         error = None
-        if group.frozen:
-            group.cached_rejections, group.admission_epoch = (HELD,) * 5, STALE_EPOCH
+        if group.frozen or context.withdrawn:
+            group.cached_rejections = (DISK_STALLED if context.withdrawn else HELD,) * 5
+            group.admission_epoch = STALE_EPOCH
             return
         if not context.serving or context.bootstrapping:
             error = LOADING

@@ -26,6 +26,7 @@ from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import is_proxied_write
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import (
+    DISK_STALLED,
     HELD,
     INDETERMINATE,
     MALFORMED_RELAY,
@@ -198,6 +199,8 @@ class Dispatcher:
             self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
             if error is MOVED:
                 self._reject_queued_as_moved(connection)
+            elif error is DISK_STALLED and connection.address:
+                self.clients.close(connection)  # A Sentinel client looks for the leader when it reconnects.
         return None
 
     def can_pipeline(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bool:

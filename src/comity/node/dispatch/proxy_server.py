@@ -76,7 +76,7 @@ class ProxyServer(Commands):
             rejection = MOVED
         elif relay.swap_epoch != group.swap_epoch and not relay.importing:
             rejection = MOVED  # One of the two nodes has missed a SWAPDB.
-        elif relay.can_fail_over and group.is_lagging:
+        elif relay.can_fail_over and (group.is_lagging or self.context.withdrawn):
             rejection = REPLICA_BEHIND
         elif relay.importing:
             connection.queue.clear()

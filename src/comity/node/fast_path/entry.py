@@ -214,6 +214,7 @@ class FastPath:
             or context.background_due
             or context.reconcile_due
             or context.stopping
+            or context.withdrawn
             or context.clock_unchecked
             or context.timeout_extension.ns
             or context.groups_at_barrier is not None

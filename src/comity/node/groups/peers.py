@@ -97,6 +97,8 @@ class Peers:
         """The time at which the last frame from each peer arrived."""
         self.silent: set[int] = set()
         """The peers whose heartbeats have stopped, see `NodeHeartbeats`."""
+        self.withdrawn_until_ns: dict[int, int] = {}
+        """The time until which each peer counts as withdrawn because its disk is stalled."""
         self.last_contradiction = ""
         """The last report of a peer contradicting this node's committed entries. One of the two nodes is
         faulty.
@@ -385,7 +387,7 @@ class Peers:
         group = self.router.replicas.get(number)
         if group is None:
             return self._keep_early_message(peer, number, body)
-        if group.keyed and self.jobs.disk_is_behind:
+        if self.context.withdrawn or (group.keyed and self.jobs.disk_is_behind):
             # Dropping is backpressure while the disk is behind. The sender retries.
             return False
         message = group.protocol.codec.decode(body)
@@ -432,6 +434,16 @@ class Peers:
             self._removal_reported_at_index = index
 
     # -- queries
+
+    def is_withdrawn(self, peer: NodeId) -> bool:
+        """Return whether a peer has announced that it is out of service because its disk is stalled."""
+        return self.context.now_ns < self.withdrawn_until_ns.get(peer, 0)
+
+    def is_in_service(self, node: NodeId) -> bool:
+        """Return whether a node, which may be this one, is reachable and can take clients."""
+        if node == self.context.node:
+            return not self.context.withdrawn
+        return node in self.up and node not in self.silent and not self.is_withdrawn(node)
 
     def linked_with_format(self, number: int) -> list[int]:
         """Return the connected peers that understand the messages of a format, even before it is active."""

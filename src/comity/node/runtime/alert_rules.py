@@ -20,6 +20,7 @@ _LAST_FAST_BUCKET = bisect_left(BUCKETS_NS, SLOW_FSYNC_NS)
 """The histogram bucket that contains `SLOW_FSYNC_NS`. Only the later ones hold nothing but slow fsyncs."""
 MIN_SLOW_FSYNCS = 3
 """Slow WAL fsyncs required between two evaluations. One or two may be just a brief disk stall."""
+DISK_STALLED_ALERT = "disk-stalled"
 DISK_FREE_DIVISOR = 10
 """A disk is nearly full if its free space is below its size divided by this number."""
 CERTIFICATE_WARNING_S = 14 * 86_400
@@ -57,6 +58,8 @@ class AlertInput(NamedTuple):
     """The limit on a group's queued commands, `NodeLimits.commands_waiting`."""
     ineffective_settings: Mapping[str, Sequence[str]] = {}
     """By keyspace, a sentence for each setting that has no effect there."""
+    disk_stalls: Mapping[int, str] = {}
+    """By node, the description of a recent disk stall. A node that sends no status may still have one."""
 
 
 Findings = dict[str, str]
@@ -116,6 +119,11 @@ def slow_disk(cluster: AlertInput) -> Findings:
             text = f"{slow} of {sum(counts)} WAL fsyncs took over {SLOW_FSYNC_NS // 1_000_000} ms"
             found[f"node {node}"] = text
     return found
+
+
+def disk_stalled(cluster: AlertInput) -> Findings:
+    """Find nodes on which disk work has recently waited for too long."""
+    return {f"node {node}": text for node, text in cluster.disk_stalls.items()}
 
 
 def disk_full_soon(cluster: AlertInput) -> Findings:
@@ -312,6 +320,16 @@ RULES = (
         f"{_SLOW_FSYNCS_EXPRESSION} >= {_MIN_SLOW_FSYNCS_IN_WINDOW} > 0.01 * {_FSYNCS_EXPRESSION}",
         slow_disk,
         30,
+    ),
+    Rule(
+        DISK_STALLED_ALERT,
+        "A write or another job on a node's disk does not finish. If writes depend on it, the other nodes "
+        "take over.",
+        "Check the disk of that directory. The node [recovers by "
+        "itself](../operating/troubleshooting.md#a-stalled-disk) when the disk does.",
+        "max by (stalled_node, directory) (comity_disk_stalled) > 0",
+        disk_stalled,
+        0,
     ),
     Rule(
         "disk-full-soon",

@@ -57,6 +57,8 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     register_bytes: int = 16 << 20
     # Data queued for the WAL, above which leaderless groups accept no new work.
     unwritten_bytes: int = 64 << 20
+    # A WAL or audit log write that takes this long is a stall, see `comity.node.control.disk_stalls`.
+    stall_ns: int = 2 * SECOND_NS
     connections: int = 10_000
     # Unanswered commands of one connection, above which its socket is not read.
     connection_commands: int = 4096

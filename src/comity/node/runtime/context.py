@@ -87,6 +87,8 @@ class NodeContext:
         """Whether the first WAL write is durable. Until then, commands get -LOADING."""
         self.fatal_error: str | None = None
         """Why this node must stop at once. The I/O driver checks it after every turn."""
+        self.withdrawn = False
+        """Whether this node is out of service because its disk is stalled, see `DiskStalls`."""
         self.stopping = False
         self.drained = False
         """Whether shutdown has finished draining clients, so that new commands are rejected."""

@@ -15,6 +15,7 @@ PARTLY_EXECUTED = (
 )
 OVERLOADED = b"-TRYAGAIN too many commands are waiting on this node: nothing was done; try again later\r\n"
 NOT_A_MEMBER = b"-CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one\r\n"
+DISK_STALLED = b"-CLUSTERDOWN the disk of this node is stalled: nothing was done; use another node\r\n"
 LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n"
 LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
 LOADING_REPLIES = (LOADING, resp.error(LOADING_ERROR))

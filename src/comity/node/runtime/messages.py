@@ -29,6 +29,8 @@ KIND_REPORT = 3
 """A node's periodic report to the leader of the metadata group: a `NodeReport`."""
 KIND_ALIVE = 7
 """An empty heartbeat. Any other message also counts as a heartbeat."""
+REPLICATION_KINDS = frozenset({KIND_CORE, KIND_REPORT, KIND_ALIVE})
+"""The messages by which a node takes part in its groups. A withdrawn node sends none of them."""
 KIND_SCRIPT = 9
 """A script to add to the receiver's script cache: a `Script`."""
 KIND_SCRIPT_STATUS = 70
@@ -97,6 +99,8 @@ KIND_COPIES_REPORT = 101
 """The response to a `CopiesQuery`: a `CopiesReport`."""
 KIND_ACCESS_REPORT = 110
 """An `AccessReport`, since cluster format 10."""
+KIND_DISK_STALL = 137
+"""A `DiskStall`. Only for nodes that read format 10."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -666,6 +670,15 @@ class LargeRequest(msgspec.Struct, frozen=True, array_like=True):
     extension_ns: int
 
 
+class DiskStall(msgspec.Struct, frozen=True, array_like=True):
+    """A notice that work on the sender's disk does not finish, see `comity.node.control.disk_stalls`."""
+
+    directory: Annotated[str, msgspec.Meta(max_length=4096)]
+    text: Annotated[str, msgspec.Meta(max_length=5000)]
+    blocks_writes: bool
+    withdrawn: bool = False
+
+
 class NotAMember(msgspec.Struct, frozen=True, array_like=True):
     """A notice that the receiver was removed from the cluster while it was down.
 
@@ -687,7 +700,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
-        *(LargeRequest, AccessReport),
+        *(LargeRequest, AccessReport, DiskStall),
         *(CopiesQuery, CopiesReport),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse),

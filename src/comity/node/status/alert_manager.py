@@ -15,8 +15,9 @@ from functools import partial
 
 from comity.formats import resp
 from comity.keyspaces.catalogue import Alert, with_alerts
+from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.alert_rules import RULES, AlertInput, parse_silences
+from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, RULES, AlertInput, parse_silences
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
 from comity.node.runtime.timers import TimerId
@@ -27,6 +28,8 @@ EVALUATION_INTERVAL_NS = 5 * SECOND_NS
 RESOLVE_AFTER_NS = 30 * SECOND_NS
 """An alert is resolved once its condition has been absent for this long."""
 NO_LEADER_TIMEOUT_NS = 30 * SECOND_NS
+STALL_MEMORY_NS = 3 * EVALUATION_INTERVAL_NS
+"""How long a disk stall counts after its end, so that even a new leader evaluates a brief one."""
 MAX_ALERTS = 200
 """The maximum number of active alerts."""
 NO_LEADER_ALERT = "no-control-group"
@@ -39,6 +42,7 @@ class AlertManager:
     context: NodeContext
     metadata: MetadataGroup
     cluster_status: ClusterStatus
+    stalls: DiskStalls
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
     on_tick: Callable[[], None] = lambda: None
@@ -62,6 +66,8 @@ class AlertManager:
     """When this node last knew of a metadata leader."""
     _no_leader_notified: bool = False
     """Whether this node has sent the alert for the current absence of a leader."""
+    _stall_notified: bool = False
+    """Whether this node has sent the alert for its current disk stall."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.ALERTS, self.on_timer)
@@ -79,6 +85,7 @@ class AlertManager:
         self.timer.set(now_ns + EVALUATION_INTERVAL_NS)
         self.on_tick()
         self._check_leader(now_ns)
+        self._check_own_disk()
         if not self.metadata.is_leader:
             self._detected_ns.clear()
             self._notified_alerts.clear()
@@ -109,6 +116,19 @@ class AlertManager:
             seconds = NO_LEADER_TIMEOUT_NS // SECOND_NS
             text = f"node {self.context.node} has had no metadata group leader for {seconds} s"
             self._send(f"{NO_LEADER_ALERT} cluster", text, self.context.wall_ms, firing=True)
+
+    def _check_own_disk(self) -> None:
+        """Send one alert if this node's writes are stalled and the other nodes cannot take over, because they
+        then cannot record an alert either.
+        """
+        stall = self.stalls.current
+        if stall is None:
+            self._stall_notified = False
+        elif stall.blocks_writes and not self._stall_notified and not self.stalls.others_have_majority():
+            self._stall_notified = True
+            if DISK_STALLED_ALERT not in self._silenced():
+                name = f"{DISK_STALLED_ALERT} node {self.context.node}"
+                self._send(name, stall.text, self.context.wall_ms, firing=True)
 
     def _record_detections(self, now_ns: int, found: Mapping[str, str]) -> None:
         """Update the first and latest detection times of the conditions that currently hold."""
@@ -185,11 +205,15 @@ class AlertManager:
             names={0: "default", **{group.number: group.name for group in catalogue.keyspaces.values()}},
             commands_waiting=self.context.bounds.commands_waiting,
             ineffective_settings=self.cluster_status.ineffective_settings(),
+            disk_stalls={node: stall.text for node, stall in self.stalls.recent(STALL_MEMORY_NS).items()},
         )
 
-    def _evaluate_rules(self, rule_input: AlertInput) -> dict[str, str]:
+    def _silenced(self) -> set[str]:
         off = parse_silences(self.context.settings.text("comity-alerts-off"))
-        silenced = {name for name, until_s in off.items() if not until_s or rule_input.wall_s < until_s}
+        return {name for name, until_s in off.items() if not until_s or self.context.wall_ms < 1000 * until_s}
+
+    def _evaluate_rules(self, rule_input: AlertInput) -> dict[str, str]:
+        silenced = self._silenced()
         found: dict[str, str] = {}
         for rule in RULES:
             if rule.name in silenced:

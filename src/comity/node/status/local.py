@@ -9,6 +9,7 @@ from comity.keyspaces import databases
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.manager import ClientManager
+from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
@@ -16,6 +17,10 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
+from comity.units import SECOND_NS
+
+SHOWN_STALL_NS = 5 * SECOND_NS
+"""How long the status lists a node's disk stall after its last notice."""
 
 
 @dataclass(eq=False)
@@ -32,6 +37,7 @@ class LocalStatus:
     access: AccessControl
     audit: AuditTrail
     reconciler: CatalogueReconciler
+    stalls: DiskStalls
 
     @property
     def is_insecure(self) -> bool:
@@ -57,6 +63,8 @@ class LocalStatus:
     def _unready_reason(self) -> str:
         if fatal := self.context.fatal_error:
             return f"stopped: {fatal}"
+        if stall := self.stalls.unready_reason:
+            return stall
         if not self.context.serving:
             return "starting: the write-ahead log is not open yet"
         if self.context.bootstrapping:
@@ -112,6 +120,7 @@ class LocalStatus:
             "connections": len(self.clients.connections),
             "commands": self.clients.command_index.total_calls(),
             "disk": self.disk.write_rejection_reason or "ok",
+            "disk_stalls": {node: stall.text for node, stall in self.stalls.recent(SHOWN_STALL_NS).items()},
             "journal": {
                 "segments": wal.segment_count,
                 "bytes": wal.size,

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from comity.formats.keyspace_names import number_in_name
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.audit import AuditTrail
+from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
@@ -34,6 +35,7 @@ class Readiness:
     access: AccessControl
     audit: AuditTrail
     reconciler: CatalogueReconciler
+    stalls: DiskStalls
 
     def can_serve(self) -> bool:
         """Return whether this node can serve at least one shard of one keyspace."""
@@ -63,6 +65,7 @@ class Readiness:
             and not (context.fatal_error or context.bootstrapping or context.stopping)
             and not (self.config.charters_only or self.peers.removed)
             and not (self.audit.write_error and self.audit.rejects_commands)
+            and not self.stalls.unready_reason
             and self.reconciler.metadata.ready
             and self.reconciler.cluster_version.is_negotiated()
         )
@@ -88,12 +91,9 @@ class Readiness:
         # until the metadata group replaces it, and a leaderless one has none to lose.
         if group.view is None:
             return True
-        has_leader = not group.leader or self._reaches(group.leader)
+        has_leader = not group.leader or self.peers.is_in_service(group.leader)
         return has_leader and self._reaches_write_quorum(group, group.view.nodes)
 
     def _reaches_write_quorum(self, group: GroupHandle, nodes: Sequence[int]) -> bool:
         needed = max(1, min(group.guarantees.write_quorum, len(nodes)))
-        return sum(map(self._reaches, nodes)) >= needed
-
-    def _reaches(self, node: int) -> bool:
-        return node == self.context.node or (node in self.peers.up and node not in self.peers.silent)
+        return sum(map(self.peers.is_in_service, nodes)) >= needed

@@ -46,6 +46,16 @@ def check_nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding(FINE, "nodes", f"all members are healthy: {', '.join(str(each.node) for each in seen)}")
 
 
+def check_disk_stalls(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report the disk stalls that any node knows of. The stalled node itself may not respond."""
+    stalls = {
+        node: text for each in seen for node, text in (each.status or {}).get("disk_stalls", {}).items()
+    }
+    for node, text in sorted(stalls.items()):
+        remedy = "check that disk; the node recovers by itself when the disk does"
+        yield Finding(PROBLEM, "disk", f"the disk of node {node} is stalled: {text}", remedy)
+
+
 def check_links(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that the responding nodes can reach each other, and that this machine can reach their admin
     ports.

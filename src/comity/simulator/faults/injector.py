@@ -25,6 +25,7 @@ from comity.replica import (
     TransferLeadership,
 )
 from comity.simulator.faults import wrong_clocks
+from comity.simulator.faults.hung_disk import hang_disk, resume_disk
 from comity.simulator.faults.lost_disk import empty_disk, remount
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
 from comity.simulator.faults.write_bursts import start_write_burst
@@ -198,6 +199,7 @@ class Nemesis:
         cluster.network.heal()
         for process in cluster.processes.values():
             remount(process)
+            resume_disk(process)
             process.fill_disk(False)
             process.disk.slowdown_factor = 1
             process.crash_in_turn = False
@@ -316,6 +318,9 @@ class Nemesis:
         disk = self.cluster.processes[fault.nodes[0]].disk
         disk.slowdown_factor = fault.amount
         return partial(setattr, disk, "slowdown_factor", 1)
+
+    def _hung_disk(self, fault: Fault) -> Callable[[], None] | None:
+        return hang_disk(self.cluster.processes[fault.nodes[0]])
 
     def _full_disk(self, fault: Fault) -> Callable[[], None]:
         process = self.cluster.processes[fault.nodes[0]]

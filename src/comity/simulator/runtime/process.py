@@ -12,6 +12,7 @@ from comity.formats import resp
 from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
+from comity.node.control.disk_stalls import DiskWork
 from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -99,6 +100,8 @@ class Process:
         )
         self.clock = NodeClock(0, self.stream.below(10**12), WALL_START_MS + self.stream.below(200), drift)
         self.disk = Disk(SeededRng(seed, f"disk {number}"))
+        self.hung_work: dict[DiskWork, tuple[int, Callable[[], None]]] | None = None
+        """While the disk hangs: since when each kind of work has waited, and how to finish it."""
         self.engine = MemoryEngine()
         self.volume = Volume(self.case, number)
         self.host: Host | None = None
@@ -244,6 +247,8 @@ class Process:
         if misdirect and not self.environment.may_lose(self.number):
             # It would destroy this node's log, which the keyspace could not tolerate now.
             misdirect = False
+        if self.hung_work:
+            self.hung_work.clear()
         self.volume.on_crash(self.disk)
         self.disk.crash(misdirect, settings.torn)
         self.engine = self.engine.crashed()
@@ -386,7 +391,8 @@ class Process:
         reported later, so that a crash can interrupt them.
         """
         disk = self.disk
-        if disk.full or disk.slowdown_factor > 1 or not self._fast_path_stream.chance(IMMEDIATE_WRITE_SHARE):
+        is_healthy = not disk.full and disk.slowdown_factor == 1 and self.hung_work is None
+        if not is_healthy or not self._fast_path_stream.chance(IMMEDIATE_WRITE_SHARE):
             return None
         self.world.trace(frame)
         disk.begin(WalWrite(sequence, max(disk.files), frame, creates=False))
@@ -643,6 +649,9 @@ class Process:
         # A write completes even while the process is paused. After a crash, `Disk.crash` has settled it.
         if generation != self.generation or self.host is None:
             return
+        if self.hung_work is not None:
+            self.hung_work[DiskWork.WAL] = (self.world.now_ns, partial(self._on_write_finished, generation))
+            return
         write = self.disk.complete()
         if self._offers_fast_path(generation):
             self._step(self.host.fast_path.on_wal_written, write.sequence)
@@ -659,6 +668,12 @@ class Process:
     def _job_done(self, generation: int, job: Job, run: bool) -> None:
         """Report a storage job as done. With `run`, it has not been executed yet, so execute it first."""
         if generation != self.generation or self.host is None:
+            return
+        if self.hung_work is not None:
+            self.hung_work[DiskWork.ENGINE] = (
+                self.world.now_ns,
+                partial(self._job_done, generation, job, run),
+            )
             return
         if run:
             job.run()
