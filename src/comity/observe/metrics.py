@@ -235,8 +235,11 @@ class _Collector:
             "1 for each node, this or another, whose disk has stalled in the last two minutes.",
             labels=["stalled_node", "directory"],
         )
-        for node, stall in host.stalls.recent(STALL_MEMORY_NS).items():
+        stalls = host.stalls.recent(STALL_MEMORY_NS)
+        for node, stall in stalls.items():
             stalled.add_metric([str(node), stall.directory], 1)
+        if host.context.node not in stalls:
+            stalled.add_metric([str(host.context.node), host.stalls.directory], 0)
         yield stalled
         resources = host.cluster_status.resources()
         yield GaugeMetricFamily("comity_disk_bytes", "Size of the data disk.", value=resources.disk_bytes)
