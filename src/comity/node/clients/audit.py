@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
-from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.command_info import CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -24,7 +24,7 @@ from comity.security.chain import Line
 from comity.security.names import commands_named_by, name_of
 from comity.security.redaction import may_hold_url_credentials, redact_url_list
 from comity.security.users import redact_rule
-from comity.store.command_table import find_subcommand, keys_of
+from comity.store.command_table import arity_fits, find, find_subcommand, keys_of
 from comity.store.compat.glob import matcher
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -174,11 +174,12 @@ class AuditTrail:
         # A proxied command is audited on the node that its client is connected to.
         if connection.proxied_group != NO_GROUP:
             return
-        for args in request.commands:
-            name = name_of(request.info.command, args)
+        for args in map(without_once, request.commands):
+            command = find(args[0]) or request.info.command
+            name = name_of(command, args)
             matches = self.audited_commands.get(name)
             if matches is not None:
-                keys = keys_of(request.info.command, args)
+                keys = keys_of(command, args) if arity_fits(command, len(args)) else []
                 if not keys or any(matches(key) for key in keys):
                     self._record_for_connection(connection, COMMAND, " ".join([name, *map(_printable, keys)]))
 

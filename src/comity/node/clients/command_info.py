@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import attrgetter
+from typing import Any, TypeVar, cast
 
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
 from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
 from comity.store.types.streams.read_options import option_value
+
+Words = TypeVar("Words", bound=Sequence[bytes])
 
 LOCAL = 0
 LOG = 1
@@ -20,6 +24,12 @@ REMOVES = 4
 """The index in `GroupHandle.cached_rejections` for a write that only removes data, see
 `comity.node.dispatch.removals`.
 """
+
+
+def without_once(args: Words) -> Words:
+    """Return the command inside CLIENT ONCE, or any other command unchanged."""
+    is_once = len(args) > 4 and args[0].upper() == b"CLIENT" and args[1].upper() == b"ONCE"
+    return cast("Words", args[4:]) if is_once else args
 
 
 class CommandInfo:
@@ -38,6 +48,7 @@ class CommandInfo:
         "is_flush",
         "is_range_command",
         "kind",
+        "label",
         "looks_up_keys",
         "max_args",
         "may_block",
@@ -55,6 +66,8 @@ class CommandInfo:
     def __init__(self, command: Command) -> None:
         self.command = command
         self.name = command.name.decode().lower()
+        self.label = self.name
+        """The name under which statistics and traces show the command."""
         self.min_args = abs(command.arity)
         """The smallest valid number of arguments. Like `max_args`, it includes the command name."""
         self.max_args = command.arity if command.arity > 0 else 1 << 62
@@ -130,6 +143,23 @@ class CommandInfo:
         return len(args) > 1 and args[1].upper() in self.node_subcommands
 
 
+def _counter_of_inner(name: str) -> Any:
+    return property(attrgetter(f"inner.{name}"), lambda self, count: setattr(self.inner, name, count))
+
+
+class OnceInfo(CommandInfo):
+    """CLIENT ONCE around one command. It is dispatched as CLIENT, but counted and shown as that command."""
+
+    __slots__ = ("inner",)
+
+    calls, rejected, failed = map(_counter_of_inner, ("calls", "rejected", "failed"))
+
+    def __init__(self, inner: CommandInfo) -> None:
+        self.inner = CommandInfo(inner.command)  # It takes the initial counts, so that the real ones survive.
+        super().__init__(TABLE[b"CLIENT"])
+        self.inner, self.label = inner, inner.name
+
+
 class CommandIndex:
     """A lookup by name of the commands that the cluster's format version supports."""
 
@@ -137,6 +167,7 @@ class CommandIndex:
         self._all_commands = {
             name: CommandInfo(command) for name, command in TABLE.items() if "internal" not in command.flags
         }
+        self._once_by_inner: dict[CommandInfo, OnceInfo] = {}
         self.set_format(FIRST)
 
     def set_format(self, number: int) -> None:
@@ -158,6 +189,14 @@ class CommandIndex:
         if info is None or info.command.min_format <= self.format:
             return ""
         return f"ERR '{info.name}' {REQUIRES_FINALIZE}"
+
+    def counted_as(self, info: CommandInfo, args: Sequence[bytes]) -> CommandInfo:
+        """Return `info`, or its `OnceInfo` if it is CLIENT ONCE around a known command."""
+        if info.name != "client" or (words := without_once(args)) is args:
+            return info
+        if (inner := self.find(words[0])) is None:
+            return info
+        return self._once_by_inner.get(inner) or self._once_by_inner.setdefault(inner, OnceInfo(inner))
 
     def find(self, name: bytes) -> CommandInfo | None:
         """Return the command with this name in any letter case, or None."""

@@ -8,11 +8,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Sequence
 from functools import lru_cache
+from itertools import product
 from operator import itemgetter
 
 import hiredis
 
-from comity.node.clients.command_info import CommandIndex, CommandInfo
+from comity.node.clients.command_info import CommandIndex, CommandInfo, without_once
 from comity.node.clients.connection import Connection
 from comity.node.clients.failures import FailureLog
 from comity.node.runtime.metrics import Metrics
@@ -21,6 +22,7 @@ from comity.store.command_table import keys_of
 NULL_REPLIES = (b"$-1\r\n", b"_\r\n")
 _ERROR_FIRST_BYTE = ord("-")
 _GET_SPELLINGS = frozenset({b"GET", b"get"})
+_CLIENT_SPELLINGS = frozenset(map(bytes, product(*zip(b"CLIENT", b"client", strict=True))))
 _MISSING_KEY_REPLIES: tuple[object, ...] = (None, b"", b"none", 0, -1, -2, [], {}, [b"0", []])
 """The decoded replies with which reads may answer if their key does not exist."""
 _MAX_MISSING_KEY_REPLY_BYTES = 16
@@ -56,6 +58,8 @@ class CommandStats:
         its name.
         """
         names = list(map(_first, commands))
+        if not _CLIENT_SPELLINGS.isdisjoint(names):
+            names = list(map(_first, map(without_once, commands)))
         if names and names.count(names[0]) == len(names):
             info = self.index.find(names[0])
             return [(info, len(names))] if info else []
@@ -80,11 +84,13 @@ class CommandStats:
         for position, reply in enumerate(replies):
             if reply[:1] == b"-":
                 self.metrics.error(reply)
-                info = first if first and not position else self.index.find(commands[position][0])
+                info = (
+                    first if first and not position else self.index.find(without_once(commands[position])[0])
+                )
                 if info is not None:
                     info.failed += 1
                 args = commands[position] if position < len(commands) else ()
-                self.failures.add(connection, args, reply, info.name if info else "")
+                self.failures.add(connection, args, reply, info.label if info else "")
 
     def observe_pipeline(self, commands: Sequence[list[bytes]], took_ns: int) -> None:
         """Record the latency of commands that were answered together, each under its own name."""

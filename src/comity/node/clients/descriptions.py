@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from functools import cache, lru_cache
 
+from comity.node.clients.command_info import without_once
 from comity.node.clients.error_texts import ERROR_TEXTS
 from comity.node.clients.own_traffic import HANDSHAKE_SUBCOMMANDS
 from comity.node.clients.wording import reworded
@@ -24,15 +25,13 @@ _INDEX_CHARACTERS = 7
 
 
 def describe_command(args: Sequence[bytes], name: str = "") -> str:
-    """Return a command with its subcommand, such as `CLIENT KILL` or `CLIENT ONCE SET`.
+    """Return a command with its subcommand, such as `CLIENT KILL`, and without CLIENT ONCE.
 
     `name` is the command that the client sent. It is used alone if `args` are empty or in an internal form.
     """
     if not args or args[0] in INTERNAL:
         return UNKNOWN if name in ("", "NULL") else name.upper()
-    if len(args) > 4 and (_word(args[0]), _word(args[1])) == ("client", "once"):
-        return f"CLIENT ONCE {_with_subcommand(args[4:6])}"
-    return _with_subcommand(args)
+    return _with_subcommand(without_once(args))
 
 
 def _with_subcommand(args: Sequence[bytes]) -> str:

@@ -6,11 +6,12 @@ from collections.abc import Callable, Sequence
 from heapq import nlargest
 
 from comity.formats.escaping import escape_truncated
+from comity.node.clients.command_info import OnceInfo, without_once
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.own_traffic import sender_of
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
-from comity.store.command_table import keys_of
+from comity.store.command_table import arity_fits, keys_of
 from comity.store.state.probe_keys import is_probe_key
 from comity.units import SECOND_NS
 
@@ -54,10 +55,12 @@ class HotKeys:
 
     def sample(self, request: ClientRequest) -> None:
         """Count an access to the first key of a request, and record the key's size if it is large."""
-        if not request.info.first_key or not request.commands:
+        info = request.info.inner if isinstance(request.info, OnceInfo) else request.info
+        if not info.first_key or not request.commands:
             return
-        keys = keys_of(request.info.command, request.commands[0])
-        if not keys or is_probe_key(keys[0]) or sender_of(request.connection, request.commands[0]):
+        args = without_once(request.commands[0])
+        keys = keys_of(info.command, args) if arity_fits(info.command, len(args)) else []
+        if not keys or is_probe_key(keys[0]) or sender_of(request.connection, args):
             return
         key = request.connection.database, keys[0]
         self._rotate_window()

@@ -278,7 +278,8 @@ class ClientManager:
                 self._skip_queued_commands(connection, reply)
             if connection.may_have_executed(args):
                 reply = INDETERMINATE
-            name = rejected.name if rejected else connection.last_command
+            rejected = rejected and self.command_index.counted_as(rejected, args)
+            name = rejected.label if rejected else connection.last_command
             self.sampler.on_error(connection, name, self.context.now_ns, reply, args)
             if not connection.is_uncounted:
                 self.failures.add(connection, args, reply, name)
@@ -400,7 +401,7 @@ class ClientManager:
                 took_ns = now - request.arrived_ns
                 if request.info is not info:
                     info = request.info
-                    histogram = metrics.histogram(info.name)
+                    histogram = metrics.histogram(info.label)
                     plain_get = info is self._get and not failed
                     inspects = failed or info.looks_up_keys or info.has_nested_replies
                 if request.count > 1:
@@ -478,7 +479,7 @@ class ClientManager:
             self.stats.count_errors(connection, request.info, request.commands, replies)
             if replies[0][:1] == b"-" and not request.follows_traced:
                 args = request.commands[0] if request.commands else ()
-                self.sampler.on_error(connection, request.info.name, request.arrived_ns, replies[0], args)
+                self.sampler.on_error(connection, request.info.label, request.arrived_ns, replies[0], args)
         if connection.executing_commands:
             self._count_transaction(connection, replies[0])
         elif connection.number > 0:  # The node that has proxied a read counts its keys.

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from comity.node.clients.command_info import without_once
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.own_traffic import TOOL, sender_of
 from comity.node.clients.probe_traffic import is_probe_greeting
@@ -22,10 +23,6 @@ MONITOR_ARGUMENT_BYTES = 4096
 """The size to which MONITOR truncates each argument."""
 SECRET_COMMANDS = names_with_flag("secret")
 """The commands whose arguments may be passwords. CONFIG SET requirepass is handled separately."""
-_NODE_CLIENT_ID_PREFIX = b"node:"
-"""The prefix of the CLIENT ONCE client IDs that a node generates to deduplicate the writes that it
-proxies.
-"""
 _ESCAPE_BY_BYTE = {9: b"\\t", 10: b"\\n", 13: b"\\r", 7: b"\\a", 8: b"\\b", 34: b'\\"', 92: b"\\\\"}
 _PRINTABLE_FORM_BY_BYTE = [
     _ESCAPE_BY_BYTE.get(byte) or (bytes((byte,)) if 32 <= byte < 127 else b"\\x%02x" % byte)
@@ -139,13 +136,12 @@ class Monitor:
 
 
 def _as_client_sent(request: ClientRequest, words: list[bytes]) -> list[bytes]:
-    """Return a command as MONITOR and SLOWLOG show it: without a CLIENT ONCE wrapper that a node added, and
-    as just the client's command name if it is in an internal form.
+    """Return a command as MONITOR and SLOWLOG show it: without a CLIENT ONCE wrapper, and as just the
+    client's command name if it is in an internal form.
     """
-    if len(words) > 4 and words[:2] == [b"CLIENT", b"ONCE"] and words[2].startswith(_NODE_CLIENT_ID_PREFIX):
-        words = words[4:]
+    words = without_once(words)
     if words[0] in INTERNAL:
-        return [request.info.command.name]
+        return [request.info.label.upper().encode()]
     return words[:1] if words[0] == b"EXEC" else words
 
 

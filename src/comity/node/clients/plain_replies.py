@@ -48,7 +48,7 @@ def deliver_one(
             metrics.keyspace_misses += 1
         else:
             metrics.keyspace_hits += 1
-    metrics.observe_one(info.name, request.connection.group_id, took_ns)
+    metrics.observe_one(info.label, request.connection.group_id, took_ns)
     return True
 
 
@@ -80,7 +80,7 @@ def deliver_plain(
             if not any(answered):
                 continue
             alike, sent = list(compress(alike, answered)), list(compress(sent, answered))
-        metrics.histogram(info.name).observe(now_ns - arrived_ns, len(sent))
+        metrics.histogram(info.label).observe(now_ns - arrived_ns, len(sent))
         if info.name == "get":
             misses = sum(map(sent.count, NULL_REPLIES))
             metrics.keyspace_misses += misses

@@ -103,7 +103,7 @@ class TraceSampler:
         if parent is not None or not sender_of(connection, args):
             since_ns = self.parked_since(connection)
             span = self._begin_span(
-                connection, request.info.name, args, since_ns or request.arrived_ns, parent
+                connection, request.info.label, args, since_ns or request.arrived_ns, parent
             )
             span.ends_at_answered_commands += connection.outstanding + request.count
             if since_ns:
@@ -130,7 +130,7 @@ class TraceSampler:
         untraced = connection.trace is None and connection.number >= 0 and not connection.closed
         args = request.commands[0] if request.commands else ()
         if untraced and not info.may_block and not sender_of(connection, args) and self._may_trace("slow"):
-            self._begin_span(connection, info.name, args, request.arrived_ns)
+            self._begin_span(connection, info.label, args, request.arrived_ns)
 
     def on_error(
         self, connection: Connection, name: str, began_ns: int, reply: bytes, args: Sequence[bytes]

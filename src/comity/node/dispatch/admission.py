@@ -55,10 +55,10 @@ class Admission:
             or not info.min_args <= len(args) <= info.max_args
         ):
             return None
-        if info.kind == LOCAL and (
-            not self.is_valid_client_once(info, args) or args[4].upper() == b"FLUSHALL"
-        ):
-            return None
+        if info.kind == LOCAL:
+            if not self.is_valid_client_once(info, args) or args[4].upper() == b"FLUSHALL":
+                return None
+            info = self.command_index.counted_as(info, args)
         if connection.needs_acl_check and self.access.denial(connection, info, args) is not None:
             return None
         return info

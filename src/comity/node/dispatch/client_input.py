@@ -72,7 +72,7 @@ class ClientInput:
                 break
             if request is None:
                 break
-            connection.last_command = request.info.name
+            connection.last_command = request.info.label
             if connection.is_uncounted:
                 clients.discount(request)
             traced.countdown -= request.count

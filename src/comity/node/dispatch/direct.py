@@ -113,7 +113,8 @@ class DirectDispatch:
                 and self._admits(group, inner, length, level, alike)
                 and admission.command_rejection(group, info, level) is None
             ):
-                self._submit_alike(group, info, level, alike, declined)
+                once = admission.command_index.counted_as(info, alike[0][1])
+                self._submit_alike(group, once, level, alike, declined)
             else:
                 declined += [(connection.number, args) for connection, args, _ in alike]
 
@@ -144,7 +145,7 @@ class DirectDispatch:
         self, group: GroupHandle, info: CommandInfo, level: str, arrivals: list[_Arrival], declined: Declined
     ) -> None:
         """Submit the admitted commands that their users may run, and add the others to `declined`."""
-        clients, now_ns, name, kind = self.clients, self.context.now_ns, info.name, info.kind or LOG
+        clients, now_ns, name, kind = self.clients, self.context.now_ns, info.label, info.kind or LOG
         requests = []
         for connection, args, size in arrivals:
             if connection.needs_acl_check and not self._is_permitted(connection, info, args):

@@ -145,6 +145,8 @@ class Dispatcher:
             elif not table.exists:
                 return databases.dequeue_reads(connection, info)
             else:
+                if info.kind == LOCAL:
+                    info = self.command_index.counted_as(info, args)
                 # A pipeline that spans several groups can run in all of them in parallel.
                 if len(queue) > 1 and table.sole_owner is None and not connection.outstanding:
                     request = self.executors.scatter_gather.parallel_request(connection)
@@ -232,9 +234,11 @@ class Dispatcher:
         """Dequeue the first command by itself, or return None until all earlier commands are answered."""
         if connection.outstanding:
             return None
+        args = connection.queue.popleft()
+        if info.kind == LOCAL and executor is not self.executors.local:
+            info = self.command_index.counted_as(info, args)
         info.calls += 1
         connection.runs_alone = True
-        args = connection.queue.popleft()
         return ClientRequest(connection, executor, info, LOG, "", [args], self.context.now_ns)
 
     # -- batching

@@ -47,7 +47,7 @@ def status(cluster: Cluster, *before: tuple[str, ...]) -> dict[str, Any]:
     ("sent", "command", "error"),
     [
         (("LPUSH", SECRET, SECRET), "LPUSH", WRONG_TYPE),
-        (("CLIENT", "ONCE", "a", "1", "LPUSH", SECRET, "x"), "CLIENT ONCE LPUSH", WRONG_TYPE),
+        (("CLIENT", "ONCE", "a", "1", "LPUSH", SECRET, "x"), "LPUSH", WRONG_TYPE),
         (("client", "kill", f"{SECRET}:1"), "CLIENT KILL", "ERR No such client"),
         (("CLIENT", SECRET), "CLIENT (unknown)", "ERR unknown subcommand '…'. Try … HELP."),
         ((SECRET, SECRET), "(unknown)", "ERR unknown command '…', with args beginning with: …"),
