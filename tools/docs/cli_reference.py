@@ -9,9 +9,7 @@ Only the text below the marker is generated.
 from __future__ import annotations
 
 import inspect
-import re
 import sys
-import textwrap
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
@@ -25,6 +23,14 @@ from comity.server.config import ALIASES, ServerConfig
 PAGE = Path(__file__).resolve().parents[2] / "docs" / "reference" / "cli.md"
 MARKER = "<!-- make docs: everything below is made from the command line -->\n"
 GUIDES = {
+    "config": "operating/runtime-configuration.md",
+    "upgrade": "operating/upgrades.md",
+    "fix-clock": "operating/clocks.md#a-majority-of-clocks-was-ahead",
+    "encryption-keys": "operating/encryption-at-rest.md#key-rotation",
+    "token": "operating/access-control.md#access-tokens",
+    "audit": "operating/security.md#audit-log",
+    "import": "getting-started/importing-data.md",
+    "export": "operating/exporting-data.md",
     "probe": "operating/monitoring.md#consistency-probe",
     "check": "verifying/history-checker.md",
     "simulate": "verifying/simulator.md",
@@ -39,6 +45,19 @@ GUIDES = {
     "grade": "course/grading.md",
 }
 """The commands that have a page of their own. The reference only links to it."""
+EXAMPLES = {
+    "up": "getting-started/quick-start.md",
+    "serve": "operating/deployment.md",
+    "member": "operating/replacing-a-node.md",
+    "recover": "operating/disaster-recovery.md",
+    "certs": "operating/tls.md",
+    "user": "operating/access-control.md",
+    "charter": "operating/byzantine-keyspaces.md",
+    "keyspace": "operating/scaling.md",
+    "backup": "operating/backup.md",
+    "restore": "operating/backup.md",
+}
+"""The pages that show a command in use."""
 SETTINGS = {field.name.replace("_", "-") for field in fields(ServerConfig)} | {
     name.replace("_", "-") for name in ALIASES
 }
@@ -52,68 +71,71 @@ def written() -> str:
     """Return the up-to-date text of the page."""
     by_hand = PAGE.read_text().partition(MARKER)[0]
     root: Any = get_command(application(COMMANDS))
-    described: dict[Row, str] = {}
     lines = []
     for heading, section in SECTIONS.items():
         lines += [f"## {heading}", ""]
         if linked := [name for name in section if name in GUIDES]:
             rows = [(f"[`comity {name}`](../{GUIDES[name]})", section[name][1]) for name in linked]
             lines += _table("Command", rows)
-        for name, command in _commands(section, root).items():
-            lines += _command(name, command, described)
+        for name in section:
+            if name not in GUIDES:
+                lines += _section(name, root.commands[name])
     return by_hand + MARKER + "\n".join(["", *lines]).rstrip() + "\n"
 
 
-def _commands(section: Mapping[str, object], root: Any) -> dict[str, Any]:
-    """Return the commands and subcommands of a section of `comity --help` that the page describes."""
-    commands = {}
-    for name in section:
-        if name not in GUIDES:
-            inner = getattr(root.commands[name], "commands", {})
-            found = {f"{name} {part}": each for part, each in inner.items() if not each.hidden}
-            commands |= found or {name: root.commands[name]}
-    return commands
-
-
-def _command(name: str, command: Any, described: dict[Row, str]) -> Iterator[str]:
-    """Yield the heading, description, examples and options of a command.
-
-    `described` maps each option that the page has described so far to the command where it stands.
-    """
+def _section(name: str, command: Any) -> Iterator[str]:
+    """Yield the section of a command. Subcommands form a list, and share one table of options."""
     yield from (f"### `comity {name}`", "")
-    for paragraph in inspect.cleandoc(command.help).split("\n\n"):
-        if not paragraph.startswith("\b\n"):
-            yield from (paragraph, "")
-            continue
-        literal = textwrap.dedent(re.sub(r"\AExamples?:\n", "", paragraph.removeprefix("\b\n")))
-        if examples := [line for line in literal.splitlines() if line != f"comity {name}"]:
-            yield from ("```text", *examples, "```", "")
+    inner = {part: each for part, each in getattr(command, "commands", {}).items() if not each.hidden}
+    for part, each in inner.items():
+        usage = " ".join([name, part, *map(_usage, _parameters(name, each))])
+        yield f"- `{usage}`: {' '.join(' '.join(_description(each)).split())}"
+    if not inner:
+        yield "\n\n".join(_description(command))
+    yield ""
     if name == "serve":
         yield from (
             "Most [settings](configuration.md#settings) are also flags, with `-` in place of `_`.",
             "",
         )
-    by_owner: dict[str, list[Row]] = {}
-    for row in _rows(name, command):
-        by_owner.setdefault(described.setdefault(row, name), []).append(row)
-    if own := by_owner.pop(name, None):
-        yield from _table("Option", own)
-    taken = [
-        f"{', '.join(names for names, _ in rows)} as for [`{owner}`](#comity-{owner.replace(' ', '-')})"
-        for owner, rows in by_owner.items()
-    ]
-    if taken:
-        yield from (f"Takes {'; '.join(taken)}.", "")
+    if name in EXAMPLES:
+        yield from (f"See the [examples](../{EXAMPLES[name]}).", "")
+    if rows := _rows(name, inner or {name: command}):
+        yield from _table("Option", rows)
 
 
-def _rows(name: str, command: Any) -> list[Row]:
-    """Return the options of a command, without those that the top of the page describes."""
+def _description(command: Any) -> list[str]:
+    """Return the paragraphs of a command's help, without its examples."""
+    paragraphs = inspect.cleandoc(command.help).split("\n\n")
+    return [each.removeprefix("\b\n") for each in paragraphs if not each.startswith("\b\nExample")]
+
+
+def _parameters(name: str, command: Any) -> list[Any]:
+    """Return the arguments and options of a command, without those that other text describes."""
     return [
-        _row(each)
+        each
         for each in command.params
         if each.opts[0] not in ("--help", "--url", "--json")
         and not getattr(each, "hidden", False)
         and not (name == "serve" and each.opts[0].removeprefix("--") in SETTINGS)
+    ]
+
+
+def _usage(parameter: Any) -> str:
+    name = parameter.opts[0].upper() if parameter.param_type_name == "argument" else parameter.opts[0]
+    return name if parameter.required else f"[{name}]"
+
+
+def _rows(name: str, commands: Mapping[str, Any]) -> list[Row]:
+    """Return each option once. If subcommands describe it differently, its rows name them."""
+    meanings: dict[str, dict[str, list[str]]] = {}
+    for part, command in commands.items():
+        for names, text in map(_row, _parameters(name, command)):
+            meanings.setdefault(names, {}).setdefault(text, []).append(f"`{part}`")
+    return [
+        (names if len(texts) == 1 else f"{names} of {', '.join(parts)}", text)
+        for names, texts in meanings.items()
+        for text, parts in texts.items()
     ]
 
 
