@@ -4,22 +4,19 @@
     python tools/docs/anomalies.py --check    # list outdated files and exit with 1
 
 Only the text between markers is generated. Each picture takes the title of the section that contains its
-marker. The verdict shown is the one that `comity check` prints.
+marker.
 """
 
 from __future__ import annotations
 
 import contextlib
-import io
 import os
 import re
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 from comity.checkers import Analysis, Reading, Verdict, analyse, open_history
 from comity.checkers.report.picture import picture
-from comity.cli.main import main as comity
 
 ROOT = Path(__file__).resolve().parents[2]
 HISTORIES = Path("docs/tour")
@@ -34,7 +31,6 @@ BLOCK = re.compile(
     re.DOTALL,
 )
 HEADING = re.compile(r"^## (?P<title>.+)$", re.MULTILINE)
-TIME = re.compile(r", checked in [\d.]+ s\b")
 
 
 def made() -> dict[Path, str]:
@@ -79,35 +75,9 @@ def about(name: str, analysis: Analysis) -> Verdict | None:
 
 
 def block(name: str, title: str) -> str:
-    """Return the Markdown for a history: its picture, and the check command with its verdict."""
-    history = HISTORIES / f"{name}.jsonl"
-    output = run("check", str(history))
-    verdict = next(line for line in reversed(output) if line.startswith(("valid:", "violation:", "unknown:")))
+    """Return the Markdown for a history's picture."""
     there = os.path.relpath(PICTURES / f"{name}.svg", PAGE.parent)
-    console = f"```console\n$ comity check {history}\n...\n{verdict}\n```"
-    return f"\n![{title}]({there})\n\n{console}\n\n"
-
-
-def run(*arguments: str) -> list[str]:
-    """Run a comity command in this process, and return its output lines without timings."""
-    printed = io.StringIO()
-    with plain_terminal(), contextlib.redirect_stdout(printed), contextlib.suppress(SystemExit):
-        comity(arguments)
-    return [line.rstrip() for line in TIME.sub("", printed.getvalue()).splitlines()]
-
-
-@contextlib.contextmanager
-def plain_terminal() -> Iterator[None]:
-    """Force 80 columns and no colours, regardless of the environment."""
-    before = dict(os.environ)
-    for name in ("FORCE_COLOR", "TTY_COMPATIBLE", "TTY_INTERACTIVE", "CLICOLOR_FORCE"):
-        os.environ.pop(name, None)
-    os.environ.update(NO_COLOR="1", COLUMNS="80")
-    try:
-        yield
-    finally:
-        os.environ.clear()
-        os.environ.update(before)
+    return f"\n![{title}]({there})\n\n"
 
 
 def stale(files: dict[Path, str]) -> list[Path]:

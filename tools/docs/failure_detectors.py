@@ -19,6 +19,8 @@ from comity.measure.detectors import SIZES, Row, markdown, measure, plot
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = Path("docs/learning/failure-detectors.md")
 PICTURE = Path("docs/images/detectors.svg")
+TABLE_SIZES = (3, 100, 1000)
+"""The cluster sizes in the table. The plot has all of them."""
 SMALL = (3,)
 """The cluster sizes that --check measures. They take seconds, and suffice to detect an outdated table."""
 
@@ -32,7 +34,8 @@ def made(rows: Sequence[Row]) -> dict[Path, str]:
     text = (ROOT / PAGE).read_text(encoding="utf-8")
     if len(BLOCK.findall(text)) != 1:
         raise ValueError(f"{PAGE} must have one pair of markers for the table")
-    page = BLOCK.sub(lambda match: f"{match['begin']}\n{markdown(rows)}\n{match['end']}", text)
+    table = markdown([row for row in rows if row.nodes in TABLE_SIZES])
+    page = BLOCK.sub(lambda match: f"{match['begin']}\n{table}\n{match['end']}", text)
     return {PAGE: page, PICTURE: plot(rows)}
 
 

@@ -17,6 +17,7 @@ from typing import Any
 from comity.keyspaces.explain import explain, format_range
 from comity.keyspaces.options import LEVELS, checked_options, chosen_level, default_replicas
 from comity.protocols import load
+from comity.simulator.generated.forms import DATA_COMMANDS
 
 ROOT = Path(__file__).resolve().parents[2]
 PAGE = Path("docs/concepts/replication-modes.md")
@@ -68,10 +69,7 @@ def promises() -> str:
 
     def row(found: dict[str, Any]) -> tuple[str, ...]:
         here = found["at"][found["level"]]
-        sides = tuple(
-            f"{SERVED[here[side]['reads']]}, {SERVED[here[side]['writes']]}"
-            for side in ("minority", "majority")
-        )
+        assert set(here["majority"].values()) == {"yes"}, "the page says that a majority is always served"
         loss = found["loss"]
         bound = f"up to {loss['entries']} entries" if loss["entries"] else "yes"
         return (
@@ -80,7 +78,7 @@ def promises() -> str:
             f"{here['read_quorum']}, {here['write_quorum']}",
             str(found["crash_faults"]),
             f"{format_range(here['read_round_trips'])}, {format_range(here['write_round_trips'])}",
-            *sides,
+            f"{SERVED[here['minority']['reads']]}, {SERVED[here['minority']['writes']]}",
             bound if loss["possible"] else "no",
         )
 
@@ -91,7 +89,6 @@ def promises() -> str:
         "Crashes tolerated",
         "Round trips",
         "Minority",
-        "Majority",
         "Can lose writes",
     )
     return table(head, row)
@@ -112,12 +109,31 @@ def levels() -> str:
     return table(tuple(f"`{level}`" for level in LEVELS), row)
 
 
+def summary(names: list[str]) -> str:
+    """Return a list of commands, in which a whole group, or all of a group's writes, is named once."""
+    rest, whole, writes = set(names), [], []
+    for group in dict.fromkeys(each.group for each in DATA_COMMANDS.values()):
+        members = {name for name, each in DATA_COMMANDS.items() if each.group == group}
+        writers = {name for name in members if "write" in DATA_COMMANDS[name].flags}
+        for covered, groups in ((members, whole), (writers, writes)):
+            if len(covered) > 2 and covered <= rest:
+                groups.append(f"`{group}`")
+                rest -= covered
+    sentences = [
+        f"All {what} in these groups: {', '.join(groups)}."
+        for what, groups in (("commands", whole), ("writes", writes))
+        if groups
+    ]
+    others = [f"`{name}`" for name in names if name in rest]
+    return " ".join([*sentences, "Also:", *others] if sentences else others)
+
+
 def commands() -> str:
     """Return the table of unsupported commands."""
     rows: dict[str, str] = {}  # Options that do not change the list get no row of their own.
     for kind in KINDS:
         if names := [name for group in explained(kind)["commands"]["refused"] for name in group["names"]]:
-            rows.setdefault(" ".join(f"`{name}`" for name in names), kind)
+            rows.setdefault(summary(names), kind)
     lines = [f"| {kind} | {names} |" for names, kind in rows.items()]
     return "\n".join(["", "| Mode | Unsupported commands |", "|---|---|", *lines, "", ""])
 

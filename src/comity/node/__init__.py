@@ -4,6 +4,7 @@ An I/O driver (`server/`, `simulator/`) reports events to the `Host` and execute
 Each layer imports only from those below it, which `make lint` checks:
 
     host.py      the event loop
+    fast_path/   the steps of a stable Raft group that need no turn
     assemble.py  construction of all components, and the tables of commands and peer messages
     commands/    handlers of the commands that the node answers itself
     status/      cluster status, alerts, trace collection

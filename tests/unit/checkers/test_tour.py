@@ -42,7 +42,6 @@ def test_generated_page_and_diagrams_are_up_to_date(build: ModuleType) -> None:
     files = build.made()
     assert build.stale(files) == [], "run make docs and commit what it writes"
     assert files == build.made()
-    assert not any(build.TIME.search(text) for text in files.values())
 
 
 @pytest.mark.parametrize("name", STRONGEST)
@@ -61,5 +60,6 @@ def test_the_tour_has_ten_histories_and_a_section_for_each(build: ModuleType) ->
     assert sorted(path.stem for path in (ROOT / build.HISTORIES).glob("*.jsonl")) == sorted(STRONGEST)
     page = (ROOT / build.PAGE).read_text(encoding="utf-8")
     for name in STRONGEST:
-        assert f"](../images/tour/{name}.svg)" in page
-        assert f"$ comity check docs/tour/{name}.jsonl\n" in page
+        text, picture, _ = page.partition(f"](../images/tour/{name}.svg)")
+        assert picture
+        assert all(f"`{model}`" in text.rpartition("\n## ")[2] for model in STRONGEST[name]), name

@@ -30,11 +30,11 @@ def test_table_matches_measurements_at_small_sizes(build: ModuleType) -> None:
     assert build.stale(measure(build.SMALL)) == [], "run make docs and commit what it writes"
 
 
-def test_table_and_the_plot_have_every_detector_at_every_size(build: ModuleType) -> None:
+def test_table_and_the_plot_have_every_detector_at_their_sizes(build: ModuleType) -> None:
     page = (ROOT / build.PAGE).read_text(encoding="utf-8")
     assert "](../images/detectors.svg)" in page
     picture = (ROOT / build.PICTURE).read_text(encoding="utf-8")
     for contender in CONTENDERS:
         for nodes in SIZES:
-            assert f"| {nodes:,} | {contender.name} |" in page
+            assert (f"| {nodes:,} | {contender.name} |" in page) == (nodes in build.TABLE_SIZES)
             assert picture.count(f"<title>{contender.name}, {nodes:,} nodes: ") == 6
