@@ -23,3 +23,8 @@ def test_relative_links_lead_to_existing_files_and_headings(page):
         if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(f"{path}#{anchor}")
     assert broken == []
+
+
+def test_no_page_has_merge_conflict_markers():
+    pages = [*PAGES, *(ROOT / "docs").rglob("*.md")]
+    assert [page for page in pages if re.search(r"^(<{7}|>{7}) ", page.read_text(), re.MULTILINE)] == []
