@@ -80,8 +80,8 @@ def test_monitor_slow_log_and_traces_show_the_inner_command(client):
     assert client("CLIENT ONCE me 1 SET k v") == OK
     assert monitor.receive()[0].endswith(b'] "SET" "k" "v"')
     assert client("SLOWLOG GET 1")[0][3] == [b"SET", b"k", b"v"]
-    spans = str(client.cluster.hosts[1].context.tracer._finished)
-    assert "name='SET'" in spans
+    spans = [span.name for span in client.cluster.hosts[1].context.tracer._ended]
+    assert "SET" in spans
     assert "CLIENT" not in spans
 
 
