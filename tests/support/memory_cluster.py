@@ -6,7 +6,7 @@ from collections import deque
 
 from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
-from comity.node import Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
+from comity.node import DriverHooks, Host, HostConfig, Job, KeyspaceConfig, NodeLimits, Turn, WriteAheadLog
 from comity.node.runtime.turn import EngineCall
 from comity.placement import UNLABELLED, Machine
 from comity.protocols import load
@@ -87,7 +87,16 @@ class Cluster:
             if isinstance(error := fields.get("exc_info"), Exception):
                 raise AssertionError(event) from error
 
-        host = Host(self.configured(config), journal, self.engines[node], load(), 7, note, self.limits)
+        host = Host(
+            self.configured(config),
+            journal,
+            self.engines[node],
+            load(),
+            7,
+            note,
+            self.limits,
+            self.hooks(node),
+        )
         self.hosts[node] = host
         host.set_time(self.now_ns, self.wall_ms)
         host.start()
@@ -102,6 +111,10 @@ class Cluster:
     def configured(self, config: HostConfig) -> HostConfig:
         """Return the configuration with which a node starts. Subclasses override this to add settings."""
         return config
+
+    def hooks(self, node: int) -> DriverHooks:
+        """Return the driver's services for a node. Subclasses override this."""
+        return DriverHooks()
 
     def machine(self, node: int) -> Machine:
         """Return the labels and addresses that a node advertises."""

@@ -31,7 +31,7 @@ the last segment is incomplete, and everything else that does not verify is corr
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
 import msgspec
 from crc32c import crc32c
@@ -44,6 +44,8 @@ MAX_BODY_BYTES = 1 << 30
 BLOCK_BYTES = 512
 """The unit that a crash is assumed to leave either completely written or not written at all."""
 SUFFIX = ".wal"
+VERIFY_BYTES = 1 << 20
+"""The size of the reads of `verify`."""
 
 _HEADER = struct.Struct(">4sIQI")
 _CRC = struct.Struct(">I")
@@ -166,6 +168,33 @@ def scan(
         sequence += 1
         offset = end
     return Scan(frames, offset, 0)
+
+
+def verify(name: str, last: int, read: Callable[[int, int], bytes]) -> Iterator[int]:
+    """Verify the checksums of a segment's frames up to the durable frame `last`, and yield the bytes of each
+    step. `read` returns the file's bytes at (offset, size). Raise `CorruptLog`.
+    """
+    start, data, at = 0, b"", 0
+
+    def take(size: int) -> bytes:
+        nonlocal start, data, at
+        if at + size > len(data):
+            start, data, at = start + at, read(start + at, VERIFY_BYTES), 0
+        at += size
+        return data[at - size : at]
+
+    for sequence in range(first_sequence(name), last + 1):
+        offset = start + at
+        header = _header_at(take(HEADER_BYTES), 0)
+        if header is None or header[1] != sequence:
+            raise CorruptLog(name, offset, f"the header of frame {sequence} is invalid")
+        remaining, checksum = header[0], 0
+        while remaining:
+            size = min(remaining, VERIFY_BYTES)
+            remaining, checksum = remaining - size, crc32c(take(size), checksum)
+            yield size
+        if checksum != header[2]:
+            raise CorruptLog(name, offset, "body checksum mismatch")
 
 
 def _header_at(data: bytes, offset: int) -> tuple[int, int, int] | None:

@@ -41,6 +41,7 @@ from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import RouteCommands
 from comity.node.commands.saves import SaveCommands
+from comity.node.commands.scrub import ScrubCommands
 from comity.node.commands.sentinel import SentinelCommands
 from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
@@ -87,6 +88,8 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.process_info import ProcessInfo
+from comity.node.scrub.files import StoredFiles
+from comity.node.scrub.scrubber import Scrubber
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.delivery_watch import DeliveryWatch
@@ -135,6 +138,8 @@ class DriverHooks:
     """Starts the processes that build RDB files for SYNC, SAVE and BGSAVE."""
     on_replica_created: Callable[[Replica], None] = lambda _: None
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
+    stored_files: StoredFiles | None = None
+    """The files that the scrub reads. None turns the scrub off."""
 
 
 class Components:
@@ -226,6 +231,7 @@ class Components:
         keyspace.
         """
         self.byzantine_replicas = [self.factory.create_chartered(charter) for charter in config.charters]
+        self.scrubber = Scrubber(self.jobs, hooks.stored_files)
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
         common = self._common_arguments
@@ -358,6 +364,7 @@ class Components:
             FunctionCommands(*common, updates, self.scripts),
             SwapCommand(*common, control, self.databases),
             ClockCommands(*common, self.clock),
+            ScrubCommands(*common, self.scrubber),
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,
             self.scripts,
@@ -424,6 +431,7 @@ class Components:
         """
         keyspaces, clock, queries = self.reconciler, self.clock, self.client_commands.queries
         return {
+            **self.scrubber.peer_handlers(),
             messages.KIND_ALIVE: ignore,
             messages.KIND_LARGE_REQUEST: decoding_handler(
                 messages.LargeRequest,

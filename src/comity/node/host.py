@@ -166,6 +166,7 @@ class Host(Components):
             self.alerts.start()
         self.peers.members_changed()
         self.clock.start()
+        self.scrubber.begin_schedule()
         self.context.log_event("host started", incarnation=self.incarnation)
 
     def begin_bootstrap(self) -> None:

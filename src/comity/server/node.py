@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import importlib
 import os
 import secrets
@@ -17,6 +18,7 @@ import msgspec
 from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.clients.connection import REPLICA, SENTINEL
+from comity.node.scrub.files import StoredFiles
 from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
 from comity.security.ciphers import Cipher
@@ -37,6 +39,7 @@ from comity.server.memory import RECLAIM_INTERVAL_S, MemoryReclaimer, keep_freed
 from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
 from comity.server.resources import resource_reader
+from comity.server.stored_files import DataDirectoryFiles
 from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
@@ -133,7 +136,7 @@ class Node:
             send_alert=self._send_alert,
             export_launcher=self._exports,
         )
-        host = self._build_host(config, journal, files, hooks)
+        host = self._build_host(config, journal, files, hooks, scrubs=True)
         headroom = None
         if (tables := self._rocksdb) is not None:
             headroom = Headroom(path, lambda: tables.headroom_bytes() + host.jobs.pending_bytes)
@@ -182,10 +185,19 @@ class Node:
             self._notifier.notify(urls, body, done)
 
     def _build_host(
-        self, config: HostConfig, journal: WriteAheadLog, files: WalFiles | NoFiles, hooks: DriverHooks | None
+        self,
+        config: HostConfig,
+        journal: WriteAheadLog,
+        files: WalFiles | NoFiles,
+        hooks: DriverHooks | None,
+        scrubs: bool = False,
     ) -> Host:
         settings = self.settings
         self._engine = self._open_engine(files)
+        stored = StoredFiles()
+        if self._directory is not None and self._rocksdb is not None:
+            stored = DataDirectoryFiles(self._directory.path, self._directory.wal_path, self._rocksdb)
+        hooks = dataclasses.replace(hooks or DriverHooks(), stored_files=stored if scrubs else None)
         protocols, load_errors = with_outside(settings.protocol)
         for load_error in load_errors:
             self.log_event("protocol failed to load", reason=load_error)

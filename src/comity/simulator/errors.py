@@ -30,6 +30,7 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - cache, message: a client missed a cache invalidation, or got a Pub/Sub message twice or out of order.
     - reply: a client got an error that a correct node never returns.
     - digest: replicas have different data at the same index.
+    - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - liveness: the cluster did not recover after the faults ended.
     - exception: the program raised an unexpected exception.

@@ -77,6 +77,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The database that the workload's clients select. Only the `raft` profile with one keyspace supports
     another than 0, and the background clients do not.
     """
+    scrub_ms: int = 0
+    """The interval at which scrubs are requested, or 0 to turn the scrub off; see `scrubs`."""
     thresholds: dict[str, int] = {}
     """Smaller values for internal thresholds, by their names in `rounds.thresholds`."""
 

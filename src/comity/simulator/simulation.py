@@ -20,6 +20,7 @@ from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.environment import Protocols
 from comity.simulator.runtime.process import Process
 from comity.simulator.runtime.recorded_choices import Timing
+from comity.simulator.scrubs import check_final_scrub, schedule_scrubs
 from comity.simulator.settings import Case, Client, Operation
 from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import transactions
@@ -204,6 +205,8 @@ class Simulation:
             self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.submit, operation)
         for fault in self.case.faults:
             self.world.at(began_ns + round(fault.at_ms * MILLISECOND_NS), self.nemesis.inject, fault)
+        if self.case.settings.scrub_ms:
+            schedule_scrubs(self.cluster)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
 
     def _prepare(self) -> None:
@@ -236,6 +239,8 @@ class Simulation:
         self._final_reads(deadline)
         if "wrong-clock" in self.nemesis.injected_counts:
             check_expiry(self.cluster)
+        if self.case.settings.scrub_ms:
+            check_final_scrub(self.cluster)
 
     def _restore_members(self) -> bool:
         """Periodically request that a removed member become a voter again.

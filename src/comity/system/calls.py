@@ -81,6 +81,13 @@ def flush_drive_cache(directory: str) -> None:
             os.close(fd)
 
 
+def drop_cached_pages(fd: int, offset: int, size: int) -> None:
+    """Have the next read of a part of a file go to the disk, where the system can do that."""
+    if hasattr(os, "posix_fadvise"):
+        before = offset % resource.getpagesize()  # Only whole pages are dropped.
+        os.posix_fadvise(fd, offset - before, before + size + resource.getpagesize(), os.POSIX_FADV_DONTNEED)
+
+
 def _read_proc(name: str) -> str:
     """Return the text of a file in /proc, or "" if there is none."""
     try:

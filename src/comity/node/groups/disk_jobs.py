@@ -113,11 +113,14 @@ class StorageJobs:
     _memory_is_full: bool = False
     """Whether applying waits for the flush in progress, because the unflushed keys and rows take
     `NodeLimits.unflushed_bytes` of memory. A short key takes many times the size of its command.
+    `flush_and_run` also sets it.
     """
     _wal_bytes_at_sync: int = 0
     """The WAL's `bytes_written` when the last completed sync began."""
     _erasures: list[_QueuedJob] = field(default_factory=list)
     """The erasures of dropped groups that wait for the next sync."""
+    _after_next_flush: list[_QueuedJob] = field(default_factory=list)
+    """The jobs of `flush_and_run` that wait for the flush in progress."""
     _finishing: bool = False
     """Whether the final sync of a graceful shutdown has been queued."""
     _finished: bool = False
@@ -200,7 +203,7 @@ class StorageJobs:
     def _back_off(self, error: EngineError) -> None:
         """Delay the failed job, and with it the whole queue, with exponential backoff."""
         self.context.metrics.state_failures += 1
-        self._resume_applying()  # Reads need applied entries. `DiskHealth` rejects writes.
+        self.resume_applying()  # Reads need applied entries. `DiskHealth` rejects writes.
         if not self._write_error:
             self.context.log_event("state engine cannot write, and is tried until it can", error=str(error))
         self._write_error = error.what
@@ -257,6 +260,21 @@ class StorageJobs:
         self.needs_tick = True
         self._reschedule()
 
+    @property
+    def is_flushing(self) -> bool:
+        """Whether a flush is queued or running."""
+        return self._flushing
+
+    def flush_and_run(self, kind: str, run: Callable[[], None], then: Callable[[], None]) -> None:
+        """Queue a job that finds exactly the applied state in the engine. If a flush is in progress, applying
+        pauses until it ends. The job finds a later state if `resume_applying` is called before that.
+        """
+        self._after_next_flush.append(_QueuedJob(kind, run, then))
+        if self._flushing:
+            self._memory_is_full |= not self._write_error
+        else:
+            self._flush(sync=False)
+
     def on_wal_written(self) -> None:
         """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
         after a crash. Applying entries triggers the same check, but the write may finish long after the last
@@ -287,7 +305,7 @@ class StorageJobs:
             or self._memory_is_full
         )
 
-    def _resume_applying(self) -> None:
+    def resume_applying(self) -> None:
         """Wake the groups that may have paused for lack of memory."""
         if self._memory_is_full:
             self._memory_is_full = False
@@ -426,7 +444,7 @@ class StorageJobs:
         def then() -> None:
             self._flushing = False
             self._flushing_bytes = self._measured_at_bytes = 0
-            self._resume_applying()
+            self.resume_applying()
             self._request_flush_check()  # More may have been applied during the flush.
             for group, job in flushes:
                 group.machine.end_flush(job)
@@ -435,8 +453,12 @@ class StorageJobs:
                 self._wal_bytes_at_sync = logged
                 self._queued_jobs.extend(erasures)
                 self._on_synced()
+            if self._after_next_flush:
+                self._flush(sync=False)
 
         self.add("sync" if sync else "flush", run, then)
+        self._queued_jobs += self._after_next_flush
+        self._after_next_flush = []
         self.on_flush_begin()
 
     def _on_synced(self) -> None:

@@ -20,6 +20,7 @@ from comity.formats.versions import (
     WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,
     WITH_LONG_SCRIPTS,
+    WITH_REPLICA_COMPARISON,
     WITH_SETTINGS_HISTORY,
 )
 from comity.node.runtime.alert_rules import RULES, parse_silences
@@ -270,6 +271,12 @@ SETTINGS = {
         integer_parser(0, 10_000_000),
         "Maximum commands in a transaction; 0 means `bounds.transaction_commands`.",
         since=WITH_LARGE_REQUESTS,
+    ),
+    "comity-scrub-period": Setting(
+        "86400",
+        quantity_parser("s", 0, 366 * 86400),
+        "Seconds within which the scrub reads all stored data; 0 scrubs only on request.",
+        since=WITH_REPLICA_COMPARISON,
     ),
     ELEMENTS_SETTING: Setting(
         str(MAX_ELEMENTS),

@@ -9,6 +9,8 @@ import msgspec
 
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.scrub_messages import DigestQuery, DigestReport, ScrubRequest
+from comity.node.runtime.scrub_messages import Verdict as ScrubVerdict
 from comity.placement import UNLABELLED, Machine
 
 Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -101,6 +103,14 @@ KIND_ACCESS_REPORT = 110
 """An `AccessReport`, since cluster format 10."""
 KIND_DISK_STALL = 137
 """A `DiskStall`. Only for nodes that read format 10."""
+KIND_SCRUB_REQUEST = 120
+"""A `ScrubRequest`. Since cluster format 10, like the next three."""
+KIND_DIGEST_QUERY = 121
+"""A `DigestQuery`."""
+KIND_DIGEST_REPORT = 122
+"""A `DigestReport`."""
+KIND_VERDICT = 123
+"""The result of a comparison of replicas: a `scrub_messages.Verdict`."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -702,6 +712,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
         *(LargeRequest, AccessReport, DiskStall),
         *(CopiesQuery, CopiesReport),
+        *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse),
         *(

@@ -58,6 +58,9 @@ class DigestReport(msgspec.Struct, frozen=True, array_like=True):
 class ScrubRequest(msgspec.Struct, frozen=True, array_like=True):
     """Asks a node to start a scrub now."""
 
+    only_group: bool = False
+    """Whether it only asks the leader of the message's group for a comparison."""
+
 
 class Damage(msgspec.Struct, frozen=True):
     """Stored data of this node that is missing, fails its checksum or cannot be decoded."""

@@ -50,6 +50,8 @@ class TimerId(IntEnum):
     WRITE_WAVE = auto()
     READ_WAVE = auto()
     ACCESS_REPORTS = auto()
+    SCRUB = auto()
+    SCRUB_PAUSE = auto()
 
 
 class Timer:

@@ -388,6 +388,12 @@ class WriteAheadLog:
 
     # -- introspection
 
+    def durable_segments(self) -> list[tuple[str, int, int]]:
+        """Return the name, the size and the sequence number of the last durable frame of each segment."""
+        ends = [wal.first_sequence(segment.name) - 1 for segment in self._segments[1:]]
+        ends.append(self.last_sequence - (self.inflight is not None))
+        return [(each.name, each.size, last) for each, last in zip(self._segments, ends, strict=False)]
+
     @property
     def forgotten_groups(self) -> Sequence[int]:
         """The IDs of the permanently dropped groups that were passed to `forget`, in that order."""

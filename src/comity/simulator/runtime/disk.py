@@ -27,6 +27,7 @@ class Disk:
         """Space left in the reserve (ballast) file, which writes can still use when the disk is full."""
         self.slowdown_factor = 1
         self.damaged: set[str] = set()
+        self.scrub_progress = b""
         self.last_durable_sequence = 0
         """Sequence number of the last durable write."""
         self._durable_bytes: dict[str, int] = {}

@@ -109,9 +109,11 @@ class Environment(ABC):
         self.events.append((self.world.now_ns, node, what))
 
     def on_log_event(self, event: str, **fields: object) -> None:
-        """Handle a node's log event: keep the reason if it reports a failed migration, and ignore
-        all others.
+        """Handle a node's log event: keep the reason of a failed migration, and treat a difference between
+        replicas as a violation.
         """
+        if event == "replicas differ" or (event == "scrub found damage" and fields["kind"] == "shard"):
+            raise ViolationFound("scrub", f"{event}: {fields}")
         if event in ("move begins anew", "move given up"):
             self.migration_failure = str(fields["reason"])
 

@@ -27,6 +27,7 @@ from comity.simulator.runtime.cpu import Processor
 from comity.simulator.runtime.delaying_output import DelayingOutput
 from comity.simulator.runtime.disk import RESERVE_BYTES, Disk
 from comity.simulator.runtime.environment import Environment
+from comity.simulator.runtime.stored_files import SimulatedFiles
 from comity.simulator.runtime.volume import Volume
 from comity.simulator.settings import DelayKind
 from comity.store.engines.memory import MemoryEngine
@@ -205,6 +206,7 @@ class Process:
         hooks = DriverHooks(
             cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
             on_replica_created=partial(environment.watch_replica, self.number),
+            stored_files=SimulatedFiles(self.disk) if case.settings.scrub_ms else None,
         )
         host = self.host = Host(
             config,

@@ -366,6 +366,13 @@ class RocksEngine:
         spans = [(file["start_key"] or b"", file["end_key"] or b"", file["size"]) for file in files]
         return sorted((first, size) for first, last, size in spans if first < end and last >= start)
 
+    def table_files(self) -> list[tuple[str, int, bytes, bytes]]:
+        """Return the name, the size, and the first and last key of each SST file."""
+        return [
+            (os.path.basename(file["name"]), file["size"], file["start_key"] or b"", file["end_key"] or b"")
+            for file in self._require_database().live_files()
+        ]
+
     def table_bytes(self, start: bytes, end: bytes) -> int:
         """Return the size of the SST files that may hold keys in the range [start, end)."""
         return sum(size for _, size in self._overlapping_sst_files(start, end))

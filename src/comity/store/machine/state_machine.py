@@ -127,6 +127,8 @@ class StateMachine:
         self._long_reads: list[LongRead] = []
         self.on_validation: Callable[[int, list[Read], bool], None] | None = None
         """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
+        self.on_marker: Callable[[int], None] | None = None
+        """Receives the `Proposal.marker` of an entry that has just been applied."""
         self._load()
         self._storage.delete_unused_generations()
 
@@ -192,6 +194,8 @@ class StateMachine:
         context.logged_max_elements = proposal.max_elements or MAX_ELEMENTS
         answers = apply_batches(index, proposal.stamp_ms, self._decode_batches(proposal.batches))
         context.logged_max_elements = 0
+        if proposal.marker and self.on_marker is not None:
+            self.on_marker(proposal.marker)
         return answers
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:

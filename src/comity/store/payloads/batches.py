@@ -74,6 +74,8 @@ class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_un
     """The leader's `proto-max-bulk-len`, or 0 if that is not set. Since cluster format 9."""
     max_elements: Natural = 0
     """The leader's `comity-command-elements`, or 0 if that has its default. Since cluster format 10."""
+    marker: Natural = 0
+    """If not 0, the ID of a comparison of the replicas' states after this entry. Since cluster format 10."""
 
 
 class Answer(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -186,6 +188,11 @@ def encode_proposal(
     if string_bytes and cluster_format >= WITH_LARGE_REQUESTS:
         return _encode((stamp_ms, batches, cluster_format, None, string_bytes))
     return _encode((stamp_ms, batches, cluster_format))
+
+
+def encode_marker(stamp_ms: int, marker: int, cluster_format: int) -> bytes:
+    """Encode a `Proposal` after which the replicas compare their states."""
+    return _encode((stamp_ms, (), cluster_format, None, 0, 0, marker))
 
 
 def encode_rewind(stamp_ms: int, short_ttl_ms: int, cluster_format: int) -> bytes:

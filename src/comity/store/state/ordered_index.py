@@ -36,47 +36,47 @@ _decode = msgspec.msgpack.Decoder(_Record).decode
 class OrderedIndex:
     """All keys of a group in byte order, including expired ones that are not reclaimed yet."""
 
-    __slots__ = ("_changed", "_tree")
+    __slots__ = ("_changed", "tree")
 
     def __init__(self, rows: Rows, record: bytes | None = None) -> None:
         self._changed = record is None
         if record is None:
-            self._tree = Tree(ValueRows(rows), Node([], [], None, rows.epoch, 0))
+            self.tree = Tree(ValueRows(rows), Node([], [], None, rows.epoch, 0))
             return
         found = _decode(record)
         held = ValueRows(rows, found.number, found.last, found.held)
-        self._tree = Tree(held, unpack_node(found.root, found.number))
+        self.tree = Tree(held, unpack_node(found.root, found.number))
 
     def __len__(self) -> int:
-        return len(self._tree)
+        return len(self.tree)
 
     def put(self, key: bytes, expires_ms: int) -> None:
         """Add or update a key that expires at `expires_ms` (0 for never)."""
-        self._tree.put(key, expires_ms)
+        self.tree.put(key, expires_ms)
         self._changed = True
 
     def remove(self, key: bytes) -> None:
         """Remove a key, which must be in the index."""
-        self._tree.drop(key)
+        self.tree.drop(key)
         self._changed = True
 
     def every_nth_key(self, step: int) -> list[bytes]:
         """Return every `step`-th key, starting with the first."""
-        return [self._tree.at(position)[0] for position in range(0, len(self._tree), step)]
+        return [self.tree.at(position)[0] for position in range(0, len(self.tree), step)]
 
     def record(self) -> bytes | None:
         """Return the encoded root for a flush, or None if the index has not changed since the last call."""
         if not self._changed:
             return None
         self._changed = False
-        nodes = self._tree.nodes
-        return encode((nodes.collection_id, nodes.last_row, nodes.content_bytes, pack_node(self._tree.root)))
+        nodes = self.tree.nodes
+        return encode((nodes.collection_id, nodes.last_row, nodes.content_bytes, pack_node(self.tree.root)))
 
     def between(self, start: bytes, end: bytes, backwards: bool) -> Iterator[tuple[bytes, int]]:
         """Yield (key, expires_ms) for the keys in [start, end). The index must not change during the
         iteration.
         """
-        tree = self._tree
+        tree = self.tree
         low, high = tree.rank(start), tree.rank(end)
         if not backwards:
             for keys, times in tree.spans(low, high):

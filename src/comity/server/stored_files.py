@@ -1,0 +1,90 @@
+"""Lets the scrub read the files in a data directory from the disk, and keeps its progress there."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from comity.node.scrub.files import EngineFile, StoredFiles
+from comity.store.engines import layout
+from comity.store.engines.table_files import DamagedFileError, verify_manifest, verify_table
+from comity.system.calls import drop_cached_pages
+
+if TYPE_CHECKING:
+    from comity.store.engines.rocksdb import RocksEngine
+
+PROGRESS_FILE = "scrub"
+READ_BYTES = 1 << 20
+_DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
+_ALL_GROUPS = range(1 << 32)
+
+
+def _read_uncached(path: Path, offset: int, size: int) -> bytes:
+    try:
+        with path.open("rb", buffering=0) as file:
+            drop_cached_pages(file.fileno(), offset, size)
+            return os.pread(file.fileno(), size, offset)
+    except OSError as error:
+        if error.errno in _DAMAGE_ERRORS:
+            raise DamagedFileError(f"the file cannot be read: {error.strerror}") from error
+        raise
+
+
+class _ReadAhead:
+    """Serves the small reads of one file from larger ones."""
+
+    def __init__(self, path: Path) -> None:
+        self._path, self._start, self._data = path, 0, b""
+
+    def read(self, offset: int, size: int) -> bytes:
+        if not self._start <= offset <= self._start + len(self._data) - size:
+            self._start, self._data = offset, _read_uncached(self._path, offset, max(size, READ_BYTES))
+        return self._data[offset - self._start : offset - self._start + size]
+
+
+class DataDirectoryFiles(StoredFiles):
+    """The files of a node that stores its data in RocksDB."""
+
+    has_wal = True
+
+    def __init__(self, directory: str, wal_directory: str, engine: RocksEngine) -> None:
+        self._progress, self._wal = Path(directory, PROGRESS_FILE), Path(wal_directory)
+        self._engine, self._state = engine, Path(engine.path)
+
+    def engine_files(self) -> list[EngineFile]:
+        tables = [
+            EngineFile(name, size, range(layout.group_of(first), layout.group_of(last) + 1))
+            for name, size, first, last in self._engine.table_files()
+        ]
+        try:
+            manifest = self._state / (self._state / "CURRENT").read_text().strip()
+            return [*tables, EngineFile(manifest.name, manifest.stat().st_size, _ALL_GROUPS)]
+        except (FileNotFoundError, ValueError):
+            return [*tables, EngineFile("CURRENT", 0, _ALL_GROUPS)]
+
+    def verify_engine_file(self, file: EngineFile) -> Iterator[int]:
+        if file.name == "CURRENT":
+            raise DamagedFileError("the file or the MANIFEST that it names is missing")
+        verify = verify_table if file.name.endswith(".sst") else verify_manifest
+        return verify(_ReadAhead(self._state / file.name).read, file.size_bytes)
+
+    def read_segment(self, name: str, offset: int, size: int) -> bytes:
+        return _read_uncached(self._wal / name, offset, size)
+
+    def load_progress(self) -> bytes:
+        try:
+            return self._progress.read_bytes()
+        except OSError:
+            return b""
+
+    def save_progress(self, data: bytes) -> None:
+        with contextlib.suppress(OSError):
+            temporary = self._progress.with_suffix(".new")
+            fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
+            with open(fd, "wb") as file:
+                file.write(data)
+            temporary.replace(self._progress)

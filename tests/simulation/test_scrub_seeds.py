@@ -1,0 +1,31 @@
+"""Scrubs during faults, migrations and upgrades raise no false alarm, and every group ends up compared."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+from tests.simulation.test_raft_migrations import case_with_migrations
+
+from comity.simulator.generate import case_of, run_case
+from comity.simulator.settings import Case
+
+PROFILES = ("raft", "chain", "raft-keyspace", "primary-backup", "raft-transactions", "quorum", "raft-quiet")
+
+
+def scrubbed_case(seed: int) -> Case:
+    """Return a case with repeated migrations for an even seed, and otherwise one of each profile in turn."""
+    profile = PROFILES[seed // 2 % len(PROFILES)]
+    if seed % 2:
+        case = case_of(seed, nodes=5 if seed % 5 == 0 else 3, duration_ms=6000, protocol=profile)
+    else:
+        case = case_with_migrations(seed, duration_ms=6000)
+    return msgspec.structs.replace(case, settings=msgspec.structs.replace(case.settings, scrub_ms=400))
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=pytest.mark.slow if seed < 4 else pytest.mark.soak) for seed in range(200)],
+)
+def test_scrubs_complete_without_a_false_alarm(seed: int) -> None:
+    result = run_case(scrubbed_case(seed))
+    assert result.violation is None, result.violation
