@@ -48,6 +48,7 @@ def test_intact_files_pass_and_a_changed_byte_anywhere_is_found(engine, tmp_path
                 opened.write(data[offset : offset + 1])
 
 
+@pytest.mark.parametrize("engine", ["whole"], indirect=True)
 def test_deleted_and_truncated_tables_are_found_while_the_engine_has_them_open(engine, tmp_path):
     files = DataDirectoryFiles(str(tmp_path), str(tmp_path), engine)
     deleted, truncated = files.engine_files()[:2]

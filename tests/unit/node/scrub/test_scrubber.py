@@ -54,7 +54,8 @@ def test_equal_replicas_agree_and_report_their_largest_keys_without_an_election(
         (b"list", "list"),
         (b"key", "string"),
     ]
-    assert status.verified_ms and not status.damage
+    assert status.verified_ms
+    assert not status.damage
     assert terms == [host.default.core.status()["term"] for host in cluster.hosts.values()]
     assert b"list" not in cluster.call(1, ("COMITY.SCRUB", "STATUS"))
 
@@ -102,6 +103,7 @@ def test_only_voters_make_a_majority(digests, expected):
     assert (verdict and (verdict.outcome, verdict.differing, verdict.missing)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("stall_ms", "outcome"), [(300, "agreed"), (2000, "incomplete")])
 def test_marker_during_a_flush_pauses_applying_for_a_limited_time(cluster, stall_ms, outcome):
     node = cluster.stalled = follower_of(cluster)
@@ -132,6 +134,7 @@ def test_writes_during_a_sliced_digest_do_not_reach_it(cluster, monkeypatch):
     assert verdict_of(cluster).outcome == "agreed"
 
 
+@pytest.mark.slow
 def test_scrub_repeats_within_its_period_and_is_silent_in_between(cluster):
     assert cluster.call(1, ("CONFIG", "SET", "comity-scrub-period", "4s")) == b"+OK\r\n"
     run_until(cluster.run, lambda: verdict_of(cluster), within_ms=4000)
@@ -162,13 +165,13 @@ def test_restarted_node_keeps_its_results_and_continues_its_pass(monkeypatch):
     cluster.call(1, ("COMITY.SCRUB", "START"))
     cluster.run(500)
     before = cluster.hosts[1].scrubber.status()
-    assert oldest in read and not before.verified_ms and not before.damage
+    assert (oldest in read, before.verified_ms, before.damage) == (True, 0, ())
     monkeypatch.undo()
     read.clear()
     cluster.kill(1)
     cluster.start(1)
     run_until(cluster.run, lambda: cluster.hosts[1].scrubber.status().verified_ms, within_ms=1000)
-    assert newest in read and oldest not in read
+    assert (oldest in read, newest in read) == (False, True)
     assert cluster.hosts[1].scrubber.status().since_ms == before.since_ms
 
 
