@@ -325,6 +325,7 @@ class Components:
             self.health,
             hooks.resources,
             self.backup.progress,
+            self.stalls.alerts,
         )
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)

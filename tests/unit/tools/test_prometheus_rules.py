@@ -65,7 +65,6 @@ HEALTHY: Series = {
 DOWN: Series = dict.fromkeys(HEALTHY) | {"up": 0, "scrape_duration_seconds": 10}
 BUSY: Series = {"comity_processor_lacked_seconds_total": lambda t: 0.4 * t}
 SKEWED: Series = {LOAD_ON_ORDERS: lambda t: 9 * t}
-STALLED = "stalled_node='1',directory='/data'"
 A, ORDERS = "instance='a'", "keyspace='orders'"
 
 CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
@@ -81,8 +80,8 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "few slow fsyncs of many": ({SYNCS: lambda t: 1000 * t, FAST_SYNCS: lambda t: 999 * t}, {}, {}),
     "stall that only the peers report": (
         DOWN,
-        {f"comity_disk_stalled {STALLED.replace(',', ' ')}": 1},
-        {"NodeAway": A, "DiskStalled": STALLED},
+        {"comity_disk_stalled stalled_node='1' directory='/data'": 1},
+        {"NodeAway": A, "DiskStalled": ""},
     ),
     "disk full": ({"comity_disk_free_bytes": 5}, {}, {"DiskFullSoon": A}),
     "certificate": ({"comity_certificate_ends_seconds": 1000}, {}, {"CertificateEnds": A}),

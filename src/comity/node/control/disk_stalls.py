@@ -19,10 +19,12 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 
 from comity.formats.versions import WITH_STALL_NOTICES
+from comity.keyspaces.catalogue import Alert
 from comity.node.clients.audit import AuditTrail
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
+from comity.node.runtime.alert_rules import DISK_STALLED_ALERT
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import DiskStall
 from comity.units import SECOND_NS
@@ -63,6 +65,8 @@ class DiskStalls:
     _probation_until_ns: int = 0
     _latest: dict[int, tuple[int, DiskStall]] = field(default_factory=dict)
     """The latest notice of each node, including this one, with its time."""
+    _since_ms: dict[int, int] = field(default_factory=dict)
+    """The Unix time of the first notice of each node's latest stall."""
 
     @property
     def unready_reason(self) -> str:
@@ -76,6 +80,18 @@ class DiskStalls:
         """Return the latest stall of each node that has had one within this time."""
         since_ns = self.context.now_ns - within_ns
         return {node: stall for node, (at_ns, stall) in self._latest.items() if at_ns > since_ns}
+
+    def alerts(self) -> dict[str, Alert]:
+        """Return an alert for each present stall, by name. A stalled node's catalogue cannot record it."""
+        return {
+            f"{DISK_STALLED_ALERT} node {node}": Alert(self._since_ms[node], stall.text)
+            for node, stall in self.recent(NOTICE_LIFETIME_NS).items()
+        }
+
+    def _record(self, node: int, stall: DiskStall) -> None:
+        if node not in self.recent(NOTICE_LIFETIME_NS):
+            self._since_ms[node] = self.context.wall_ms
+        self._latest[node] = (self.context.now_ns, stall)
 
     def on_ages(self, ages_ns: Mapping[DiskWork, int]) -> None:
         """Handle the time for which each kind of unfinished work has made no progress.
@@ -165,7 +181,7 @@ class DiskStalls:
         return self.peers.linked_with_format(WITH_STALL_NOTICES)
 
     def _announce(self, stall: DiskStall) -> None:
-        self._latest[self.context.node] = (self.context.now_ns, stall)
+        self._record(self.context.node, stall)
         for peer in self.recipients:
             self.context.send(peer, 0, messages.KIND_DISK_STALL, messages.encode(stall))
 
@@ -174,7 +190,7 @@ class DiskStalls:
         if peer not in self.peers.members:
             return
         now_ns = self.context.now_ns
-        self._latest[peer] = (now_ns, stall)
+        self._record(peer, stall)
         self.peers.withdrawn_until_ns[peer] = now_ns + NOTICE_LIFETIME_NS if stall.withdrawn else 0
         if stall.withdrawn and peer in self.peers.up:
             self.peers.connected_since_ns[peer] = now_ns  # It will have to catch up, as after a restart.

@@ -17,7 +17,7 @@ from comity.formats import resp
 from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, RULES, AlertInput, parse_silences
+from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, RULES, AlertInput
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
 from comity.node.runtime.timers import TimerId
@@ -126,7 +126,7 @@ class AlertManager:
             self._stall_notified = False
         elif stall.blocks_writes and not self._stall_notified and not self.stalls.others_have_majority():
             self._stall_notified = True
-            if DISK_STALLED_ALERT not in self._silenced():
+            if DISK_STALLED_ALERT not in self.cluster_status.silences():
                 name = f"{DISK_STALLED_ALERT} node {self.context.node}"
                 self._send(name, stall.text, self.context.wall_ms, firing=True)
 
@@ -208,12 +208,8 @@ class AlertManager:
             disk_stalls={node: stall.text for node, stall in self.stalls.recent(STALL_MEMORY_NS).items()},
         )
 
-    def _silenced(self) -> set[str]:
-        off = parse_silences(self.context.settings.text("comity-alerts-off"))
-        return {name for name, until_s in off.items() if not until_s or self.context.wall_ms < 1000 * until_s}
-
     def _evaluate_rules(self, rule_input: AlertInput) -> dict[str, str]:
-        silenced = self._silenced()
+        silenced = self.cluster_status.silences()
         found: dict[str, str] = {}
         for rule in RULES:
             if rule.name in silenced:

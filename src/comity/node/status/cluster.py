@@ -18,7 +18,7 @@ import msgspec
 from comity.formats.escaping import escape, escape_truncated
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import databases, migrations
-from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.catalogue import Alert, Catalogue
 from comity.node.clients.manager import ClientManager
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.local import Replica
@@ -88,6 +88,8 @@ class ClusterStatus:
     """Returns the resource usage of this process, as measured by the I/O driver."""
     backup: Callable[[], Progress | None]
     """Returns the status of the backup, or None if this node knows of none."""
+    unrecorded_alerts: Callable[[], dict[str, Alert]]
+    """Returns the alerts that this node knows of by itself, and that its catalogue may lack."""
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     """The latest result that the consistency probe (`comity probe`) reported for each keyspace."""
     _peer_statuses: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
@@ -163,6 +165,14 @@ class ClusterStatus:
     def ineffective_settings(self) -> dict[str, list[str]]:
         """Return for each keyspace one sentence per setting that has no effect on it."""
         return ineffective_settings(self.context.settings, self.metadata.catalogue, self.router)
+
+    def silences(self) -> dict[str, int]:
+        """Return the rules that are silenced now, each with the end in Unix seconds, or 0 for none."""
+        return {
+            name: until_s
+            for name, until_s in parse_silences(self.context.settings.text("comity-alerts-off")).items()
+            if not until_s or until_s > self.context.wall_ms // 1000
+        }
 
     def recent_verdicts(self) -> dict[str, Verdict]:
         """Return the probe's results that are new enough for the `promise-broken` alert."""
@@ -249,7 +259,10 @@ class ClusterStatus:
         local = statuses[self.context.node][1]
         self._collect_events(local.node, local.events)
         new = self._event_count - since if since <= self._event_count else self._event_count
-        catalogue = self.metadata.catalogue
+        catalogue, silences = self.metadata.catalogue, self.silences()
+        unrecorded = {
+            name: alert for name, alert in self.unrecorded_alerts().items() if name.split()[0] not in silences
+        }
         return {
             "node": local.node,
             "at_ms": self.context.system_ms,
@@ -267,15 +280,11 @@ class ClusterStatus:
             "keyspaces": list(self._keyspaces(catalogue)),
             "alerts": [
                 {"name": name, "since_ms": alert.since_ms, "text": alert.text}
-                for name, alert in catalogue.alerts.items()
+                for name, alert in (unrecorded | dict(catalogue.alerts)).items()
             ],
             "ineffective_settings": self.ineffective_settings(),
             "remedies": ALERT_REMEDIES,
-            "silences": {
-                name: until_s
-                for name, until_s in parse_silences(self.context.settings.text("comity-alerts-off")).items()
-                if not until_s or until_s > self.context.wall_ms // 1000
-            },
+            "silences": silences,
             "decisions": [{"at_ms": at_ms, "reason": reason} for at_ms, reason in catalogue.decisions],
             "events": [_event_json(event) for event in list(self._events)[-new:]] if new else [],
             "heard": self._event_count,

@@ -89,6 +89,8 @@ def test_stalled_leader_withdraws_raises_an_alert_and_returns() -> None:
     cluster.watch(12)
     assert (host.wal.queued_bytes, host.default.status()["last"]) == (queued_bytes, last)
     assert f"/data{sick}" in cluster.alerts(other)[f"disk-stalled node {sick}"]
+    shown = [alert["name"] for alert in host.cluster_status.to_json()["alerts"]]
+    assert shown == [f"disk-stalled node {sick}"], "although its own catalogue is out of date"
     assert json.loads(json.dumps(cluster.hosts[other].status()))["disk_stalls"].keys() == {str(sick)}
     cluster.resume()
     cluster.watch(6)
