@@ -26,6 +26,7 @@ from comity.simulator.sim_profiles import NAME
 from comity.simulator.workloads import transactions
 from comity.simulator.workloads.clients import SimulatedClient
 from comity.simulator.workloads.tracking_clients import TrackingClient
+from comity.simulator.workloads.waiting_clients import Subscriber, start_waiting_clients
 from comity.units import MILLISECOND_NS
 
 STEP_NS = 200 * MILLISECOND_NS
@@ -155,6 +156,7 @@ class Simulation:
         self.clients = {plan.number: self.client(plan) for plan in case.clients}
         self.nemesis = Nemesis(self.cluster)
         self.tracking_clients: list[TrackingClient] = []
+        self.subscribers: list[Subscriber] = []
         self.began_ns = 0
         """Virtual time at which the workload started."""
         self.records_timing = False
@@ -218,6 +220,8 @@ class Simulation:
             self.tracking_clients = [
                 TrackingClient(self.cluster, node) for node in sorted({honest[0], honest[-1]})
             ]
+        if self.case.settings.waiters:
+            self.subscribers = start_waiting_clients(self.cluster)
 
     def _recover(self) -> None:
         """Heal all faults, check that the cluster converges within `recovery_ms`, and then that it serves
@@ -414,6 +418,8 @@ class Simulation:
         self.world.run_until(self.world.now_ns + STEP_NS)
         for listener in self.tracking_clients:
             listener.check()
+        for subscriber in self.subscribers:
+            subscriber.check()
         leader = self.cluster.leader()
         if leader is not None and leader.host is not None and self.cluster.trial.runs_full_workload:
             hosts = [self.cluster.processes[node].host for node in self.cluster.honest_nodes]
