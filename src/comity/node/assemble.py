@@ -68,6 +68,7 @@ from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
+from comity.node.dispatch.first_format import FirstFormatGate
 from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.local import Commands, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
@@ -418,7 +419,10 @@ class Components:
             databases=self.databases,
             flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather),
         )
-        dispatcher = Dispatcher(self.admission, self.router, executors)
+        has_gate = self.config.minds_waiting_clients and not self.config.charters_only
+        is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
+        gate = FirstFormatGate(self.admission, self.router, is_negotiated)
+        dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         self.client_input = ClientInput(
             self.context, self.clients, self.access, dispatcher, self.traffic, self.blocked_clients.waiters
         )

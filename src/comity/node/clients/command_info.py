@@ -169,6 +169,8 @@ class CommandIndex:
         }
         self._once_by_inner: dict[CommandInfo, OnceInfo] = {}
         self.set_format(FIRST)
+        self.format = 0
+        """The format that the dispatcher has adopted, or 0 until it has one. See `FirstFormatGate`."""
 
     def set_format(self, number: int) -> None:
         """Enable exactly the commands that cluster format version `number` supports."""
@@ -186,7 +188,7 @@ class CommandIndex:
     def unsupported_reason(self, name: bytes) -> str:
         """Return the error for a command that needs a newer cluster format, otherwise an empty string."""
         info = self._all_commands.get(name.upper())
-        if info is None or info.command.min_format <= self.format:
+        if info is None or info.command.min_format <= max(self.format, FIRST):
             return ""
         return f"ERR '{info.name}' {REQUIRES_FINALIZE}"
 

@@ -453,6 +453,7 @@ ERROR_TEXTS = (
     "INDETERMINATE … is stored, but not confirmed by …, where it may not be in effect yet; it completes by itself once every member is reachable (see `comity status`)",
     "INVALIDOBJ Corrupted HLL object detected",
     "LOADING comity is starting: its write-ahead log is not open yet",
+    "LOADING this new cluster has not chosen its format yet: nothing was done",
     "LOADING this node has not loaded the list of keyspaces yet",
     "LOADING this node is starting and may not know this user or password yet: try again",
     "MISCONF the audit log cannot be written: nothing was done; free disk space, or see the setting comity-audit-failure",

@@ -193,7 +193,7 @@ class ClientManager:
         for _ in range(len(connection.queue)):
             args = connection.queue.popleft()
             info = self.command_index.find(args[0])
-            if info is not None and info.accesses_data(args):
+            if info.accesses_data(args) if info else self.command_index.unsupported_reason(args[0]):
                 is_uncertain = connection.may_have_executed(args)
                 args = SkippedRequest(INDETERMINATE if is_uncertain else error, args[0])
             connection.queue.append(args)

@@ -116,7 +116,7 @@ class ClusterVersion:
     def is_negotiated(self) -> bool:
         """Return whether automatic format negotiation has finished. Once true, the result stays true.
 
-        Until then, a new cluster rejects features that need a newer format.
+        Until then, a new cluster holds its clients' commands.
         """
         self._negotiated = (
             self._negotiated

@@ -19,6 +19,7 @@ from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import APPLIED, NO_GROUP, REROUTED, ClientRequest, Connection, Executor
 from comity.node.dispatch.admission import Admission, account_dequeued_bytes
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.first_format import FirstFormatGate
 from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import is_splittable
@@ -72,7 +73,10 @@ class Executors:
 class Dispatcher:
     """The router of client commands to their executors."""
 
-    def __init__(self, admission: Admission, router: KeyRouter, executors: Executors) -> None:
+    def __init__(
+        self, admission: Admission, router: KeyRouter, executors: Executors, gate: FirstFormatGate
+    ) -> None:
+        self.gate = gate
         self.admission = admission
         self.router = router
         self.executors = executors
@@ -91,7 +95,10 @@ class Dispatcher:
             return None if connection.outstanding else self._dequeue_covered_reads(connection)
         queue = connection.queue
         if self.command_index.format != self.context.format:
-            self.command_index.set_format(self.context.format)
+            if self.gate.is_open():
+                self.command_index.set_format(self.context.format)
+            elif self.gate.holds(connection):
+                return None
         table, databases = self.router.tables[connection.database], self.executors.databases
         while queue:
             args = queue[0]

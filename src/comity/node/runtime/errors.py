@@ -18,7 +18,8 @@ NOT_A_MEMBER = b"-CLUSTERDOWN this node is not a member of the cluster: nothing 
 DISK_STALLED = b"-CLUSTERDOWN the disk of this node is stalled: nothing was done; use another node\r\n"
 LOADING = b"-LOADING comity is starting: its write-ahead log is not open yet\r\n"
 LOADING_ERROR = "LOADING this node has not loaded the list of keyspaces yet"
-LOADING_REPLIES = (LOADING, resp.error(LOADING_ERROR))
+NOT_NEGOTIATED = resp.error("LOADING this new cluster has not chosen its format yet: nothing was done")
+LOADING_REPLIES = (LOADING, NOT_NEGOTIATED, resp.error(LOADING_ERROR))
 STOPPING = b"-TRYAGAIN this node is stopping: nothing was done; use another one\r\n"
 MOVED = b"-TRYAGAIN this keyspace is not what it was: nothing was done; try again\r\n"
 """The reply to a proxied command whose keys the receiving replica does not serve. The sender routes it

@@ -1,0 +1,63 @@
+"""Holds the commands that arrive before a new cluster has negotiated its first format.
+
+A new cluster starts in format 1 and moves to its members' newest format a moment after its first election.
+Until then it would reject most commands as too new, and run others as the first release did.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from comity.formats.versions import FIRST
+from comity.node.clients.connection import Connection
+from comity.node.dispatch.admission import Admission, is_exec_once
+from comity.node.dispatch.catalogue_lease import NEEDS_LEASE
+from comity.node.groups.router import KeyRouter
+from comity.node.runtime.errors import NOT_NEGOTIATED
+from comity.security.names import name_of
+
+_DEPENDENT_NODE_COMMANDS = frozenset({"select", "watch", "exec", "keyspace", *NEEDS_LEASE})
+"""The node commands that format 1 has, but whose effect depends on the format."""
+
+
+@dataclass(eq=False)
+class FirstFormatGate:
+    """The dispatcher's check of each command until the format is negotiated."""
+
+    admission: Admission
+    router: KeyRouter
+    is_negotiated: Callable[[], bool]
+
+    def is_open(self) -> bool:
+        """Return whether commands run in the node's current format."""
+        return self.admission.context.format > FIRST or self.is_negotiated()
+
+    def holds(self, connection: Connection) -> bool:
+        """Return whether a connection's next command must wait for the format. Reject the commands that have
+        waited for the request deadline, or that the node could not serve anyway.
+        """
+        context, clients = self.admission.context, self.admission.clients
+        while connection.number > 0 and connection.queue and self._needs_format(connection.queue[0]):
+            if connection.outstanding:
+                return True
+            error = self.admission.rejection(self.router.default, write=False)
+            since_ns = clients.parked.parked_since_ns(connection) or context.now_ns
+            if error is None and context.now_ns - since_ns < context.request_timeout_ns:
+                clients.parked.park(connection)
+                return True
+            args = connection.queue.popleft()
+            clients.on_refused(connection, args)
+            if args[0].upper() == b"EXEC" or is_exec_once(args):
+                connection.discard_transaction()
+            connection.multi_failed = connection.multi_commands is not None
+            clients.answer(connection, error or NOT_NEGOTIATED, None, args)
+        return False
+
+    def _needs_format(self, args: list[bytes]) -> bool:
+        index = self.admission.command_index
+        if (info := index.find(args[0])) is None:
+            return bool(index.unsupported_reason(args[0]))
+        if info.accesses_data(args):
+            return not self.router.byzantine_replicas  # These work without the metadata group.
+        return not _DEPENDENT_NODE_COMMANDS.isdisjoint((info.name, name_of(info.command, args)))

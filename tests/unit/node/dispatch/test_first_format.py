@@ -1,0 +1,48 @@
+"""A new cluster holds its clients' commands until it has negotiated its format."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client
+from tests.support.memory_cluster import Cluster
+
+from comity.formats.versions import FIRST
+from comity.node.runtime.config import NodeLimits
+from comity.units import MILLISECOND_NS
+
+QUEUED = b"QUEUED"
+PIPELINES = {
+    ("LPUSH q x", "SET k v"): [1, OK],
+    ("GET absent", "XGROUP CREATE s g 0 MKSTREAM"): [None, OK],
+    ("SELECT 1", "SET k v"): [OK, OK],
+    ("MULTI", "HSET h f v", "EXEC"): [OK, QUEUED, [1]],
+    ("CONFIG SET notify-keyspace-events KEA",): [OK],
+    ("SUBSCRIBE news",): [[b"subscribe", b"news", 1]],
+}
+
+
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_commands_sent_before_the_first_election_succeed(nodes):
+    cluster = Cluster(nodes)
+    clients = [Client(cluster) for _ in PIPELINES]
+    assert cluster.hosts[1].context.format == FIRST
+    for client, commands in zip(clients, PIPELINES, strict=True):
+        client.send(*commands)
+    for client, expected in zip(clients, PIPELINES.values(), strict=True):
+        assert client.receive(len(expected)) == expected
+
+
+def test_node_without_a_majority_answers_probes_and_rejects_held_commands_at_the_deadline():
+    cluster = Cluster(3, bounds=NodeLimits(request_deadline_ns=200 * MILLISECOND_NS))
+    cluster.cut = {(one, other) for one in cluster.hosts for other in cluster.hosts}
+    client = Client(cluster)
+    assert client("PING", within_ms=10) == b"PONG"
+    assert "unknown command" in client("NONSENSE", within_ms=10)
+    replies = client.pipeline("SET k v", "LPUSH q x", "INCR n", within_ms=250)
+    assert [reply.split()[0] for reply in replies] == ["LOADING"] * 3
+    assert client("MULTI") == OK
+    assert client("LPUSH q x").startswith("LOADING")
+    cluster.cut = set()
+    cluster.elect()
+    assert client("EXEC").startswith("EXECABORT")
+    assert client("DBSIZE") == 0
