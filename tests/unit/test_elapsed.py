@@ -40,7 +40,7 @@ def test_fallback_counts_a_suspend_and_ignores_a_wall_clock_set_back(machine):
 
 
 def test_client_lease_is_not_held_after_a_suspend(monkeypatch):
-    lease = Lease(SimpleNamespace(eval=lambda *_: (1, 0)), "lock", lease_s=600)
+    lease = Lease(SimpleNamespace(execute_command=lambda *_, **__: (1, 0)), "lock", lease_s=600)
     lease.acquire()
     assert lease.held
     resumed_ns = elapsed.elapsed_ns() + 600 * SECOND_NS

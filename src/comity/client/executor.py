@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -20,7 +21,7 @@ from comity.client.failover import MIN_TIMEOUT_S, FailoverMixin
 from comity.client.near_cache import MISSING, NearCache
 from comity.client.options import Options
 from comity.client.pool import Pool, PoolWaiter
-from comity.client.retry import RetryBudget, RetryState
+from comity.client.retry import REPEAT_AFTER_S, RetryBudget, RetryState
 from comity.client.sessions import SESSION_COMMAND, TOKENLESS_LEVELS, Session, Tokens
 from comity.client.topology import ClusterTopology, Member, parse_address
 
@@ -93,11 +94,14 @@ class CommandExecutor:
         self.pool.close(in_use)
         self._near_pool.close(in_use)
 
-    async def begin_call(self) -> RetryState:
+    async def begin_call(self, attempt_s: float | None = None) -> RetryState:
         """Return the retry state of a new call, whose deadline starts now. Wait for the first topology
-        refresh if it has not finished.
+        refresh if it has not finished. `attempt_s` lowers `socket_timeout`.
         """
-        retry_state = RetryState(self.options, self._retry_budget)
+        options = self.options
+        if attempt_s is not None:
+            options = replace(options, socket_timeout=min(attempt_s, options.socket_timeout or attempt_s))
+        retry_state = RetryState(options, self._retry_budget)
         while not self.refresher.ready:
             self.refresher.start()
             if retry_state.remaining_s() <= 0:
@@ -118,8 +122,10 @@ class CommandExecutor:
         self, args: CommandArgs, options: Mapping[str, Any], parse: Parse, own: FailoverMixin | None
     ) -> Any:
         """Execute one command, on the dedicated connection `own` if given and otherwise on a pooled one."""
-        retry_state = await self.begin_call()
+        retry_state = await self.begin_call(options.get(REPEAT_AFTER_S))
         request = self.commands.request(args, NEVER_DECODE in options)
+        if REPEAT_AFTER_S in options:
+            request = request._replace(info=request.info._replace(idempotent=True))
         if request.info.changes_database and len(request.args) == 2:
             self._check_select(request.args[1], own)
         if own is not None:

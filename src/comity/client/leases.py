@@ -16,6 +16,7 @@ from typing import Any
 
 import redis
 
+from comity.client.retry import REPEAT_AFTER_S
 from comity.system.elapsed import elapsed_s
 
 ACQUIRE = """
@@ -67,6 +68,10 @@ return redis.call('HGET', KEYS[1], 'value')
 """The Lua script that returns a stored value, and makes later writes with a lower fencing token fail."""
 RENEWALS = 3
 """How many times a lease is renewed within one lease period."""
+ATTEMPTS = 4
+"""A node gets the lease period divided by this to answer, before another one is tried."""
+MIN_ATTEMPT_S = 0.2
+"""The shortest time that a node gets, so that a short lease does not abandon a node that is only busy."""
 DRIFT = 0.01
 """The tolerated rate difference between the holder's clock and the cluster's, as a fraction."""
 PAUSE_S = 0.02, 0.25
@@ -179,25 +184,30 @@ class Lease:
         self._valid_until_s = sent_s + self.lease_s * (1 - DRIFT)
 
     def _renew(self, released: threading.Event, owner: str) -> None:
-        while not released.wait(self.lease_s / RENEWALS):
+        interval_s = pause_s = self.lease_s / RENEWALS
+        while not released.wait(pause_s):
             sent_s = elapsed_s()
             try:
                 kept = self._run(KEEP, self._permit_keys, owner, self._lease_ms)
             except redis.RedisError:
-                continue  # The next renewal may succeed before the lease expires.
+                # Until the lease expires, another attempt can still save it.
+                pause_s = min(interval_s, PAUSE_S[1]) if self.held else interval_s
+                continue
             if released.is_set():
                 return
             if not kept:
                 self._valid_until_s = 0.0
                 return
             self._extend_validity_from(sent_s)
+            pause_s = sent_s + interval_s - elapsed_s()  # A slow renewal has used up part of its period.
 
     def _run(self, script: str, keys: list[str], *args: Any) -> Any:
         """Run an idempotent script, retrying connection errors for up to one lease period."""
         until_s = elapsed_s() + self.lease_s
+        options = {REPEAT_AFTER_S: max(MIN_ATTEMPT_S, self.lease_s / ATTEMPTS)}
         while True:
             try:
-                return self.client.eval(script, len(keys), *keys, *args)
+                return self.client.execute_command("EVAL", script, len(keys), *keys, *args, **options)  # type: ignore[no-untyped-call]
             except (redis.ConnectionError, redis.TimeoutError):
                 if elapsed_s() > until_s:
                     raise

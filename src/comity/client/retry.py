@@ -20,6 +20,10 @@ MAX_RETRY_BUDGET = 100.0
 """The capacity of the retry budget."""
 EXHAUSTED_BACKOFF_S = 0.5
 """The backoff while the retry budget is empty, so that clients do not overload a struggling cluster."""
+REPEAT_AFTER_S = "comity_repeat_after_s"
+"""An option of `execute_command`, for a command that its caller knows to be safe to repeat: the seconds
+without a reply after which it is sent to another node. redis-py's own clients ignore it.
+"""
 
 
 class RetryBudget:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from contextlib import ExitStack
 from typing import Any
 
 import pytest
@@ -13,6 +14,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster
+from comity.client.leases import Lease
 
 
 def test_call_to_unresponsive_node_fails_by_deadline(connect: Connect, proxy: FaultyProxy) -> None:
@@ -83,6 +85,22 @@ def test_both_clients_fail_over_from_paused_leader_with_tls() -> None:
     with Cluster(3, secure=True) as cluster:
         cluster.start()
         asyncio.run(run(cluster))
+
+
+@pytest.mark.slow
+def test_leases_outlive_a_paused_leader() -> None:
+    with Cluster(3) as cluster, ExitStack() as stack:
+        cluster.start()
+        leader, url = cluster.wait_leader(), "redis://" + ",".join(e.redis_address for e in cluster.endpoints)
+        leases = []
+        for single in (False, True):
+            client = stack.enter_context(comity.Client.from_url(url, single_connection_client=single))
+            leases.append(stack.enter_context(Lease(client, f"job{single}", lease_s=5)))
+        leader.pause()
+        until_s = time.monotonic() + 6
+        while time.monotonic() < until_s:
+            assert [lease.held for lease in leases] == [True, True]
+            time.sleep(0.02)
 
 
 @pytest.mark.parametrize("near_cache", [0, 1])
