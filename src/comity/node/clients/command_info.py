@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from operator import attrgetter
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
@@ -143,7 +143,7 @@ class CommandInfo:
         return len(args) > 1 and args[1].upper() in self.node_subcommands
 
 
-def _counter_of_inner(name: str) -> Any:
+def _counter_of_inner(name: str) -> property:
     return property(attrgetter(f"inner.{name}"), lambda self, count: setattr(self.inner, name, count))
 
 
@@ -152,7 +152,7 @@ class OnceInfo(CommandInfo):
 
     __slots__ = ("inner",)
 
-    calls, rejected, failed = map(_counter_of_inner, ("calls", "rejected", "failed"))
+    calls, rejected, failed = map(_counter_of_inner, ("calls", "rejected", "failed"))  # type: ignore[assignment]
 
     def __init__(self, inner: CommandInfo) -> None:
         self.inner = CommandInfo(inner.command)  # It takes the initial counts, so that the real ones survive.

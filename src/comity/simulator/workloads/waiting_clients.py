@@ -57,7 +57,7 @@ class _BackgroundClient(RespConnection):
     def group(self) -> GroupHandle | None:
         """Return the node's handle for the clients' keys, or None if the node is down."""
         host = self.cluster.processes[self.node].host
-        return host and host.router.tables[0].route_key(self.key.encode())
+        return None if host is None else host.router.tables[0].route_key(self.key.encode())
 
     def depends_on_peers(self) -> bool:
         """Return whether what the client waits for can happen at another node."""
