@@ -68,9 +68,9 @@ return redis.call('HGET', KEYS[1], 'value')
 """The Lua script that returns a stored value, and makes later writes with a lower fencing token fail."""
 RENEWALS = 3
 """How many times a lease is renewed within one lease period."""
-ATTEMPTS = 4
+_ATTEMPTS = 4
 """A node gets the lease period divided by this to answer, before another one is tried."""
-MIN_ATTEMPT_S = 0.2
+_MIN_ATTEMPT_S = 0.2
 """The shortest time that a node gets, so that a short lease does not abandon a node that is only busy."""
 DRIFT = 0.01
 """The tolerated rate difference between the holder's clock and the cluster's, as a fraction."""
@@ -204,7 +204,7 @@ class Lease:
     def _run(self, script: str, keys: list[str], *args: Any) -> Any:
         """Run an idempotent script, retrying connection errors for up to one lease period."""
         until_s = elapsed_s() + self.lease_s
-        options = {REPEAT_AFTER_S: max(MIN_ATTEMPT_S, self.lease_s / ATTEMPTS)}
+        options = {REPEAT_AFTER_S: max(_MIN_ATTEMPT_S, self.lease_s / _ATTEMPTS)}
         while True:
             try:
                 return self.client.execute_command("EVAL", script, len(keys), *keys, *args, **options)  # type: ignore[no-untyped-call]
