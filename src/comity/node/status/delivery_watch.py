@@ -81,11 +81,13 @@ class DeliveryWatch:
             self._read(witness, confirmed)
 
     def _witness(self, replica: LogReplicaBase, progress: _Progress) -> LogReplicaBase | None:
-        """Return the replica in which a linearizable read shows that `replica` keeps up, or None if a read
-        cannot show it.
+        """Return the replica in which a linearizable read shows that `replica` keeps up. Return None if none
+        is needed.
         """
         if isinstance(replica, ByzantineReplicaBase):
-            return None  # It takes no internal requests, and does not depend on the metadata group.
+            # It takes no internal requests, and needs no metadata group while a quorum of its own is heard.
+            charter, is_heard = replica.core.roster.charter, self.readiness.peers.is_in_service
+            return None if sum(map(is_heard, charter.replicas)) >= charter.quorum else self.router.default
         is_idle = progress.applied == replica.machine.applied and not replica.committed_entries
         can_read = LINEARIZABLE in replica.guarantees.levels and not replica.frozen
         return replica if can_read and (progress.unconfirmed_checks or not is_idle) else self.router.default

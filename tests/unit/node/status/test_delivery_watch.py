@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
@@ -111,6 +112,18 @@ def test_polling_client_of_a_cut_off_node_gets_an_error(mode, replicas, command)
         cluster.hosts[node].peers.link_down(other, refused=False)
     (reply,) = client.receive(within_ms=1000 + 2 * DEADLINE_MS)
     assert reply.split()[0] in ("CLUSTERDOWN", "INDETERMINATE")
+
+
+@pytest.mark.slow
+def test_cut_off_byzantine_replica_tells_its_blocked_client():
+    cluster = ByzantineCluster(open_=True)
+    cluster.run(2000)
+    client = waiting(cluster, 4, "BLPOP vault:l 0")
+    cluster.run(7000)
+    assert not client.replies + received(client)
+    ClosingCluster.isolate(cluster, 4)
+    (reply,) = client.receive(within_ms=8000)
+    assert reply.startswith("CLUSTERDOWN")
 
 
 def test_replica_that_hears_its_leader_but_applies_nothing_is_reported(monkeypatch):
