@@ -7,6 +7,7 @@ import pytest
 from tests.simulation.test_raft_migrations import case_with_migrations
 
 from comity.simulator.generate import case_of, run_case
+from comity.simulator.rounds.plan import generated_case
 from comity.simulator.settings import Case
 
 PROFILES = ("raft", "chain", "raft-keyspace", "primary-backup", "raft-transactions", "quorum", "raft-quiet")
@@ -19,6 +20,10 @@ def scrubbed_case(seed: int) -> Case:
         case = case_of(seed, nodes=5 if seed % 5 == 0 else 3, duration_ms=6000, protocol=profile)
     else:
         case = case_with_migrations(seed, duration_ms=6000)
+    return with_scrubs(case)
+
+
+def with_scrubs(case: Case) -> Case:
     return msgspec.structs.replace(case, settings=msgspec.structs.replace(case.settings, scrub_ms=400))
 
 
@@ -28,4 +33,13 @@ def scrubbed_case(seed: int) -> Case:
 )
 def test_scrubs_complete_without_a_false_alarm(seed: int) -> None:
     result = run_case(scrubbed_case(seed))
+    assert result.violation is None, result.violation
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [pytest.param(seed, marks=pytest.mark.slow if seed < 2 else pytest.mark.soak) for seed in range(40)],
+)
+def test_replicas_agree_after_the_generated_workload(seed: int) -> None:
+    result = run_case(with_scrubs(generated_case(seed, "raft")))
     assert result.violation is None, result.violation

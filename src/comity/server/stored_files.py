@@ -13,6 +13,7 @@ from comity.node.scrub.files import EngineFile, StoredFiles
 from comity.store.engines import layout
 from comity.store.engines.table_files import DamagedFileError, verify_manifest, verify_table
 from comity.system.calls import drop_cached_pages
+from comity.system.files import replace_file
 
 if TYPE_CHECKING:
     from comity.store.engines.rocksdb import RocksEngine
@@ -83,8 +84,4 @@ class DataDirectoryFiles(StoredFiles):
 
     def save_progress(self, data: bytes) -> None:
         with contextlib.suppress(OSError):
-            temporary = self._progress.with_suffix(".new")
-            fd = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, 0o640)
-            with open(fd, "wb") as file:
-                file.write(data)
-            temporary.replace(self._progress)
+            replace_file(self._progress, data)

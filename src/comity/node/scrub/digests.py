@@ -41,6 +41,10 @@ class Reading:
     engine_failures: int = 0
     """The engine's failed writes until the marker. The recovery from another one closes all views."""
 
+    def has_marker_state(self) -> bool:
+        """Return whether the view shows the state at the marker. A slow flush or a snapshot prevents that."""
+        return self.stored is not None and self.stored.meta.applied == self.index
+
     def report(self) -> DigestReport:
         """Return the answer to a query."""
         digest = b"" if self.stored is None else self.stored.digest
@@ -100,7 +104,7 @@ class Digests:
         reading.held_since_ns, stored = 0, reading.stored
         if self.readings.get(reading.replica.number) is not reading:
             self._release(reading)
-        elif stored is None or stored.meta.applied != reading.index:
+        elif stored is None or not reading.has_marker_state():
             self._on_read(reading, errors[0] if errors else None)
         else:
             reading.task = Task(stored.slices(), partial(self._on_read, reading))

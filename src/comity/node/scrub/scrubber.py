@@ -38,7 +38,7 @@ ACTIVE_TICK_NS, IDLE_TICK_NS = 250 * MILLISECOND_NS, 60 * SECOND_NS
 FIRST_RETRY_NS, MAX_RETRY_NS = 5 * SECOND_NS, 6 * 3600 * SECOND_NS
 """The delay before a scrub without a clean result is repeated. It doubles each time."""
 REQUEST_RETRY_NS = SECOND_NS
-"""The delay before a requested comparison that had no verdict is repeated."""
+"""The delay before a request for a comparison is repeated, or a requested one that had no verdict."""
 
 
 class Progress(msgspec.Struct, array_like=True):
@@ -84,7 +84,9 @@ class Scrubber:
         self._requested_ns: dict[int, int] = {}
         """When a comparison was requested, for each group that still needs it."""
         self._backoffs: defaultdict[int, _Backoff] = defaultdict(_Backoff)
-        self._next_query_ns = 0
+        self._gap = _Backoff()
+        """The pause between two comparisons, each of which flushes every replica."""
+        self._next_query_ns = self._next_request_ns = 0
         self._timer = context.timers.register(TimerId.SCRUB, self._tick)
 
     def peer_handlers(self) -> dict[int, PeerHandler]:
@@ -106,6 +108,7 @@ class Scrubber:
         self._are_files_requested, self._file_backoff = True, _Backoff()
         self._requested_ns = dict.fromkeys(self._compared_replicas(), context.now_ns)
         self._backoffs.clear()
+        self._next_request_ns = 0
         if everywhere and context.format >= WITH_REPLICA_COMPARISON:
             for peer in sorted(context.connected_peers):
                 self._send(peer, 0, messages.KIND_SCRUB_REQUEST, ScrubRequest())
@@ -184,7 +187,7 @@ class Scrubber:
         self._requested_ns = {group: at for group, at in self._requested_ns.items() if group in replicas}
         self._digests.tick()
         self._verify_if_due()
-        if self._comparison is None:
+        if self._comparison is None and self._may_retry(self._gap):
             self._compare_if_due(replicas)
         if now_ns >= self._next_query_ns:
             self._next_query_ns = now_ns + ACTIVE_TICK_NS
@@ -264,6 +267,9 @@ class Scrubber:
             for peer in comparison.members.everyone():
                 self._send(peer, group, messages.KIND_DIGEST_QUERY, query)
             self._on_query(node, group, query)
+        if self._context.now_ns < self._next_request_ns:
+            return
+        self._next_request_ns = self._context.now_ns + REQUEST_RETRY_NS
         for group in self._requested_ns:
             if group not in self._digests.readings:
                 self._send(replicas[group].leader, group, messages.KIND_SCRUB_REQUEST, ScrubRequest(True))
@@ -277,7 +283,8 @@ class Scrubber:
         if not is_gone and not comparison.advance(self._jobs.is_flushing):
             return
         self._comparison, requested_ns = None, self._requested_ns.get(group)
-        self._timer.advance(now_ns + 1)
+        self._gap.until_ns = now_ns + ACTIVE_TICK_NS
+        self._timer.advance(self._gap.until_ns)
         if is_gone or (verdict := comparison.verdict()) is None:
             self._digests.end(group)
             if requested_ns is None:
@@ -313,14 +320,18 @@ class Scrubber:
             self._wake()
 
     def _on_query(self, peer: int, group: int, query: DigestQuery) -> None:
-        if (replica := self._compared(group)) is not None:
+        # A node with a stalled disk stays silent, so that the others go on without it.
+        if (replica := self._compared(group)) is not None and not self._context.withdrawn:
             self._digests.on_query(peer, replica, query)
             self._timer.advance(self._context.now_ns + ACTIVE_TICK_NS)
 
     def _on_report(self, peer: int, group: int, report: DigestReport) -> None:
         if self._comparison is not None and self._comparison.replica.number == group:
             self._comparison.on_report(peer, report)
-            self._wake()
+            if peer != self._context.node:
+                self._advance_comparison()
+            elif report.stage in ("done", "missed"):
+                self._wake()  # This may be in the middle of applying an entry.
 
     def _on_verdict(self, peer: int, group: int, verdict: Verdict) -> None:
         if (replica := self._compared(group)) is None:

@@ -25,6 +25,7 @@ from comity.simulator.model.search import Undecided, find_fault
 from comity.simulator.model.server import NULLS, Model, Request, Rules
 from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
+from comity.simulator.scrubs import check_final_scrub
 from comity.simulator.settings import Case, Fault, Round, Session
 from comity.simulator.simulation import Result, Simulation
 from comity.store.scripts.lua import sha_of
@@ -66,7 +67,9 @@ class RoundsSimulation(Simulation):
             self._run_round(each, [fault for fault in self.case.faults if each.at_ms <= fault.at_ms < end_ms])
 
     def _recover(self) -> None:
-        """Do nothing, because the cluster has recovered after each round."""
+        """Only scrub, if the case asks for that. The cluster has recovered after each round."""
+        if self.case.settings.scrub_ms:
+            check_final_scrub(self.cluster)
 
     def _extend_deadline(self) -> None:
         self._deadline_ns = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
