@@ -526,6 +526,7 @@ class CatalogueReconciler:
         }
         self.router.set_swap_epochs(catalogue.swap_epochs, database_by_group)
         self.router.migration_sources = {number for number, _ in _frozen_sources(catalogue)}
+        self.router.tables[0].kept_names = [name.encode() for name in catalogue.dropped_with_keys]
         self.factory.set_owners(
             KeyOwners(by_database, owners, database_by_group),
             self.metadata.ready,

@@ -49,7 +49,7 @@ class Flushes(Commands):
             table.exists
             and connection.proxied_group == NO_GROUP
             and self.context.format >= WITH_LEADERLESS_FLUSHES
-            and any(map(_lacks_log, table.default_owner.groups))
+            and any(map(_lacks_log, table.flushdb_groups()))
         )
 
     def submit(self, request: ClientRequest) -> None:

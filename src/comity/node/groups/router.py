@@ -214,15 +214,20 @@ class KeyRouter:
         """Return the groups that FLUSHALL empties: those of all databases, but those of named keyspaces only
         if `flushall-keyspaces` is set. Byzantine keyspaces are always left out.
         """
-        owners = [table.default_owner for _, table in sorted(self.tables.items())]
-        if self._settings.text("flushall-keyspaces") == "yes":
-            named = self.tables[0].owners
-            owners += [owner for name, owner in named.items() if name not in self.byzantine_replicas]
-        return [group for owner in owners for group in owner.groups]
+        groups = [group for _, table in sorted(self.tables.items()) for group in table.flushdb_groups()]
+        named = [self.tables[0].owners[name] for name in self.flushed_named_keyspaces()]
+        return groups + [group for owner in named for group in owner.groups]
+
+    def flushed_named_keyspaces(self) -> list[bytes]:
+        """Return the named keyspaces that FLUSHALL empties."""
+        if self._settings.text("flushall-keyspaces") != "yes":
+            return []
+        table = self.tables[0]
+        return [name for name in table.owners if not (name in self.byzantine_replicas or name in table.kept_names)]
 
     def flushall_exceeds(self, database: int) -> bool:
         """Return whether FLUSHALL empties more groups than FLUSHDB does in this database."""
-        return not set(self.flushed_groups()) <= set(self.tables[database].default_owner.groups)
+        return not set(self.flushed_groups()) <= set(self.tables[database].flushdb_groups())
 
     def common_group(self, found: Iterable[GroupHandle]) -> GroupHandle:
         """Return the one group that all handles in `found` belong to. See `RoutingTable.common_group`."""

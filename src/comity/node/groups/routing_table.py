@@ -44,6 +44,8 @@ class RoutingTable:
         """
         self.default_owner = owner
         """The owner of the keys that are in no named keyspace."""
+        self.kept_names: Collection[bytes] = ()
+        """The names in `owners` of the keyspaces that were dropped with KEEP."""
         self.sole_owner: GroupHandle | None = None
         """The group that owns all keys, if there is just one. Routing then need not look at keys."""
         self.ready = not exists
@@ -153,8 +155,8 @@ class RoutingTable:
         covers only the keys of `default_owner`, unless its pattern names a keyspace. FLUSHALL covers the same
         groups as it does elsewhere.
         """
-        if route.all_databases:
-            return self.common_group(self._flushed_groups())
+        if route.is_flush:
+            return self.common_group(self.groups_covered(route, args))
         if route.all_shards and (route.name not in LISTING_COMMANDS or keyspace_of(args) is None):
             return self.common_group(self.default_owner.groups)
         return self.route_command(route, args)
@@ -167,12 +169,19 @@ class RoutingTable:
         """
         if route.all_databases:
             return self._flushed_groups()
+        if route.is_flush:
+            return self.flushdb_groups()
         name = keyspace_of(args) if route.name in LISTING_COMMANDS else None
         if name is None:
             return self.groups() if route.kind == READ else self.default_owner.groups
         if name not in self.owners and (not self.ready or name in self._uncreated_keyspaces):
             return (self.unknown_placeholder,)
         return self.owners.get(name, self.default_owner).groups
+
+    def flushdb_groups(self) -> Sequence[GroupHandle]:
+        """Return the groups that FLUSHDB empties: those with keys that are in no named keyspace."""
+        kept = [self.owners[name] for name in self.kept_names if name in self.owners]
+        return [group for owner in (self.default_owner, *kept) for group in owner.groups]
 
     def groups(self) -> Sequence[GroupHandle]:
         """Return all groups that own keys of this database."""

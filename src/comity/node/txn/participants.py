@@ -86,7 +86,7 @@ def groups_of_flush(router: KeyRouter, database: int, name: bytes) -> dict[int, 
     if name == b"FLUSHALL":
         return {group.number: group for group in router.flushed_groups()}
     table = router.tables[database]
-    return {group.number: group for group in table.default_owner.groups} if table.exists else {}
+    return {group.number: group for group in table.flushdb_groups()} if table.exists else {}
 
 
 def groups_covered(node: Commands, database: int, args: list[bytes]) -> Sequence[GroupHandle]:
