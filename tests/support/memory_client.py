@@ -27,7 +27,9 @@ class Client:
             assert self(f"SELECT {database}") == OK
 
     def send(self, *commands):
-        self.cluster.send(self.node, self.connection, *[tuple(command.split()) for command in commands])
+        """Send commands, each a list of arguments or a text that is split at spaces."""
+        words = [each.split() if isinstance(each, str | bytes) else each for each in commands]
+        self.cluster.send(self.node, self.connection, *map(tuple, words))
 
     def receive(self, count=1, within_ms=4000):
         found = []

@@ -145,6 +145,10 @@ class Archive:
         except (zstd.ZstdError, msgspec.MsgspecError, ValueError, RecursionError) as error:
             raise DamageError(f"{place} cannot be read: {error}") from None
 
+    def belongs_to(self, cluster: str) -> bool:
+        """Return False if the target is labelled as the backup of another cluster."""
+        return self._read_label() in (None, cluster)
+
     def claim_for_cluster(self, cluster: str) -> None:
         """Label the target as this cluster's backup. Fails if it belongs to another cluster."""
         label = self.target.get(LABEL_OBJECT_NAME)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import IO
 
 import msgspec
@@ -13,6 +13,7 @@ from comity.backup.errors import DamageError
 from comity.backup.format import AnyPiece, Chunk, DigestSample, Entries, KeyedValues, PackName, RestorePoint
 from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
 from comity.node.runtime.backup_messages import Position
+from comity.replica import Committed
 from comity.store.engines import Engine
 from comity.store.errors import SnapshotError, StateError
 from comity.store.limits import StoreLimits
@@ -51,6 +52,21 @@ class Replay:
                 if group.replication == "byzantine"
                 else StateMachine(number, engine, limits, NO_ORIGIN, ordered=group.ordered)
             )
+
+    def feed_through(
+        self, archive: Archive, listing: Iterable[PackName], last: PackName, advance: ProgressCallback
+    ) -> None:
+        """Process the backup segments that the recovery point in `last` needs. Raises `BackupError`."""
+        names = archive.packs_needed(listing, last, min(base.first for base in self.bases.values()))
+        for done, (each, pack) in enumerate(zip(names, archive.read_packs(names), strict=True), 1):
+            try:
+                for piece in pack.pieces:
+                    self.feed(each.number, piece)
+            except (SnapshotError, StateError) as error:
+                raise DamageError(
+                    f"{archive.url}/{each} is inconsistent with the preceding segments: {error}"
+                ) from None
+            advance(done, len(names))
 
     def feed(self, pack: int, piece: AnyPiece) -> None:
         """Process the next backup record, which comes from the segment with number `pack`."""
@@ -95,12 +111,16 @@ class Replay:
             case Entries():
                 for entry in piece.entries:
                     if entry.index > machine.applied:
-                        before = machine.dirty_bytes()
-                        apply(machine, entry)
-                        self._verify_digest(machine)
-                        # A short key takes many times more memory than its command takes in the log.
-                        logged = len(entry.payload) + machine.generated_bytes
-                        self._count_dirty_bytes(max(logged, machine.dirty_bytes() - before))
+                        self.apply_entry(machine, entry)
+
+    def apply_entry(self, machine: StateMachine, entry: Committed) -> None:
+        """Apply a group's next log entry."""
+        before = machine.dirty_bytes()
+        apply(machine, entry)
+        self._verify_digest(machine)
+        # A short key takes many times more memory than its command takes in the log.
+        logged = len(entry.payload) + machine.generated_bytes
+        self._count_dirty_bytes(max(logged, machine.dirty_bytes() - before))
 
     def _verify_digest(self, machine: StateMachine) -> None:
         """Raise `StateError` if the backup has a live replica's digest for this log position and the state
@@ -144,16 +164,7 @@ def replay(
     moment = read_restore_point(archive, name)
     with tempfile.TemporaryFile(dir=scratch) as aside:
         replaying = Replay(moment, engine, aside)
-        names = archive.packs_needed(listing, name, min(base.first for base in replaying.bases.values()))
-        for done, (each, pack) in enumerate(zip(names, archive.read_packs(names), strict=True), 1):
-            try:
-                for piece in pack.pieces:
-                    replaying.feed(each.number, piece)
-            except (SnapshotError, StateError) as error:
-                raise DamageError(
-                    f"{archive.url}/{each} is inconsistent with the preceding segments: {error}"
-                ) from None
-            advance(done, len(names))
+        replaying.feed_through(archive, listing, name, advance)
     image = replaying.image
     for number, machine in image.machines.items():
         share = moment.groups[number]

@@ -28,6 +28,7 @@ from comity.cli.backup_options import (
 from comity.cli.detached import detach
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
+from comity.keyspaces.destructive_events import affected_text
 from comity.node.runtime.alert_rules import MAX_BACKUP_AGE_S
 from comity.node.runtime.backup_messages import Progress
 from comity.ops.backup.common import archive_at
@@ -198,6 +199,35 @@ def stop(url: Url = "") -> None:
     typer.echo(
         f"stopped; {newest}" + ("" if whole else f", and later writes are missing: {progress.trouble}")
     )
+
+
+@app.command()
+def events(url: Url = "", as_json: AsJson = False) -> None:
+    """List the recent flushes, database swaps and keyspace drops.
+
+    `comity restore --before EVENT` undoes one. The cluster records them even without a backup.
+
+    \b
+    Example:
+        comity backup events
+    """
+    from comity.ops.backup.undo import recorded_events
+
+    with exit_on_error("backup events"):
+        found = recorded_events(url)
+    if as_json:
+        typer.echo(msgspec.json.encode(found).decode())
+        return
+    rows = [("EVENT", "TIME (UTC)", "COMMAND", "USER", "CLIENT", "OUTCOME", "AFFECTED")]
+    for each in found:
+        outcome, affected = "done" if each.is_done else "unknown", affected_text(each)
+        user, client = repr(each.user)[1:-1], each.address or "-"
+        rows.append(
+            (str(each.number), format_time(each.at_ms), each.command, user, client, outcome, affected)
+        )
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    table = "\n".join("  ".join(map(str.ljust, row, widths)).rstrip() for row in rows)
+    typer.echo(table if found else "no flush, swap or drop is recorded")
 
 
 @app.command()

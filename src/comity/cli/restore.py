@@ -20,6 +20,7 @@ from comity.cli.backup_options import (
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import pluralize
+from comity.cli.restore_before import restore_before
 from comity.ops.backup.node_directory import other_members, own_member
 from comity.ops.backup.restore import RestoreRequest, restore_backup
 from comity.server.config import ServerConfig, load
@@ -77,10 +78,19 @@ def restore(
             "It becomes the first node of a new cluster."
         ),
     ] = None,
+    before: Annotated[
+        int | None,
+        typer.Option(
+            metavar="EVENT",
+            help="Restore the running cluster in place, to just before this event of `comity backup events`. "
+            "--database or --keyspace replaces the default, which is all that the event affected.",
+        ),
+    ] = None,
+    yes: Annotated[bool, typer.Option("--yes", help="With --before, do not ask for confirmation.")] = False,
 ) -> None:
     """Restore a backup to a point in time, as a new cluster, keyspace or database.
 
-    Uses the latest recovery point at or before --at. Never overwrites existing data.
+    Uses the latest recovery point at or before --at. Only --before overwrites existing data.
 
     \b
     Example:
@@ -88,14 +98,23 @@ def restore(
         comity restore file:///var/backups/comity --at "2026-12-17 10:31:05" --data restored
         comity restore file:///var/backups/comity --keyspace orders --as orders_restored
         comity restore file:///var/backups/comity --database 1 --as-database 9
+        comity restore file:///var/backups/comity --before 7
     """
+    if before is not None:
+        if at or name or as_database or data or config or data_key or engines or cluster != DEFAULT_CLUSTER:
+            fail("restore", "--before restores in place; omit --at and the options for a destination", 2)
+        selected = [each for each in (database, keyspace) if each is not None and each != ""]
+        restore_before(
+            url, place, encryption_key, before, selected, partial=partial, yes=yes, as_json=as_json
+        )
+        return
     sources, targets = bool(keyspace) + (database is not None), bool(name) + (as_database is not None)
     if (sources, targets) != ((1, 1) if data is None and config is None else (0, 0)):
         fail(
             "restore",
             "pass --config FILE on the first node of a new cluster, or --data DIR for a new cluster on this "
             "machine, or --keyspace NAME --as NEW for one keyspace, or --database N --as-database M for one "
-            "database",
+            "database, or --before EVENT to undo an event of `comity backup events`",
             2,
         )
     if config is not None and (data is not None or data_key or cluster != DEFAULT_CLUSTER):

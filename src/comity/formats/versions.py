@@ -86,6 +86,7 @@ WITH_ACCESS_REPORTS = 10
 WITH_STALL_NOTICES = 10
 WITH_PARTIAL_RELAYS = 10
 WITH_REPLICA_COMPARISON = 10
+WITH_DESTRUCTIVE_EVENTS = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -164,6 +164,30 @@ class Revision(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     """The number of the revision that this one reverts; 0 if it is not an undo."""
 
 
+class DestructiveEvent(msgspec.Struct, frozen=True, kw_only=True):
+    """A recorded flush, SWAPDB or keyspace drop. See `destructive_events`."""
+
+    number: int = msgspec.field(name="number", default=0)
+    token: str = msgspec.field(name="token")
+    """A random text that marks the event's place in the log of each affected group."""
+    at_ms: int = msgspec.field(name="at_ms")
+    """When the command arrived, in Unix milliseconds."""
+    user: str = msgspec.field(name="user")
+    address: str = msgspec.field(name="address")
+    command: str = msgspec.field(name="command")
+    keyspaces: tuple[tuple[str, int], ...] = msgspec.field(name="keyspaces")
+    """The name of each affected keyspace, with the database that it belonged to."""
+    is_done: bool = msgspec.field(name="done", default=False)
+    """False while the command is running, and if its outcome is unknown."""
+
+
+class DestructiveLog(msgspec.Struct, frozen=True, array_like=True):
+    """The recorded events, oldest first, and the highest number that an event has had."""
+
+    events: tuple[DestructiveEvent, ...] = ()
+    last_number: int = 0
+
+
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's metadata: keyspaces, shard maps, migrations, settings, users and alerts."""
 
@@ -238,6 +262,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """For each database, a number that increases whenever a swap of it begins or ends."""
     swap_outcomes: tuple[tuple[str, bool], ...] = msgspec.field(name="swap_outcomes", default=())
     """The names of the most recent swaps, each with whether it succeeded."""
+    destructive: DestructiveLog | msgspec.UnsetType = msgspec.field(name="destructive", default=msgspec.UNSET)
+    """The most recent flushes, swaps and drops. It is not stored until the first, from format 10 on."""
 
     def refers_to_group(self, number: int) -> bool:
         """Return True if a group definition, shard map or migration refers to this group ID."""

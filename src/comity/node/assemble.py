@@ -30,6 +30,7 @@ from comity.node.commands.clock import ClockCommands
 from comity.node.commands.cluster import ClusterCommands
 from comity.node.commands.config import ConfigCommands
 from comity.node.commands.connection import ConnectionCommands
+from comity.node.commands.destructive import DestructiveCommands
 from comity.node.commands.diagnostics import DiagnosticCommands
 from comity.node.commands.exports import Exports
 from comity.node.commands.functions import FunctionCommands
@@ -67,6 +68,7 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
 from comity.node.dispatch.first_format import FirstFormatGate
 from comity.node.dispatch.flushes import Flushes
@@ -239,6 +241,9 @@ class Components:
         self.scatter_gather = ScatterGather(*common, upcalls.dispatch)
         self.catalogue_lease = CatalogueLease(*common, upcalls.refresh_catalogue, upcalls.local_reply)
         self.databases = Databases(*common, upcalls.create_database, self.catalogue_lease)
+        self.recorder = DestructiveRecorder(
+            *common, self.metadata_group, self.databases, upcalls.after_recovery_point
+        )
         self.blocked_clients = BlockedClients(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client)
@@ -248,7 +253,7 @@ class Components:
         common, control, databases = self._common_arguments, self.metadata_group, self.databases
         order, lease = ReplyOrder(*common), self.catalogue_lease
         nested = NestedNodeCommands(*common, upcalls.local_reply, self.pubsub.count_receivers)
-        stage = *common, order, Retries(self.context, order, lease)
+        stage = *common, order, Retries(self.context, order, lease, self.recorder)
         committer = GroupCommitter(*stage, nested)
         self.coordinator = TxnCoordinator(*stage, control.was_dropped, self.waves.writes)
         lock_free = LockFreeReads(*stage, self.coordinator)
@@ -364,14 +369,22 @@ class Components:
             ConfigCommands(*common, updates, users.set_default_password, self.exports.directory),
             UpgradeCommands(*common, updates, self.reconciler.cluster_version),
             FunctionCommands(*common, updates, self.scripts),
-            SwapCommand(*common, control, self.databases),
+            SwapCommand(*common, control, self.databases, self.recorder),
+            DestructiveCommands(*common, control),
             ClockCommands(*common, self.clock),
             ScrubCommands(*common, self.scrubber),
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,
             self.scripts,
             KeyspaceCommands(
-                *common, peers, control, updates, self.reconciler, self.protocols, config.keyspaces
+                *common,
+                peers,
+                control,
+                updates,
+                self.reconciler,
+                self.protocols,
+                config.keyspaces,
+                self.recorder,
             ),
             InfoCommand(
                 *common,
@@ -417,7 +430,7 @@ class Components:
             cross_shard=self.cross_shard,
             scatter_gather=self.scatter_gather,
             databases=self.databases,
-            flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather),
+            flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather, self.recorder),
         )
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
@@ -517,6 +530,9 @@ class _Upcalls:
 
     def refresh_catalogue(self) -> None:
         self._node.reconciler.adopt_catalogue()
+
+    def after_recovery_point(self, then: Callable[[], None]) -> None:
+        self._node.backup.after_recovery_point(then)
 
     def create_database(self, database: int, done: Callable[[bytes], None]) -> None:
         self._node.database_creator.create(database, done)

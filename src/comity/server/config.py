@@ -145,6 +145,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 insecure=self.insecure,
                 invitation=self.invitation,
                 alerts=True,
+                records_destructive=not self.charters_only,
                 charters=charters,
                 signing_key=signing_key,
                 charters_only=self.charters_only,

@@ -67,6 +67,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Whether to run the background clients that check client-side caching and Pub/Sub."""
     waiters: bool = False
     """Whether nodes mind their waiting clients, as servers always do, and background clients check that."""
+    records_destructive: bool = False
+    """Whether nodes record flushes, swaps and drops in the catalogue, as servers always do."""
     steady: bool = False
     """Whether random timing is off once the workload starts: everything takes its minimum time, and only the
     case's faults and delays lose, duplicate or reorder frames.

@@ -171,8 +171,9 @@ class AuditTrail:
     def record_commands(self, request: ClientRequest) -> None:
         """Log the commands of a request that `comity-audit-commands` selects, before they are executed."""
         connection = request.connection
-        # A proxied command is audited on the node that its client is connected to.
-        if connection.proxied_group != NO_GROUP:
+        # A proxied command is audited on the node that its client is connected to. A destructive command
+        # was audited before it was recorded.
+        if connection.proxied_group != NO_GROUP or (connection.recording and request.count == 1):
             return
         for args in map(without_once, request.commands):
             command = find(args[0]) or request.info.command
@@ -193,7 +194,7 @@ class AuditTrail:
         """
         command = info.command
         entry = find_subcommand(command, args[1]) if command.subcommands and len(args) > 1 else command
-        if entry is not None and "admin" in entry.flags:
+        if entry is not None and "admin" in entry.flags and connection.recording is None:
             if self.write_error and self.rejects_commands and command.name != b"CONFIG":
                 return AUDIT_UNAVAILABLE
             if command.name == b"COMITY.BACKUP":

@@ -67,6 +67,18 @@ class Session(Protocol):
         """Advance the connection's session token to the state applied on this replica."""
 
 
+class Recording(Protocol):
+    """The record of a destructive command, such as FLUSHALL, that has not been answered yet."""
+
+    script_targets: set[tuple[str, int, str]]
+    """The flushes of the command's scripts that the record covers."""
+    script_reply: bytes | None
+    """The reply of the scripts' latest run, if that run has flushed."""
+
+    def on_reply(self, reply: bytes) -> None:
+        """Complete the record with the command's reply."""
+
+
 class Tracking(msgspec.Struct, eq=False):
     """The CLIENT TRACKING options and state of one connection."""
 
@@ -221,6 +233,8 @@ class Connection(msgspec.Struct, eq=False):
     """The requeued commands that an earlier attempt may have executed, at least in part."""
     partial_flush: tuple[list[bytes], frozenset[int]] | None = None
     """The last flush that was requeued, and the numbers of the groups that it had already emptied."""
+    recording: Recording | None = None
+    """The record of the command that is answered next, if that command is destructive."""
     requeued_count: int = 0
     """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
     serial_reads: bool = False
@@ -296,6 +310,7 @@ class Connection(msgspec.Struct, eq=False):
             or self.multi_bytes
             or self.executing_commands
             or self.reply_filter
+            or self.recording
             or self.subscriptions
             or self.tracking
             or self.suppressed_replies

@@ -268,6 +268,9 @@ class ClientManager:
         Pass the command as `rejected` if it was rejected before execution. Its `args` describe a failure.
         """
         connection.answered_commands += 1
+        if connection.recording is not None:
+            is_uncertain = reply[:1] == b"-" and connection.may_have_executed(args)
+            connection.recording.on_reply(INDETERMINATE if is_uncertain else reply)
         if connection.executing_commands:
             self._count_transaction(connection, reply)
         if connection.suppressed_replies:
@@ -385,6 +388,8 @@ class ClientManager:
                 self._skip_queued_commands(connection, own_replies[-1])
             if failed and connection.maybe_executed:
                 own_replies = _doubting_rejections(request, own_replies)
+            if connection.recording is not None:
+                connection.recording.on_reply(own_replies[0])
             if connection.reply_filter is not None:
                 if (filtered := connection.reply_filter(request, own_replies[0])) is None:
                     continue

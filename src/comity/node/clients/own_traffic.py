@@ -24,6 +24,7 @@ _TOOL_COMMANDS = frozenset(
         b"COMITY.SPANS",
         b"COMITY.VERDICT",
         b"COMITY.BACKUP",
+        b"COMITY.DESTRUCTIVE",
     }
 )
 

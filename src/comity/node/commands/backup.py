@@ -28,6 +28,8 @@ PEER_TIMEOUT_NS = SECOND_NS
 """A peer that is silent for this long is reported as unreachable. Nodes that share a keyspace exchange
 heartbeats every 100 ms.
 """
+BACKUP_SILENCE_NS = 3 * SECOND_NS
+"""No command waits for a backup process that has been silent for this long."""
 MAX_EXPORTS = 8
 """The number of exports that may read from a node at the same time."""
 EXPORT_IDLE_NS = 60 * SECOND_NS
@@ -61,6 +63,9 @@ class BackupCommands(Commands):
         self._backup_session: BackupSession | None = None
         self._export_sessions: dict[Hashable, BackupSession] = {}
         self._progress, self._progress_ns = Progress(), 0
+        self._awaiting_barrier: list[Callable[[], None]] = []
+        self._awaiting_fetch: list[Callable[[], None]] = []
+        """The callbacks of `after_recovery_point`, before and after that point's write barrier."""
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
@@ -115,6 +120,23 @@ class BackupCommands(Commands):
         age_ms = min(self._progress.age_ms + silent_ms, NEVER)
         return msgspec.structs.replace(self._progress, age_ms=age_ms, trouble=trouble)
 
+    def after_recovery_point(self, then: Callable[[], None]) -> None:
+        """Call `then` once the backup has fetched every write so far, or at once if it is not responding."""
+        if self._backup_reader is None or self.context.now_ns > self._progress_ns + BACKUP_SILENCE_NS:
+            then()
+        else:
+            self._awaiting_barrier.append(then)
+
+    def _advance_waiters(self, request: backup_messages.Request) -> None:
+        """Follow the backup's requests: it polls the nodes again once it has fetched up to a barrier."""
+        if isinstance(request, backup_messages.ResumeWrites):
+            self._awaiting_fetch += self._awaiting_barrier
+            self._awaiting_barrier = []
+        elif isinstance(request, backup_messages.GetCatalogue):
+            waiters, self._awaiting_fetch = self._awaiting_fetch, []
+            for then in waiters:
+                then()
+
     def _backup(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.BACKUP: answer an encoded request, or return the backup's progress if there
         is none.
@@ -140,6 +162,8 @@ class BackupCommands(Commands):
             raise CommandError(b"ERR COMITY.BACKUP is not allowed while the node is starting")
         # Yield to other clients.
         self.clients.read_bytes += READ_BYTES_PER_TURN
+        if reader == self._backup_reader:
+            self._advance_waiters(request)
         if isinstance(request, backup_messages.GetCatalogue):
             return self._get_catalogue(reader, request)
         session = self._backup_session if reader == self._backup_reader else self._export_sessions.get(reader)

@@ -41,6 +41,7 @@ from comity.node.commands.keyspace_info import KeyspaceInfo
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.control.split_points import choose_split_points
+from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.local import (
     ADMIN_FLAGS,
     CLIENT_FLAGS,
@@ -97,6 +98,7 @@ class KeyspaceCommands(Commands):
     protocols: Mapping[str, AnyProtocol]
     static_keyspaces: Sequence[KeyspaceConfig]
     """The keyspaces that are defined in the node's startup configuration."""
+    recorder: DestructiveRecorder
 
     def __post_init__(self) -> None:
         info = KeyspaceInfo(
@@ -457,6 +459,9 @@ class KeyspaceCommands(Commands):
             raise KeyspaceError(
                 f"the keys of a database cannot move to 'default'; use KEYSPACE DROP {name} DELETE, or MOVE"
             )
+        if self.recorder.must_record(connection):
+            self.recorder.record_node_command(connection, args, (f"KEYSPACE DROP {word}", 0, name))
+            return None
         if (
             is_kept
             and is_log_replicated(find_protocol(self.protocols, before.replication))

@@ -14,6 +14,7 @@ from comity.keyspaces.catalogue import Catalogue, KeyspaceError
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.runtime.errors import HELD
 from comity.store.compat import replies
@@ -34,6 +35,7 @@ class SwapCommand(Commands):
 
     metadata: MetadataGroup
     databases: Databases
+    recorder: DestructiveRecorder
 
     def __post_init__(self) -> None:
         self.handlers: dict[str, Handler] = {"swapdb": self._swap}
@@ -62,7 +64,10 @@ class SwapCommand(Commands):
             return rejection
         if self.metadata.catalogue.swap is not None:
             return HELD
-        self._start(connection, args, first, second)
+        if self.recorder.must_record(connection):
+            self.recorder.record_node_command(connection, args, ("SWAPDB", first, ""), ("SWAPDB", second, ""))
+        else:
+            self._start(connection, args, first, second)
         return None
 
     def _start(self, connection: Connection, args: list[bytes], first: int, second: int) -> None:

@@ -56,7 +56,9 @@ class Admission:
         ):
             return None
         if info.kind == LOCAL:
-            if not self.is_valid_client_once(info, args) or args[4].upper() == b"FLUSHALL":
+            if not self.is_valid_client_once(info, args) or (name := args[4].upper()) == b"FLUSHALL":
+                return None
+            if name == b"FLUSHDB" and self.context.records_destructive:
                 return None
             info = self.command_index.counted_as(info, args)
         if connection.needs_acl_check and self.access.denial(connection, info, args) is not None:

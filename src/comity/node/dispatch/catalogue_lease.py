@@ -36,6 +36,7 @@ NEEDS_LEASE = (
 """The node commands that fail without a lease. A change is among them because it may seem done already."""
 PREFERS_LEASE = (
     *("config|get", "config|describe", "config|history", "keyspace", "script|exists"),
+    "comity.destructive",
     *("acl|users", "acl|list", "acl|getuser", "acl|dryrun"),
 )
 """The node commands that use this node's copy if it cannot get a lease, since operators need them then."""

@@ -15,7 +15,7 @@ from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.admission import account_dequeued_bytes, is_exec_once
-from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.dispatch.catalogue_lease import CatalogueLease, OnCaughtUp
 from comity.node.dispatch.local import Commands
 from comity.node.runtime.errors import HELD
 from comity.store.compat import replies
@@ -161,9 +161,14 @@ class Databases(Commands):
 
     # -- execution
 
-    def catch_up(self, request: ClientRequest, then: Callable[[], None]) -> None:
+    def catch_up(
+        self,
+        request: ClientRequest,
+        then: Callable[[], None],
+        read: Callable[[OnCaughtUp], None] | None = None,
+    ) -> None:
         """Make a request outstanding, and call `then` once this node knows every database. If it cannot catch
-        up, requeue or fail the request.
+        up, requeue or fail the request. `read` replaces `CatalogueLease.read`.
         """
         connection = request.connection
         connection.add_outstanding(LOG, NO_GROUP, request.count)
@@ -182,7 +187,7 @@ class Databases(Commands):
         if rejection := self.admission.rejection(self.router.default, write=False):
             done(rejection)
         else:
-            self.lease.read(done)
+            (read or self.lease.read)(done)
 
     def submit(self, request: ClientRequest) -> None:
         """Execute the reads of a missing database."""

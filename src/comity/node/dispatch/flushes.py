@@ -16,6 +16,7 @@ from comity.formats.versions import WITH_LEADERLESS_FLUSHES
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.destructive import DestructiveRecorder, Target, client_flush_target
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import ScatterGather
@@ -39,9 +40,20 @@ class Flushes(Commands):
 
     databases: Databases
     scatter_gather: ScatterGather
+    recorder: DestructiveRecorder
+
+    def _unrecorded(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> Target | None:
+        """Return the target of a client's flush that has yet to be recorded."""
+        if connection.proxied_group != NO_GROUP or not self.recorder.must_record(connection):
+            return None
+        return client_flush_target(info, args, connection.database)
 
     def executes(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
-        """Return whether a command is a client's FLUSHALL, or its FLUSHDB in a database that has no log."""
+        """Return whether a command is a client's FLUSHALL, its FLUSHDB in a database that has no log, or any
+        flush that has yet to be recorded.
+        """
+        if self._unrecorded(connection, info, args):
+            return True
         if info.name != "flushdb":
             return self.databases.flushes_all(connection, info, args)
         table = self.router.tables[connection.database]
@@ -54,7 +66,9 @@ class Flushes(Commands):
 
     def submit(self, request: ClientRequest) -> None:
         """Execute a flush."""
-        if request.info.name == "flushdb":
+        if target := self._unrecorded(request.connection, request.info, request.commands[0]):
+            self.recorder.record_and_retry(request, [target])
+        elif request.info.name == "flushdb":
             request.connection.add_outstanding(LOG, NO_GROUP)
             self._flush_in_batches(request)
         else:

@@ -223,7 +223,9 @@ class KeyRouter:
         if self._settings.text("flushall-keyspaces") != "yes":
             return []
         table = self.tables[0]
-        return [name for name in table.owners if not (name in self.byzantine_replicas or name in table.kept_names)]
+        return [
+            name for name in table.owners if not (name in self.byzantine_replicas or name in table.kept_names)
+        ]
 
     def flushall_exceeds(self, database: int) -> bool:
         """Return whether FLUSHALL empties more groups than FLUSHDB does in this database."""

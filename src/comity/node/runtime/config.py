@@ -144,6 +144,8 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     machine: Machine = UNLABELLED
     # Whether alert rules are evaluated.
     alerts: bool = False
+    # Whether flushes, SWAPDB and keyspace drops are recorded, see `comity.node.dispatch.destructive`.
+    records_destructive: bool = False
     # Whether the system clock is checked against the peers, see `comity.node.control.clock`.
     checks_clock: bool = True
     # Whether clients are held until a new cluster has its first format, and told when the node can no longer

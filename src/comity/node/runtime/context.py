@@ -41,6 +41,7 @@ class NodeContext:
         self.uses_generated_key = bool(config.cluster_key)
         """Whether this node uses the cluster key in the catalogue, and not one from its settings."""
         self.bounds = config.bounds
+        self.records_destructive = config.records_destructive
         self.format = format_version
         """The format version that this node writes, see `comity.formats.versions`."""
         self.catalogue_version = 0

@@ -21,6 +21,7 @@ class TimerId(IntEnum):
     STORAGE_JOBS = auto()
     CATALOGUE = auto()
     CATALOGUE_LEASE = auto()
+    DESTRUCTIVE_EVENTS = auto()
     SENTINEL = auto()
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()

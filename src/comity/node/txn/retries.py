@@ -20,6 +20,7 @@ from functools import partial
 from comity.formats import resp
 from comity.node.clients.connection import NO_GROUP
 from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
@@ -27,6 +28,7 @@ from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import Transaction
 from comity.store.commands import migration
 from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED
+from comity.store.scripts.overlay import Overlay
 from comity.units import MILLISECOND_NS
 
 LOCK_FREE_ATTEMPTS = 3
@@ -60,6 +62,16 @@ TRANSIENT_ERRORS = MISROUTED | {OVERLOADED}
 """The errors after which a lock-free read is worth another attempt."""
 
 
+def must_record_flushes(txn: Transaction, overlay: Overlay) -> bool:
+    """Return whether a run has to be discarded, because its scripts' flushes are not recorded yet."""
+    recording = None if txn.is_pipelined else txn.request.connection.recording
+    if recording is not None and recording.script_targets.issuperset(overlay.script_flushes):
+        recording.script_reply = txn.reply if overlay.script_flushes else None
+        return False
+    txn.unrecorded_flushes = overlay.script_flushes
+    return bool(overlay.script_flushes)
+
+
 def is_starving(txn: Transaction) -> bool:
     """Return whether a script's next attempt should hold back the other writes to its group."""
     return txn.conflicts >= (1 if txn.is_long else CONFLICTS_BEFORE_HOLD)
@@ -72,6 +84,7 @@ class Retries:
     context: NodeContext
     order: ReplyOrder
     lease: CatalogueLease
+    recorder: DestructiveRecorder
 
     def fail(self, txn: Transaction, reason: bytes) -> None:
         """End an attempt that had no effect. `reason` is an error for the client, one of `MISROUTED`, or
@@ -109,7 +122,9 @@ class Retries:
         return None
 
     def catch_up(self, txn: Transaction, again: Callable[[], None]) -> None:
-        """Call `again` once this node has the current databases and function libraries."""
+        """Call `again` once this node has the current databases and function libraries, and has recorded
+        the transaction's `unrecorded_flushes`.
+        """
 
         def done(error: bytes | None) -> None:
             if error is None:
@@ -118,7 +133,11 @@ class Retries:
             else:
                 self.fail(txn, error)
 
-        self.lease.catch_up(done)
+        flushes, txn.unrecorded_flushes = txn.unrecorded_flushes, ()
+        if flushes:
+            self.recorder.record(txn.request.connection, (), flushes, done)
+        else:
+            self.lease.catch_up(done)
 
     # -- conflicts
 

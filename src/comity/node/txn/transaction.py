@@ -54,6 +54,8 @@ class Transaction(msgspec.Struct, eq=False):
     """Whether the transaction has to run in slices; see `long_scripts`."""
     is_caught_up: bool = False
     """Whether this node has caught up with the metadata group since the command arrived."""
+    unrecorded_flushes: Sequence[tuple[str, int, str]] = ()
+    """The flushes of the latest run that have to be recorded before the next; see `dispatch.destructive`."""
     is_replica_current: bool = False
     """Whether the replica has applied every write that was acknowledged before the command arrived."""
     on_release: Callable[[], None] | None = None

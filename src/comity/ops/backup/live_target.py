@@ -99,6 +99,11 @@ class LiveTarget:
         return any(row[0] == name for row in execute(self.url, "KEYSPACE", "LIST"))
 
     def _client(self) -> Any:
-        client = connect(next(seen.redis for seen in query_members(self.url) if seen.status))
-        client.connection_pool.connection_kwargs.update(decode_responses=False, db=self.database)
-        return client
+        return database_client(self.url, self.database)
+
+
+def database_client(url: str, database: int) -> Any:
+    """Return a client for one database of a cluster, which leaves replies as bytes."""
+    client = connect(next(seen.redis for seen in query_members(url) if seen.status))
+    client.connection_pool.connection_kwargs.update(decode_responses=False, db=database)
+    return client

@@ -192,6 +192,7 @@ class Process:
             directory=self.directory,
             checks_clock=case.checks_clocks,
             minds_waiting_clients=case.settings.waiters,
+            records_destructive=case.settings.records_destructive,
             formats=self.formats,
             machine=self._machine,
             charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),

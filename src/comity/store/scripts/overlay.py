@@ -105,6 +105,7 @@ class Overlay(CommandContext):
         "reads",
         "revalidates",
         "script_flushed_all",
+        "script_flushes",
         "touched_keys",
         "underlying",
         "written_bytes",
@@ -125,6 +126,8 @@ class Overlay(CommandContext):
         """Whether a command has flushed the overlay, which hides all underlying keys."""
         self.script_flushed_all = False
         """Whether a script has called FLUSHALL, which depends on the current list of databases."""
+        self.script_flushes: tuple[tuple[str, int, str], ...] = ()
+        """The flushes of the current request's scripts, if the node records them."""
         self.is_caught_up = False
         """Whether the node has caught up with the metadata group since the current request arrived."""
         self.reads: dict[bytes, Read] = {}
@@ -156,7 +159,7 @@ class Overlay(CommandContext):
     def begin_request(self) -> None:
         """Prepare for another request, which sees the writes of the earlier ones but has its own limits."""
         self.touched_keys.clear()
-        self.effects, self.written_bytes, self.script_flushed_all = [], 0, False
+        self.effects, self.written_bytes, self.script_flushed_all, self.script_flushes = [], 0, False, ()
         if self.format >= WITH_LONG_SCRIPTS:
             self.hard_limits = HardLimits(self.generated_bytes, self.scanned_count, self.rows.dirty_bytes)
 

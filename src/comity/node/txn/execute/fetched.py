@@ -27,6 +27,7 @@ from comity.node.txn.lua.databases import NEEDS_CATALOGUE
 from comity.node.txn.lua.long_scripts import LongScript, LongScripts
 from comity.node.txn.participants import cross_shard_rejection, groups_of_flush, groups_of_listing
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
+from comity.node.txn.retries import must_record_flushes
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import DatabaseKey, Transaction
 from comity.node.txn.validate import read_sets
@@ -282,7 +283,11 @@ class FetchedKeysExecutor(Stage):
                 self._fetch_keys(attempt, missing)
             else:
                 self._fetch_listings(attempt)
-        elif overlay.abort_reason == NEEDS_CATALOGUE or (overlay.script_flushed_all and not txn.is_caught_up):
+        elif (
+            (not overlay.abort_reason and must_record_flushes(txn, overlay))
+            or overlay.abort_reason == NEEDS_CATALOGUE
+            or (overlay.script_flushed_all and not txn.is_caught_up)
+        ):
             txn.release()
             self.retries.catch_up(txn, partial(self._start, txn))
         elif overlay.abort_reason:

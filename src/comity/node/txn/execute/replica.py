@@ -30,7 +30,7 @@ from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
 from comity.node.txn.participants import script_rejection
-from comity.node.txn.retries import is_starving
+from comity.node.txn.retries import is_starving, must_record_flushes
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import Backlog, Transaction
 from comity.node.txn.validate import read_only, read_sets
@@ -435,7 +435,10 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         group.access_tracker.record_local(overlay.touched_keys)
     if overlay.listing_count > listing_count and overlay.listings is None and not txn.is_replica_current:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA
-    if overlay.script_flushed_all and not txn.is_caught_up:
+    may_flush = overlay.script_flushes or txn.request.connection.recording
+    if (may_flush and not overlay.abort_reason and must_record_flushes(txn, overlay)) or (
+        overlay.script_flushed_all and not txn.is_caught_up
+    ):
         overlay.abort_reason = overlay.abort_reason or NEEDS_CATALOGUE
     if overlay.abort_reason:
         txn.reply, overlay.effects = overlay.abort_reason, []

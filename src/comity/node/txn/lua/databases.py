@@ -12,7 +12,9 @@ from comity.formats import resp
 from comity.formats.versions import WITH_GROUP_LOCKS, WITH_VALIDATED_LISTINGS
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.destructive import flush_target
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
 from comity.node.txn.participants import groups_covered, groups_of_flush, groups_of_listing, unsupported_error
 from comity.store.commands.databases import names_database
 from comity.store.scripts.database_overlay import parse_transfer
@@ -86,3 +88,14 @@ def flush_on_one_group(
         return None
     overlay.abort_reason = NEEDS_OTHER_DATABASE
     return NEEDS_OTHER_DATABASE
+
+
+def note_flush(router: KeyRouter, group: GroupHandle, overlay: Overlay, args: list[bytes]) -> None:
+    """Add a script's FLUSHDB or FLUSHALL to `Overlay.script_flushes`."""
+    database = overlay.selected_database(router.database_of(group.number))
+    is_own = overlay.underlying.has_all_keys and group.number not in groups_of_flush(
+        router, database, args[0].upper()
+    )
+    target = flush_target(args, database, group.keyspace_name if is_own else "")
+    if target is not None and target not in overlay.script_flushes:
+        overlay.script_flushes += (target,)

@@ -35,6 +35,7 @@ from comity.node.txn.lua.databases import (
     call_on_one_group,
     flush_on_one_group,
     list_on_one_group,
+    note_flush,
 )
 from comity.node.txn.lua.functions import FunctionLibraries
 from comity.node.txn.lua.long_scripts import LongScripts, new_interpreter
@@ -251,6 +252,8 @@ class ScriptRunner(Commands):
                 overlay.script_flushed_all |= name == b"FLUSHALL" and self.context.format >= WITH_DATABASES
                 if on_one_group and (reply := flush_on_one_group(self.databases, group, overlay, name)):
                     return reply
+                if self.context.records_destructive:
+                    note_flush(self.router, group, overlay, words)
             if only is not None or not on_one_group:
                 return overlay.call(words, command)
             if name in LISTING_COMMANDS and (

@@ -14,6 +14,7 @@ from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.destructive import Target, client_flush_target
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import track_reads
@@ -95,12 +96,21 @@ class ExecRouter(Stage):
         """Handle EXEC, or CLIENT ONCE with EXEC."""
         connection, args, index = request.connection, request.commands[0], self.admission.command_index
         if connection.exec_must_catch_up and not connection.multi_failed:
-            self.databases.catch_up(request, partial(self._on_caught_up, request))
+            if self.retries.recorder.must_record(connection) and (targets := self._flush_targets(connection)):
+                self.retries.recorder.record_and_retry(request, targets)
+            else:
+                self.databases.catch_up(request, partial(self._on_caught_up, request))
             return
         txn = self.order.open(connection, index.by_name[b"EXEC"], args)
         reason = client_once_error(index, [*args[:4], b"GET", b"key"]) if len(args) > 1 else None
         if reason := reason or self._close_multi(txn):
             self.retries.fail(txn, reason)
+
+    def _flush_targets(self, connection: Connection) -> list[Target]:
+        """Return the targets of the flushes that a connection has queued."""
+        commands = connection.multi_commands or []
+        queued = zip(commands, self._databases_of(connection, commands), strict=True)
+        return [*filter(None, [client_flush_target(*command, database) for command, database in queued])]
 
     def _on_caught_up(self, request: ClientRequest) -> None:
         """Dispatch EXEC again, now that its FLUSHALL or SELECT knows every database."""

@@ -1,0 +1,73 @@
+"""The catalogue's list of destructive commands: flushes, SWAPDB and keyspace drops.
+
+An event is added before its command runs, so that no command can take effect without one. Afterwards it is
+marked as done, or removed if the command certainly did nothing. If the node never learns the outcome, the
+event stays as it is.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from msgspec.structs import replace
+
+from comity.formats.keyspace_names import key_prefix
+from comity.keyspaces.catalogue import Catalogue, DestructiveEvent, DestructiveLog
+
+MAX_EVENTS = 64
+"""The number of events that the catalogue keeps. As many again may wait for their outcome."""
+
+
+def log_of(catalogue: Catalogue) -> DestructiveLog:
+    """Return the catalogue's events."""
+    return catalogue.destructive if isinstance(catalogue.destructive, DestructiveLog) else DestructiveLog()
+
+
+def label_of(keyspace: str, database: int) -> str:
+    """Return how to call an affected keyspace in text for people."""
+    return f"keyspace {keyspace}" if key_prefix(keyspace) else f"database {database}"
+
+
+def affected_text(event: DestructiveEvent) -> str:
+    """Return the databases and keyspaces that an event has affected, in text for people."""
+    ordered = sorted(event.keyspaces, key=lambda each: (bool(key_prefix(each[0])), each[1]))
+    return ", ".join(label_of(name, database) for name, database in ordered)
+
+
+def find(catalogue: Catalogue, token: str) -> DestructiveEvent | None:
+    """Return the event with this token, or None."""
+    return next((event for event in log_of(catalogue).events if event.token == token), None)
+
+
+def with_event(catalogue: Catalogue, event: DestructiveEvent) -> Catalogue:
+    """Number an event and add it. Return the same catalogue if it has the event already."""
+    if find(catalogue, event.token) is not None:
+        return catalogue
+    log = log_of(catalogue)
+    event = replace(event, number=log.last_number + 1)
+    events = (*_trimmed(list(log.events), 2 * MAX_EVENTS), event)
+    return replace(catalogue, destructive=DestructiveLog(events, event.number))
+
+
+def with_outcome(catalogue: Catalogue, token: str, is_done: bool) -> Catalogue:
+    """Mark an event as done, or remove it. Return the same catalogue if that has happened already."""
+    log, found = log_of(catalogue), find(catalogue, token)
+    if found is None or found.is_done:
+        return catalogue
+    if is_done:
+        events = _trimmed(
+            [replace(each, is_done=True) if each is found else each for each in log.events], MAX_EVENTS
+        )
+    else:
+        events = [each for each in log.events if each is not found]
+    return replace(catalogue, destructive=replace(log, events=tuple(events)))
+
+
+def _trimmed(events: list[DestructiveEvent], limit: int) -> list[DestructiveEvent]:
+    """Remove the oldest events of the most frequent kind, so that an application that keeps flushing its
+    cache does not displace the one FLUSHALL that was a mistake.
+    """
+    while len(events) > limit:
+        kinds = [(event.command, event.keyspaces, event.user) for event in events]
+        del events[kinds.index(Counter(kinds).most_common(1)[0][0])]
+    return events

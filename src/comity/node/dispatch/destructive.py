@@ -1,0 +1,356 @@
+"""Records flushes, SWAPDB and keyspace drops, so that `comity restore --before` can undo them.
+
+1. The node writes the event's token to the log of each affected group. Every write that was acknowledged
+   before the command precedes this *marker*, and the command's effect follows it. A restore therefore finds
+   its place in each log without comparing clocks.
+2. If the command destroys data that a backup cannot fetch later, the node waits for one recovery point.
+   A marker in the metadata group then shows which recovery points began after the command arrived.
+3. It adds the event to the catalogue. That entry is the metadata group's place in the event.
+4. The command is dispatched again, and now runs as usual. Its reply decides the event's outcome.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import NamedTuple, Protocol
+
+from comity.formats import resp
+from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS
+from comity.keyspaces import databases, destructive_events
+from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
+from comity.keyspaces.creation import Edit
+from comity.keyspaces.migrations import FROZEN
+from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
+from comity.node.clients.connection import NO_EXECUTOR, ClientRequest, Connection
+from comity.node.dispatch.admission import is_client_once
+from comity.node.dispatch.catalogue_lease import OnCaughtUp
+from comity.node.dispatch.databases import Databases
+from comity.node.dispatch.local import Commands
+from comity.node.groups.internal_requests import submit_or_fail
+from comity.node.runtime.errors import HELD
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.store.commands.two_phase import FLUSH_COMMANDS
+from comity.store.scripts.effects import encode_effects
+from comity.units import SECOND_NS
+
+MARKER_TIMEOUT_NS = SECOND_NS
+"""A group that does not take its marker in this time does not delay the command any longer."""
+BACKUP_TIMEOUT_NS = 2 * SECOND_NS
+RETRY_NS = SECOND_NS
+MAX_EDITS_PER_CHANGE = 32
+
+NOT_RECORDED = (
+    b"-TRYAGAIN the command could not be recorded in the cluster's metadata: nothing was done; try again, or "
+    b"see comity status\r\n"
+)
+_NULL_ARRAYS = (resp.null_array(2), resp.null_array(3))
+
+Target = tuple[str, int, str]
+"""What a command destroys: its name, and a database or else a keyspace."""
+
+
+def flush_target(args: list[bytes], database: int, keyspace: str = "") -> Target | None:
+    """Return the target of a well-formed FLUSHALL or FLUSHDB, and None for any other command."""
+    name, *options = [word.upper() for word in args[:3]]
+    if name not in FLUSH_COMMANDS or options not in ([], [b"ASYNC"], [b"SYNC"]):
+        return None
+    return name.decode(), database, keyspace
+
+
+def client_flush_target(info: CommandInfo, args: list[bytes], database: int) -> Target | None:
+    """Like `flush_target`, for a client's command, which may be wrapped in CLIENT ONCE."""
+    if info.kind == LOCAL and info.name == "client" and len(args) > 4 and is_client_once(args):
+        return flush_target(args[4:], database)
+    return flush_target(args, database) if info.is_flush else None
+
+
+class Metadata(Protocol):
+    """The part of `MetadataGroup` that the recorder uses."""
+
+    catalogue: Catalogue
+
+    def change(
+        self,
+        edit: Edit,
+        description: str,
+        is_effective: Callable[[Catalogue], bool],
+        done: Callable[[bytes], None],
+    ) -> None:
+        """Apply `edit` to the catalogue, and pass the reply to `done`."""
+
+
+class _QueuedEdit(NamedTuple):
+    edit: Edit
+    """Returns its argument if the catalogue has the change already."""
+    done: Callable[[bytes], None]
+
+
+@dataclass(eq=False)
+class DestructiveRecorder(Commands):
+    """Records the destructive commands of this node's clients."""
+
+    metadata: Metadata
+    databases: Databases
+    after_recovery_point: Callable[[Callable[[], None]], None]
+    """Calls back once the backup has fetched all earlier writes, or at once if none is running."""
+    _edits: list[_QueuedEdit] = field(default_factory=list)
+    """The edits that wait for the change in flight. They share the next one, and so do not conflict."""
+    _is_changing: bool = False
+    _delayed: list[tuple[int, Callable[[], None]]] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.DESTRUCTIVE_EVENTS, self._on_timer)
+
+    def must_record(self, connection: Connection) -> bool:
+        """Return whether a destructive command of this connection has yet to be recorded."""
+        return self.context.records_destructive and connection.recording is None
+
+    def record_and_retry(self, request: ClientRequest, targets: Iterable[Target]) -> None:
+        """Record a command that has left its connection's queue, and then dispatch it again."""
+        connection = request.connection
+
+        def retry() -> None:
+            connection.exec_must_catch_up = False
+            self.clients.requeue([request])
+
+        self.databases.catch_up(request, retry, partial(self.record, connection, targets, ()))
+
+    def record_node_command(self, connection: Connection, args: list[bytes], *targets: Target) -> None:
+        """Call `record_and_retry` for a command that the node answers itself."""
+        info = self.admission.command_index.by_name[args[0].upper()]
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], self.context.now_ns)
+        self.record_and_retry(request, targets)
+
+    def record(
+        self,
+        connection: Connection,
+        targets: Iterable[Target],
+        script_targets: Iterable[Target],
+        done: OnCaughtUp,
+    ) -> None:
+        """Catch up with the metadata group, and record the connection's current command. Unlike `targets`,
+        the `script_targets` come from a trial run, and the final run may leave them alone.
+        """
+        recording = _Recording(self, connection, set(targets), set(script_targets), done)
+        if isinstance(earlier := connection.recording, _Recording):  # A script has turned out to flush more.
+            recording.targets |= earlier.targets
+            recording.script_targets |= earlier.script_targets
+            earlier.cancel()
+        self.databases.lease.catch_up(recording.on_caught_up)
+
+    def scope_of(self, catalogue: Catalogue, targets: Iterable[Target]) -> dict[str, tuple[int, ...]]:
+        """Return the keyspaces that commands affect, each with its groups."""
+        names: set[str] = set()
+        for command, database, keyspace in targets:
+            if keyspace:
+                names.add(keyspace)
+            elif command == "FLUSHALL":
+                names.update(databases.existing(catalogue).values(), catalogue.dropped_with_keys)
+                names.update(name.decode() for name in self.router.flushed_named_keyspaces())
+            else:
+                names.add(databases.keyspace_of(catalogue, database))
+                names.update(() if database else catalogue.dropped_with_keys)
+        replicas = [each for each in self.router.replicas.values() if each.name not in catalogue.keyspaces]
+        groups: dict[str, tuple[int, ...]] = {each.name: (each.number,) for each in replicas}
+        groups |= {name: shards.groups for name, shards in catalogue.shard_maps().items()}
+        return {name: groups[name] for name in sorted(names) if name in groups}
+
+    # -- changes of the catalogue
+
+    def edit(self, edit: Edit, done: Callable[[bytes], None]) -> None:
+        """Queue an edit of the catalogue, and pass the reply to `done`."""
+        self._edits.append(_QueuedEdit(edit, done))
+        self._start_change()
+
+    def store_outcome(self, token: str, is_done: bool) -> None:
+        """Mark an event as done or remove it, and try again until that succeeds."""
+
+        def on_reply(reply: bytes) -> None:
+            if reply != resp.OK:
+                self.delay(RETRY_NS, partial(self.store_outcome, token, is_done))
+
+        self.edit(partial(destructive_events.with_outcome, token=token, is_done=is_done), on_reply)
+
+    def _start_change(self) -> None:
+        if self._is_changing or not self._edits:
+            return
+        batch, self._edits = self._edits[:MAX_EDITS_PER_CHANGE], self._edits[MAX_EDITS_PER_CHANGE:]
+
+        def edit_all(catalogue: Catalogue) -> Catalogue:
+            for each in batch:
+                catalogue = each.edit(catalogue)
+            return catalogue
+
+        def on_reply(reply: bytes) -> None:
+            self._is_changing = False
+            for each in batch:
+                each.done(reply)
+            self._start_change()
+
+        self._is_changing = True
+        self.metadata.change(edit_all, "the record", lambda now: edit_all(now) is now, on_reply)
+
+    # -- timeouts
+
+    def delay(self, delay_ns: int, then: Callable[[], None]) -> None:
+        """Call `then` after a delay."""
+        self._delayed.append((self.context.now_ns + delay_ns, then))
+        self._timer.advance(self.context.now_ns + delay_ns)
+
+    def _on_timer(self) -> None:
+        delayed, now_ns = self._delayed, self.context.now_ns
+        self._delayed = [each for each in delayed if each[0] > now_ns]
+        self._timer.set(min([until_ns for until_ns, _ in self._delayed], default=NEVER))
+        for until_ns, then in delayed:
+            if until_ns <= now_ns:
+                then()
+
+
+class _Recording:
+    """One command on its way through the steps that the module describes. It implements `Recording`."""
+
+    def __init__(
+        self,
+        recorder: DestructiveRecorder,
+        connection: Connection,
+        targets: set[Target],
+        script_targets: set[Target],
+        done: OnCaughtUp,
+    ) -> None:
+        self.recorder, self.connection, self.done = recorder, connection, done
+        self.targets, self.script_targets = targets, script_targets
+        self.script_reply: bytes | None = None
+        self._at_ms = recorder.context.wall_ms
+        self._scope: dict[str, tuple[int, ...]] = {}
+        self._event: DestructiveEvent | None = None
+        """None if the command affects no keyspace that exists."""
+        self._unmarked: set[int] = set()
+        self._next_step: Callable[[], None] | None = None
+        """The step that follows the current wait, which ends with a reply or a timeout."""
+
+    def on_caught_up(self, error: bytes | None) -> None:
+        """Find the affected groups, and write their markers."""
+        recorder, catalogue = self.recorder, self.recorder.metadata.catalogue
+        self._scope = self._scope_in(catalogue)
+        if error is None and self._scope:
+            error = recorder.admission.rejection_ignoring_scripts(recorder.router.default, True, removes=True)
+        migrations = [catalogue.migrations[name] for name in self._scope if name in catalogue.migrations]
+        if error or any(migration.stage == FROZEN for migration in migrations):
+            self.done(error or HELD)
+            return
+        if self._scope:
+            self._event = self._describe(catalogue)
+        if self._event is None or recorder.context.format < WITH_DESTRUCTIVE_EVENTS:
+            self._run_command()
+            return
+        groups = [recorder.router.serving_handle(number) for each in self._scope.values() for number in each]
+        is_lost = self._event.command.endswith("DELETE") or not all(group.has_log for group in groups)
+        groups = [group for group in groups if group.number] + [recorder.router.default] * is_lost
+        logs = [
+            group
+            for group in groups
+            if group.has_log and not recorder.admission.rejection_ignoring_scripts(group, True, removes=True)
+        ]
+        self._unmarked = {group.number for group in logs}
+        proceed = self._wait(self._await_backup if is_lost else self._add_event, MARKER_TIMEOUT_NS)
+        marker = encode_effects([], [[b"EXISTS", self._event.token.encode()]], 0)
+        for group in logs:
+            submit_or_fail(group, [marker], partial(self._on_marked, group.number, proceed))
+        if not logs:
+            proceed()
+
+    def _scope_in(self, catalogue: Catalogue) -> dict[str, tuple[int, ...]]:
+        return self.recorder.scope_of(catalogue, self.targets | self.script_targets)
+
+    def _describe(self, catalogue: Catalogue) -> DestructiveEvent:
+        connection, context = self.connection, self.recorder.context
+        commands = {command for command, _, _ in self.targets | self.script_targets}
+        user = connection.permissions.name if connection.permissions is not None else b""
+        return DestructiveEvent(
+            token=context.random_bytes(12).hex(),
+            at_ms=self._at_ms,
+            user=user[:128].decode(errors="backslashreplace"),
+            address=connection.address,
+            command=min(commands),  # FLUSHALL rather than FLUSHDB.
+            keyspaces=tuple((name, databases.database_of(catalogue, name)) for name in self._scope),
+        )
+
+    def _wait(self, step: Callable[[], None], timeout_ns: int) -> Callable[[], None]:
+        """Return a function that calls `step`, at most once. The timeout calls it too."""
+
+        def proceed() -> None:
+            if self._next_step is step:
+                self._next_step = None
+                step()
+
+        self._next_step = step
+        self.recorder.delay(timeout_ns, proceed)
+        return proceed
+
+    def _on_marked(self, number: int, proceed: Callable[[], None], replies: list[bytes]) -> None:
+        if not self._unmarked:
+            return
+        self._unmarked.discard(number)
+        if replies[0] == HELD:  # The group is locked or frozen, and would hold the command too.
+            self._unmarked, self._next_step = set(), None
+            self.done(HELD)
+        elif not self._unmarked:
+            proceed()
+
+    def _await_backup(self) -> None:
+        self._unmarked = set()
+        self.recorder.after_recovery_point(self._wait(self._add_event, BACKUP_TIMEOUT_NS))
+
+    def _add_event(self) -> None:
+        event, self._unmarked = self._event, set()
+        assert event is not None
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            is_current = self._scope_in(catalogue) == self._scope
+            return destructive_events.with_event(catalogue, event) if is_current else catalogue
+
+        def on_reply(reply: bytes) -> None:
+            if stored := destructive_events.find(self.recorder.metadata.catalogue, event.token):
+                self._event = stored
+                self._run_command()
+            else:  # After OK, the keys have moved to other groups.
+                is_transient = reply in (resp.OK, HELD) or reply.startswith(b"-CONFLICT")
+                self.done(HELD if is_transient else NOT_RECORDED)
+
+        self.recorder.edit(edit, on_reply)
+
+    def _run_command(self) -> None:
+        self.connection.recording, self.connection.is_plain = self, False
+        if self.connection.closed or self.connection.closing:  # Its queue is discarded.
+            self.cancel()
+        self.done(None)
+
+    def cancel(self) -> None:
+        """Remove the event of a command that has not run."""
+        self.connection.recording = None
+        if self._event is not None and self._event.number:
+            self.recorder.store_outcome(self._event.token, is_done=False)
+
+    def on_reply(self, reply: bytes) -> None:
+        """Store and log the outcome that the command's reply implies."""
+        has_succeeded = reply[:1] != b"-" and reply not in _NULL_ARRAYS
+        # A script that fails after its flush has flushed all the same.
+        is_done = (has_succeeded and bool(self.targets)) or reply == self.script_reply
+        if (event := self._event) is None or not (is_done or reply.startswith(b"-INDETERMINATE")):
+            self.cancel()
+            return
+        self.connection.recording = None
+        if is_done and event.number:
+            self.recorder.store_outcome(event.token, is_done=True)
+        self.recorder.context.log_event(
+            "destructive command",
+            command=event.command,
+            affects=destructive_events.affected_text(event),
+            user=event.user,
+            address=event.address,
+            outcome="done" if is_done else "unknown",
+            number=event.number,
+        )

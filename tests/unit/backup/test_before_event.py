@@ -1,0 +1,119 @@
+"""A backup is replayed to the instant before a destructive command, in every shard."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.backup_cluster import BackupHarness
+from tests.support.memory_client import OK, Client
+from tests.support.recording_cluster import started
+
+from comity.backup.before_event import replay_before
+from comity.store.engines.memory import MemoryEngine
+
+KEYS = [f"k{number}" for number in range(6)]
+
+
+def backed_up(*setup, nodes=1):
+    backup = BackupHarness(started(nodes))
+    client = Client(backup.cluster, nodes)
+    for each in setup:
+        assert client(each) == OK
+    backup.moment()
+    return backup, client
+
+
+def before(backup, event=-1):
+    backup.moment()
+    archive, event = backup.archive, backup.cluster.events()[event]
+    return replay_before(archive, archive.list_packs(), event, MemoryEngine())
+
+
+def contents(found, keyspace):
+    return {key.decode(): cell[0].decode() for _, key, cell in found.image.cells(keyspace)}
+
+
+def fill(client, value, *databases):
+    for database in databases:
+        assert client.pipeline(f"SELECT {database}", *(f"SET {key} {value}" for key in KEYS)) == [OK] * 7
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "flush",
+    [
+        ["FLUSHALL"],
+        ["MULTI", "FLUSHALL", "SET k0 later", "EXEC"],
+        [["EVAL", "redis.call('flushall') redis.call('set', 'k0', 'later')", 0]],
+    ],
+)
+def test_replay_separates_two_flushes_between_the_same_recovery_points(flush, nodes):
+    backup, client = backed_up("KEYSPACE CREATE :db1 SHARDS 2 REPLICAS 1", nodes=nodes)
+    for value in ("first", "second"):
+        fill(client, value, 0, 1, 2)  # Database 2 is newer than the recovery point.
+        client.pipeline(*flush)
+    fill(client, "later", 0, 1, 2)
+    for event, value in enumerate(("first", "second")):
+        found = before(backup, event)
+        assert not found.incomplete_groups
+        for keyspace in ("default", ":db1", ":db2"):
+            assert contents(found, keyspace) == dict.fromkeys(KEYS, value)
+
+
+def test_replay_has_the_writes_that_were_acknowledged_while_the_flush_was_being_recorded():
+    backup, flusher = backed_up("KEYSPACE CREATE :db1", nodes=3)
+    writer, counts = Client(backup.cluster, 1, 1), [0]
+    counts.append(writer("INCR n"))
+    flusher.send("FLUSHALL")
+    while counts[-1] > counts[-2]:
+        counts.append(writer("INCR n"))
+    assert contents(before(backup), ":db1") == {"n": str(counts[-2])}
+
+
+def test_replay_stops_at_a_swap_and_restores_other_databases_to_its_time():
+    backup, client = backed_up()
+    for database in (0, 1, 2, 3):
+        fill(client, database, database)
+    assert client("SWAPDB 1 2") == OK
+    backup.cluster.run(5)
+    fill(client, "later", 0, 1, 2, 3)
+    found = before(backup)
+    assert not found.incomplete_groups
+    assert not found.image.catalogue.databases
+    for database, keyspace in enumerate(("default", ":db1", ":db2", ":db3")):
+        assert contents(found, keyspace) == dict.fromkeys(KEYS, str(database))
+
+
+@pytest.mark.parametrize("is_responding", [True, False])
+@pytest.mark.parametrize(
+    ("keyspace", "mode", "command"),
+    [(":db1", "raft", "KEYSPACE DROP :db1 DELETE"), (":db1", "gossip", "FLUSHDB")],
+)
+def test_command_waits_for_the_backup_if_it_destroys_what_no_log_keeps(
+    keyspace, mode, command, is_responding
+):
+    backup, client = backed_up(f"KEYSPACE CREATE {keyspace} REPLICATION {mode}")
+    fill(client, "old", 1)
+    client.send(command)
+    if is_responding:
+        backup.moment()
+    assert client.receive() == [OK]
+    backup.cluster.run(1500)
+    found = before(backup)
+    assert bool(found.incomplete_groups) != is_responding
+    assert contents(found, keyspace) == (dict.fromkeys(KEYS, "old") if is_responding else {})
+
+
+def test_backup_that_began_after_the_event_has_nothing_before_it():
+    cluster = started(1)
+    assert Client(cluster).pipeline("SET k v", "FLUSHALL") == [OK, OK]
+    assert before(BackupHarness(cluster)) is None
+
+
+def test_backup_that_ended_before_the_event_is_incomplete():
+    backup, client = backed_up("SET k v")
+    backup.cluster.run(10)
+    assert client.pipeline("SET unsaved v", "FLUSHALL") == [OK, OK]
+    found = replay_before(
+        backup.archive, backup.archive.list_packs(), backup.cluster.events()[0], MemoryEngine()
+    )
+    assert (found.incomplete_groups, contents(found, "default")) == ({0}, {"k": "v"})

@@ -1,0 +1,149 @@
+"""Flushes, SWAPDB and drops leave an event, unless they certainly did nothing."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from tests.support.memory_client import OK, Client
+from tests.support.recording_cluster import started
+
+from comity.formats.versions import Formats
+from comity.keyspaces import destructive_events
+from comity.keyspaces.catalogue import EMPTY, DestructiveEvent
+from comity.keyspaces.destructive_events import MAX_EVENTS, affected_text
+
+ALL = "database 0, database 1, database 2"
+
+
+def script(text, *keys):
+    return ["EVAL", text, len(keys), *keys]
+
+
+def filled(nodes=1):
+    cluster = started(nodes)
+    client = Client(cluster, nodes)
+    for each in ("KEYSPACE CREATE :db1 SHARDS 2", "KEYSPACE CREATE x", "SET x:1 v", "SET k v"):
+        assert client(each) == OK
+    assert client.pipeline("SELECT 2", "SET k v", "SELECT 1", "SET k v", "SELECT 0") == [OK] * 5
+    return cluster, client
+
+
+def summary(cluster):
+    return [(each.command, affected_text(each), each.is_done) for each in cluster.events()]
+
+
+DONE = [
+    (["FLUSHALL"], "FLUSHALL", ALL),
+    (["flushdb async"], "FLUSHDB", "database 0"),
+    (["SELECT 1", "FLUSHDB", "SELECT 0"], "FLUSHDB", "database 1"),
+    (["CLIENT ONCE a 1 FLUSHALL"], "FLUSHALL", ALL),
+    (["SET a b", "CLIENT ONCE a 2 FLUSHDB"], "FLUSHDB", "database 0"),
+    (["CLIENT ONCE a 3 FLUSHDB"], "FLUSHDB", "database 0"),
+    (["COMITY.AT linearizable FLUSHDB"], "FLUSHDB", "database 0"),
+    (["MULTI", "FLUSHDB", "SET a b", "EXEC"], "FLUSHDB", "database 0"),
+    (["MULTI", "FLUSHALL", "EXEC"], "FLUSHALL", ALL),
+    (["MULTI", "FLUSHDB", "SELECT 2", "FLUSHDB", "SELECT 0", "EXEC"], "FLUSHDB", "database 0, database 2"),
+    ([script("redis.call('flushdb')")], "FLUSHDB", "database 0"),
+    ([script("return 1"), script("redis.call('flushdb')"), script("return 1")], "FLUSHDB", "database 0"),
+    ([script("redis.call('flushall')")], "FLUSHALL", ALL),
+    ([script("redis.call('select', 1) redis.call('flushdb')")], "FLUSHDB", "database 1"),
+    ([script("redis.call('flushdb') error('late')")], "FLUSHDB", "database 0"),
+    ([script("redis.call('flushdb')", "x:1")], "FLUSHDB", "keyspace x"),
+    (["MULTI", "FLUSHDB", script("redis.call('flushall')"), "EXEC"], "FLUSHALL", ALL),
+    (["SWAPDB 1 2"], "SWAPDB", "database 1, database 2"),
+    (["KEYSPACE DROP x DELETE"], "KEYSPACE DROP DELETE", "keyspace x"),
+]
+
+
+@pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_each_destructive_command_leaves_one_event_and_one_log_line(nodes):
+    cluster, client = filled(nodes)
+    for count, (commands, name, affected) in enumerate(DONE, 1):
+        replies = client.pipeline(*commands)
+        assert not any(isinstance(each, Exception) and "late" not in str(each) for each in replies), commands
+        assert summary(cluster)[count - 1 :] == [(name, affected, True)], commands
+        lines = [fields for _, event, fields in cluster.notes if event == "destructive command"]
+        assert [(each["command"], each["affects"]) for each in lines[count - 1 :]] == [(name, affected)]
+
+
+def test_commands_that_do_nothing_leave_no_event():
+    cluster, client = filled()
+    for commands in (
+        ["FLUSHALL NOW"],
+        ["SELECT 7", "FLUSHDB", "SELECT 0"],
+        ["WATCH k", "SET k w", "MULTI", "FLUSHDB", "EXEC"],
+        ["MULTI", "FLUSHALL", "NOSUCH", "EXEC"],
+        ["MULTI", "FLUSHALL", "DISCARD"],
+        ["SELECT 1", "MULTI", "FLUSHDB", "EXEC", "SELECT 0"],  # It has two shards.
+        [["EVAL_RO", "redis.call('flushall')", 0]],
+        [script("if false then redis.call('flushall') end")],
+        ["SWAPDB 0 1", "SWAPDB 1 1", "KEYSPACE DROP missing DELETE"],
+        ["ACL SETUSER default -flushall", "FLUSHALL", script("redis.call('flushall')")],
+    ):
+        client.pipeline(*commands)
+        assert summary(cluster) == [], commands
+    assert client("EXISTS k") == 1
+
+
+def test_event_has_user_and_time_and_survives_a_restart():
+    cluster, client = filled()
+    assert client.pipeline("ACL SETUSER ada on >pw +@all ~*", "AUTH ada pw") == [OK, OK]
+    began_ms = cluster.wall_ms
+    assert client("FLUSHALL") == OK
+    ended_ms = cluster.wall_ms
+    cluster.run(50)
+    cluster.kill(1)
+    cluster.start(1)
+    cluster.elect()
+    (event,) = json.loads(Client(cluster)("COMITY.DESTRUCTIVE"))
+    assert (event["number"], event["user"], event["done"]) == (1, "ada", True)
+    assert began_ms <= event["at_ms"] <= ended_ms
+
+
+def test_many_clients_can_flush_at_once():
+    cluster = started()
+    clients = [Client(cluster, 1 + number % 3) for number in range(45)]
+    for client in clients:
+        client.send("FLUSHDB")
+    assert [client.receive() for client in clients] == [[OK]] * 45
+    cluster.run(200)
+    assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 45
+
+
+def test_script_whose_final_run_does_not_flush_leaves_no_event():
+    cluster = started()
+    flusher, other = Client(cluster, 2), Client(cluster, 2)
+    other.send("SET guard 1")
+    flusher.send(script("if not redis.call('get', 'guard') then redis.call('flushdb') end", "guard"))
+    assert (flusher.receive(), other.receive(), other("GET guard")) == ([None], [OK], b"1")
+    assert summary(cluster) == []
+
+
+def test_flush_before_the_upgrade_is_only_logged():
+    cluster = started(1, formats=Formats(1, 9))
+    assert Client(cluster)("FLUSHALL") == OK
+    assert cluster.events() == ()
+    assert any(event == "destructive command" for _, event, _ in cluster.notes)
+
+
+def test_routine_flushes_do_not_displace_a_rare_event():
+    catalogue = EMPTY
+    for number in range(3 * MAX_EVENTS):
+        command = "FLUSHDB" if number else "FLUSHALL"
+        event = DestructiveEvent(
+            token=str(number), at_ms=0, user="", address="", command=command, keyspaces=()
+        )
+        catalogue = destructive_events.with_event(catalogue, event)
+        catalogue = destructive_events.with_outcome(catalogue, event.token, is_done=True)
+    numbers = [event.number for event in destructive_events.log_of(catalogue).events]
+    assert numbers == [1, *range(2 * MAX_EVENTS + 2, 3 * MAX_EVENTS + 1)]
+
+
+@pytest.mark.parametrize("flush", ["FLUSHDB", "FLUSHALL", script("redis.call('flushdb')")])
+def test_flush_deletes_the_keys_of_a_keyspace_that_was_dropped_with_keep(flush):
+    cluster = started(1)
+    client = Client(cluster)
+    for each in ("KEYSPACE CREATE x", "KEYSPACE CREATE y", "MSET x:1 v y:1 v k v", "KEYSPACE DROP x KEEP"):
+        assert client(each) == OK
+    assert client.pipeline(flush, "KEYS *")[1] == [b"y:1"]
