@@ -16,6 +16,7 @@ from tools.fixtures.connections import TIMEOUT_S, wait_for
 from tools.fixtures.program import Program
 
 from comity.formats.versions import SUPPORTED
+from comity.node.runtime.scrub_messages import ScrubStatus
 from comity.server.charters import read_charter_file, read_signing_key_file
 
 TODAY = Program()
@@ -56,6 +57,27 @@ def _bind(holder, port):
 
 def format_in_force(connection):
     return json.loads(connection.require("COMITY.STATUS"))["format"]
+
+
+def assert_scrub_is_clean(nodes):
+    """Scrub a finalized cluster, and check that all replicas agree and no file is damaged."""
+
+    def statuses():
+        return [
+            msgspec.json.decode(node.require("COMITY.SCRUB", "STATUS"), type=ScrubStatus) for node in nodes
+        ]
+
+    def has_agreed():
+        found = statuses()
+        verdicts = [shard.verdict for status in found for shard in status.shards]
+        assert not any(status.damage for status in found), found
+        assert not any(verdict and verdict.differing for verdict in verdicts), found
+        is_over = all(status.shards and status.verified_ms and not status.is_running for status in found)
+        return is_over and all(verdict and verdict.outcome == "agreed" for verdict in verdicts)
+
+    for node in nodes:
+        node.require("COMITY.SCRUB", "START")
+    wait_for("all replicas agree", has_agreed)
 
 
 def assert_contents(nodes, expected):

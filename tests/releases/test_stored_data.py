@@ -8,6 +8,7 @@ from tests.releases.stored_data import (
     TODAY,
     assert_contents,
     assert_logins,
+    assert_scrub_is_clean,
     change_every_keyspace,
     each_fixture,
     format_in_force,
@@ -79,6 +80,8 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         wait_for("the upgrade is finalized", lambda: nodes[0].call("COMITY.FINALIZE") == SUPPORTED.newest)
         wait_for("the newest format", lambda: {format_in_force(node) for node in nodes} == {SUPPORTED.newest})
         write_hash(nodes[0], expected)
+        if fixture.parent.name == "4cec186f":
+            assert_scrub_is_clean(nodes)
         if "byzantine" in expected["keyspaces"]:
             raise_byzantine_format(nodes, tmp_path / "charters", expected)
         if fixture.name.endswith("killed"):

@@ -33,6 +33,13 @@ def check_final_scrub(cluster: Cluster) -> None:
     next_request_ns = 0
     while True:
         waiting = []
+        # A removed replica may not know it, so use the leader's membership.
+        members = {
+            log.number: log.core.members.everyone()
+            for host in hosts.values()
+            for log in host.router.log_replicas()
+            if log.is_leader
+        }
         for process, host in hosts.items():
             status = host.scrubber.status()
             if status.damage and not process.disk.damaged:
@@ -42,6 +49,7 @@ def check_final_scrub(cluster: Cluster) -> None:
             waiting += [
                 shard.name
                 for shard in status.shards
+                if process.number in members.get(shard.group, running)
                 if shard.verdict is None
                 or shard.verdict.index <= applied.get((host, shard.group), 0)
                 or running.intersection(shard.verdict.missing)

@@ -1,0 +1,60 @@
+"""Replicas that the last release and this version have built from the same log compare as equal."""
+
+from __future__ import annotations
+
+import subprocess
+from contextlib import closing
+
+import pytest
+from tests.releases.old_sources import ROOT, THIRD
+from tests.releases.stored_data import assert_scrub_is_clean, format_in_force
+from tests.support.real_nodes import Nodes
+from tools.fixtures import workload
+from tools.fixtures.connections import SocketConnection, wait_for
+
+from comity.formats.versions import SUPPORTED
+
+
+@pytest.mark.slow
+def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):
+    archive = subprocess.run(["git", "archive", THIRD, "src"], cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    nodes = Nodes(tmp_path, 3).all
+
+    def write(generation, node):
+        with closing(SocketConnection(node.port)) as connection:
+            workload.write([connection], keyspaces, generation)
+
+    def upgrade(node):
+        node.kill()  # This version then replays what the last release has logged.
+        node.environment = {}
+        node.start().ready()
+
+    try:
+        for node in nodes:
+            node.environment = {"PYTHONPATH": str(tmp_path / "src")}
+            node.start()
+        for node in nodes:
+            node.ready()
+        with closing(SocketConnection(nodes[0].port)) as connection:
+            wait_for("the last release's format", lambda: format_in_force(connection) == 9)
+            keyspaces = workload.create_keyspaces(connection, ["raft", "chain", "ranged"])
+        write(1, nodes[0])
+        assert nodes[1].stop() == 0  # This replica keeps the records that the last release has flushed.
+        nodes[1].start().ready()
+        upgrade(nodes[0])
+        write(2, nodes[2])
+        upgrade(nodes[1])
+        upgrade(nodes[2])
+        with (
+            closing(SocketConnection(nodes[0].port)) as one,
+            closing(SocketConnection(nodes[1].port)) as two,
+            closing(SocketConnection(nodes[2].port)) as three,
+        ):
+            wait_for("the upgrade is finalized", lambda: one.call("COMITY.FINALIZE") == SUPPORTED.newest)
+            wait_for("the newest format", lambda: format_in_force(two) == format_in_force(three) > 9)
+            workload.write([one, two, three], keyspaces, 3, large=False)
+            assert_scrub_is_clean([one, two, three])
+    finally:
+        for node in nodes:
+            node.kill()
