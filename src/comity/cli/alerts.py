@@ -9,7 +9,7 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import execute_or_exit, exit_on_invalid_value, fail
+from comity.cli.errors import execute_or_exit, exit_on_invalid_value, fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Url, complete_from
 from comity.observe.messages import shown_subject
 from comity.parsing.scalars import parse_whole_duration
@@ -65,6 +65,7 @@ def alerts(
     if silence or hear:
         _update_silences(url, silence, duration, hear)
     status: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
+    lost = status.get("quorum_lost", "")  # Without a quorum, no alert can fire or resolve.
     if as_json:
         typer.echo(json.dumps({"alerts": status["alerts"], "silences": status["silences"]}))
     else:
@@ -77,11 +78,12 @@ def alerts(
             # The alert may come from a node that runs another version.
             if remedy := status["remedies"].get(rule):
                 typer.echo(f"    {remedy}")
-        if not status["alerts"]:
+        if not (status["alerts"] or lost):
             typer.echo("no active alerts")
         for rule, until_s in status["silences"].items():
             typer.echo(f"{rule} is silenced" + (f" until {_format_time(until_s)}" if until_s else ""))
-    raise typer.Exit(1 if status["alerts"] else 0)
+    warn_of_lost_quorum("alerts", lost)
+    raise typer.Exit(1 if status["alerts"] or lost else 0)
 
 
 def _update_silences(url: str, silence: str, duration: str, hear: str) -> None:

@@ -8,9 +8,9 @@ from typing import Annotated
 
 import typer
 
-from comity.cli.errors import fail
+from comity.cli.errors import fail, warn_of_lost_quorum
 from comity.cli.options import Url
-from comity.ops.node_status import NoNodeReachableError, query_members
+from comity.ops.node_status import NoNodeReachableError, query_members, quorum_loss
 from comity.ops.support_bundle import collect, write_archive
 
 app = typer.Typer(no_args_is_help=True)
@@ -55,3 +55,4 @@ def bundle(
         fail("debug bundle", f"cannot write {path}: {error.strerror}", 2)
     away = [str(each.node) for each in seen if each.status is None]
     typer.echo(f"{path}: {len(files)} files" + (f"; could not reach node {', '.join(away)}" if away else ""))
+    warn_of_lost_quorum("debug bundle", quorum_loss(seen))

@@ -13,6 +13,15 @@ from comity.ops.redis_connection import execute
 from comity.parsing.scalars import InvalidValueError
 
 
+def warn_of_lost_quorum(command: str, report: str) -> None:
+    """Print a node's report that the quorum is lost, and what to do, unless the report is empty."""
+    if report:
+        from comity.node.status.quorum import REMEDY
+
+        for line in (f"comity {command}: {report}", *REMEDY.split("; ")):
+            typer.secho(line, fg="red", err=True)
+
+
 def fail(command: str, message: str, code: int) -> NoReturn:
     """Print the message to standard error and exit with `code`, by convention 1 for a failed operation and 2
     for invalid input.

@@ -10,12 +10,12 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import exit_on_invalid_value, fail
+from comity.cli.errors import exit_on_invalid_value, fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Keyspace, Url, complete_from
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.observe.log import LEVELS
 from comity.observe.messages import message_of, shown_fields
-from comity.ops.node_status import NoNodeReachableError, query_members
+from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members, quorum_loss
 from comity.ops.redis_connection import connect
 from comity.parsing.scalars import parse_log_level
 from comity.parsing.times import parse_start_ms
@@ -58,9 +58,12 @@ def logs(
     known: dict[int, int] = {}
     """The timestamp of the last event fetched from each node."""
     held: list[dict[str, Any]] = []
+    lost = reported = ""
     while True:
         try:
-            held += _fetch_events(url, known)
+            seen = query_members(url)
+            held += _fetch_events(seen, known)
+            lost = quorum_loss(seen)
         except ValueError as error:
             fail("logs", str(error), 2)
         except NoNodeReachableError as error:
@@ -74,6 +77,8 @@ def logs(
             chosen = LEVELS[event["level"]] >= LEVELS[log_level] and event["at"] >= 1e9 * first_s
             if chosen and (not keyspace or keyspace in _keyspaces_of_event(event["fields"])):
                 typer.echo(json.dumps(event) if as_json else _format_event(event))
+        if lost != reported:
+            warn_of_lost_quorum("logs", reported := lost)
         if not follow:
             return
         time.sleep(POLL_S)
@@ -90,12 +95,12 @@ def _keyspace_names(url: str) -> set[str]:
     return found | set(map(keyspace_of_group, found))
 
 
-def _fetch_events(url: str, known: dict[int, int]) -> Iterable[dict[str, Any]]:
+def _fetch_events(seen: Iterable[NodeStatus], known: dict[int, int]) -> Iterable[dict[str, Any]]:
     """Fetch the new events of every reachable node, and advance its cursor in `known`."""
     import redis
 
     found: list[dict[str, Any]] = []
-    for each in query_members(url):
+    for each in seen:
         if each.status is None:
             continue
         try:

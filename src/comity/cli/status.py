@@ -10,12 +10,18 @@ from typing import Annotated, Any
 
 import typer
 
-from comity.cli.errors import fail
+from comity.cli.errors import fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.cli.value_options import duration_option
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.observe.tables import format_table
-from comity.ops.node_status import NodeStatus, NoNodeReachableError, keyspaces_by_database, query_members
+from comity.ops.node_status import (
+    NodeStatus,
+    NoNodeReachableError,
+    keyspaces_by_database,
+    query_members,
+    quorum_loss,
+)
 from comity.ops.redis_connection import database_in
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
@@ -70,6 +76,7 @@ def status(
             )
         elif seen:
             _show(seen, keyspace, database_in(url) or None if database is None else database)
+        warn_of_lost_quorum("status", quorum_loss(seen))
         if not watch:
             break
         time.sleep(watch)

@@ -64,14 +64,19 @@ def query_members(url: str, open_client: Callable[[str, float], Any] | None = No
         answers = {address: found if isinstance(found, dict) else None for address, found in replies.items()}
         first = next((status for status in answers.values() if status is not None), None)
         if first is None:
-            raise NoNodeReachableError(
-                unreachable_message(addresses, f"{addresses[0]}: {replies[addresses[0]]}")
-            )
+            causes = [f"{address}: {error}" for address, error in replies.items()]
+            raise NoNodeReachableError(unreachable_message(addresses, *causes))
         members = {int(node): found["redis"] for node, found in first["addresses"].items()}
         unqueried = [redis for redis in members.values() if redis and redis not in answers]
         for address, found in zip(unqueried, pool.map(query, unqueried), strict=True):
             answers[address] = found if isinstance(found, dict) else None
     return _match_replies(members, answers.items())
+
+
+def quorum_loss(seen: Iterable[NodeStatus]) -> str:
+    """Return a node's report that the quorum is lost, or "" if a responding node may still reach one."""
+    reports = [each.status.get("quorum_lost", "") for each in seen if each.status is not None]
+    return reports[0] if reports and all(reports) else ""
 
 
 def keyspaces_by_database(seen: Iterable[NodeStatus]) -> dict[int, str]:

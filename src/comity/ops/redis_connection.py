@@ -145,13 +145,13 @@ def execute(url: str, *args: str) -> Any:
         addresses = resolve_url(url)
     except ValueError as error:
         raise CommandError(str(error), 2) from None
-    first_error = ""
+    errors = []
     for address in addresses:
         client = connect(address)
         try:
             client.ping()
         except (redis.RedisError, OSError) as error:
-            first_error = first_error or f"{address}: {explain_error(error)}"
+            errors.append(f"{address}: {explain_error(error)}")
             continue
         try:
             return client.execute_command(*args)
@@ -168,7 +168,7 @@ def execute(url: str, *args: str) -> Any:
             ) from None
         finally:
             client.close()
-    raise CommandError(unreachable_message(addresses, first_error), 1)
+    raise CommandError(unreachable_message(addresses, *errors), 1)
 
 
 def explain_error(error: Exception) -> str:
@@ -186,6 +186,8 @@ _ADVICE = {
     "invalid username-password": "wrong user name or password; check --url or COMITY_URL "
     "(rediss://USER:PASSWORD@HOST:PORT)",
     "authentication required": "authentication required; set COMITY_URL=rediss://USER:PASSWORD@HOST:PORT",
+    "cannot reach the cluster to check permissions": "the node is running but has lost its quorum; see "
+    "docs/operating/disaster-recovery.md",
     "no permissions": "the user lacks permission for this command",
     "certificate_verify_failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
     "certificate verify failed": "untrusted server certificate; set COMITY_CA to the cluster's ca.crt",
@@ -197,11 +199,11 @@ _ADVICE = {
 """Maps a lowercase fragment of an error message to advice for the operator."""
 
 
-def unreachable_message(addresses: list[str], cause: str = "") -> str:
-    """Return the error message for a cluster in which no node could be queried. `cause` is one
-    node's error.
+def unreachable_message(addresses: list[str], *causes: str) -> str:
+    """Return the error message for a cluster in which no node could be queried. `causes` are the nodes'
+    errors, of which that of a running node explains most.
     """
-    if cause and "refused" not in cause:
+    if cause := next((each for each in causes if each and "refused" not in each), ""):
         return f"cannot query any node: {cause}"
     # Other addresses may be those of a production cluster, which `comity up` does not start.
     is_local = set(addresses) <= set(DEFAULT_NODES)

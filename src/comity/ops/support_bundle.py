@@ -12,8 +12,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
+from comity.node.status.redaction import hide_data
 from comity.ops.node_status import NodeStatus
 from comity.ops.redis_connection import connect, explain_error
+from comity.security.visibility import visible_diagnostics
 
 REDACTED = "(redacted)"
 SECRET_WORDS = ("pass", "auth", "secret", "token", "alert-to", "traces-to")
@@ -52,7 +54,7 @@ def _node_files(seen: NodeStatus) -> dict[str, str]:
 
     if seen.status is None:
         return {"away.txt": f"unreachable at {seen.redis}\n"}
-    files = {"status.json": json.dumps(seen.status, indent=1)}
+    files = {"status.json": json.dumps(visible_diagnostics(None, seen.status), indent=1)}
     with connect(seen.redis) as client:
         for name, args in {
             "info.txt": ("INFO", "everything"),
@@ -70,16 +72,11 @@ def _node_files(seen: NodeStatus) -> dict[str, str]:
 
 
 def _redacted(name: str, reply: Any) -> str:
-    """Format a reply as the content of the named file. Remove keys and command arguments from cluster.json,
-    and secrets from settings.json.
-    """
+    """Format a reply as the content of the named file, without keys, command arguments and secrets."""
     if name == "cluster.json":
-        cluster = json.loads(reply)
-        for node in cluster["nodes"]:
-            node.get("sight", {}).pop("keys", None)
-            for slow in node.get("sight", {}).get("slow", ()):
-                slow["words"] = f"{slow['words'].partition(' ')[0]} {REDACTED}"
-        return json.dumps(cluster, indent=1)
+        return json.dumps(hide_data(json.loads(reply), None), indent=1)
+    if name == "events.json":
+        return json.dumps(visible_diagnostics(None, json.loads(reply)))
     if name == "settings.json":
         found = reply if isinstance(reply, dict) else dict(zip(reply[::2], reply[1::2], strict=True))
         for key, value in found.items():

@@ -103,7 +103,7 @@ class _CompiledSelector:
     def _implicit_key_denial(self, command: Command, args: list[bytes]) -> Denial | None:
         """Return the denial, if any, for a command that reads or changes keys without naming them."""
         name = command.name
-        if name in _ALL_KEY_COMMANDS and not self._allows_all_keys(_ALL_KEY_COMMANDS[name]):
+        if name in _ALL_KEY_COMMANDS and not self.allows_all_keys(_ALL_KEY_COMMANDS[name]):
             return Denial(KEY, b"*")
         if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
             dropped = b"*" if is_database_keyspace(args[2].decode("latin-1")) else args[2] + b":*"
@@ -114,14 +114,15 @@ class _CompiledSelector:
                 _pattern_of(args),
                 "NOPERM this command could list keys outside your ACL key patterns; use a narrower pattern",
             )
-        if name in (b"SORT", b"SORT_RO") and not self._allows_all_keys(READS):
+        if name in (b"SORT", b"SORT_RO") and not self.allows_all_keys(READS):
             for word, value in pairwise(args[2:]):
                 option = word.upper()
                 if option == b"GET" or (option == b"BY" and b"*" in value):
                     return Denial(KEY, b"*", SORT_DENIED % option.decode())
         return None
 
-    def _allows_all_keys(self, does: int) -> bool:
+    def allows_all_keys(self, does: int) -> bool:
+        """Return True if the pattern `*` grants the access bits in `does`."""
         return any((may & does) == does and pattern == b"*" for may, pattern in self.keys)
 
     def _covers_pattern(self, wanted: bytes, does: int = 0) -> bool:
@@ -165,7 +166,15 @@ class _CompiledSelector:
 class Permissions:
     """The compiled permissions of one ACL user."""
 
-    __slots__ = ("_allowed_prefixes", "_always_allowed", "_selectors", "name", "unrestricted", "user")
+    __slots__ = (
+        "_allowed_prefixes",
+        "_always_allowed",
+        "_selectors",
+        "name",
+        "reads_all_keys",
+        "unrestricted",
+        "user",
+    )
 
     def __init__(self, name: bytes, user: User) -> None:
         self.name = name
@@ -175,6 +184,11 @@ class Permissions:
         all_data = root.all_keys and root.all_channels and root.databases is None
         self.unrestricted = root.everything and not root.commands and all_data
         """Whether the user may do everything, so that checks can be skipped."""
+        self.reads_all_keys = any(
+            scope.databases is None and (scope.all_keys or scope.allows_all_keys(READS))
+            for scope in self._selectors
+        )
+        """Whether the user may read every key of every database, and so may see other clients' commands."""
         self._always_allowed: set[bytes] = set()
         """A cache of the commands that the user may run with any arguments."""
         self._allowed_prefixes: dict[bytes, tuple[bytes, ...]] = {}
@@ -235,9 +249,21 @@ class Permissions:
         """Return True if the user may subscribe to `channel`, which is a pattern if `as_written` is set."""
         return any(scope.allows_channel(channel, as_written) for scope in self._selectors)
 
-    def allows_key(self, key: bytes) -> bool:
-        """Return True if the user may learn that a key exists."""
-        return any(scope.all_keys or scope.allows_key(key, 0) for scope in self._selectors)
+    def allows_key(self, key: bytes, database: int) -> bool:
+        """Return True if the user may learn that a key exists in a database."""
+        return self.unrestricted or any(
+            scope.all_keys or scope.allows_key(key, 0) for scope in self._selectors_of(database)
+        )
+
+    def key_prefixes(self, database: int) -> list[tuple[bytes, bool]]:
+        """Return the literal start of each of the user's key patterns in a database, and whether wildcards
+        follow it.
+        """
+        patterns = {pattern for scope in self._selectors_of(database) for _, pattern in scope.keys}
+        return [(_literal_prefix(pattern), _literal_prefix(pattern) != pattern) for pattern in patterns]
+
+    def _selectors_of(self, database: int) -> list[_CompiledSelector]:
+        return [scope for scope in self._selectors if scope.databases is None or database in scope.databases]
 
 
 def _denial_rank(denied: Denial, args: list[bytes]) -> tuple[int, int]:

@@ -40,6 +40,7 @@ from comity.replica import (
 )
 from comity.security.passwords import matches_argon2
 from comity.security.rights import Permissions
+from comity.security.visibility import visible_diagnostics
 from comity.server.dashboard.pages import pages
 from comity.server.http import HttpServer, Request, Response, error_response, json_response, text_response
 from comity.server.key_browser.exposure import Exposure
@@ -194,9 +195,14 @@ class AdminPort:
         )
         return rights
 
+    def _data_rights(self, request: Request, rights: Permissions) -> Permissions | None:
+        """Return the permissions that decide which keys a response may name, or None if it may name none."""
+        return None if self.key_browser.refusal(request, rights) else self.driver.host.access.current(rights)
+
     async def health(self, request: Request, rights: Permissions) -> Response:
         """Respond with 200 if this node can serve every keyspace, and otherwise with 503 and the reason."""
         healthy, text = self.driver.host.health()
+        text = visible_diagnostics(self._data_rights(request, rights), text)
         return text_response(text + "\n", 200 if healthy else 503)
 
     async def status(self, request: Request, rights: Permissions) -> Response:
@@ -208,7 +214,7 @@ class AdminPort:
             # A member can be added without a Redis address. Its own settings still have one.
             members = self.driver.host.config.members
             own["redis"] = next((each.redis for each in members if each.node == status["node"]), "")
-        return json_response(status)
+        return json_response(visible_diagnostics(self._data_rights(request, rights), status))
 
     async def metrics(self, request: Request, rights: Permissions) -> Response:
         """Respond with the metrics in the Prometheus text format."""
@@ -229,7 +235,7 @@ class AdminPort:
         status = status_collector.to_json(
             int(since) if since.isdecimal() and len(since) < MAX_CURSOR_DIGITS else 0
         )
-        hide_data(status, None if self.key_browser.refusal(request, rights) else rights)
+        status = hide_data(status, self._data_rights(request, rights))
         known = "authorization" in request.headers and not rights.user.nopass
         user = rights.name.decode(errors="replace") if known else ""
         last_seen_s = self.driver.host.history.last_seen_s()

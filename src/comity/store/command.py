@@ -82,7 +82,8 @@ class Command:
       command must not reply later, and may run again.
     - "skips_multi": it runs at once during MULTI instead of being queued.
     - "in_subscribe": a RESP2 client may send it while subscribed.
-    - "no_acl_lease": it is answered even if the node cannot confirm that its ACLs are current.
+    - "no_acl_lease": it is answered even if the node cannot confirm that its ACLs are current. It must
+      then change nothing and reveal no data.
     - "removes": it only removes data, so it is accepted while the disk is full.
     - "basic": without options, every leaderless mode supports it.
     - "per_key": a leaderless mode may split it into one operation per key.

@@ -2,7 +2,8 @@
 
 Users are stored in the catalogue. A node that is cut off from the metadata group may miss a revocation, so it
 authorizes commands only while it holds an ACL lease. Keyspaces that promise availability during a partition
-are exempt. A change to a user is therefore in effect on all nodes once it is acknowledged.
+are exempt, and so are the diagnostics that an operator needs then, which omit all data. A change to a user is
+therefore in effect on all nodes once it is acknowledged.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ from comity.security.names import name_of
 from comity.security.rights import CHANNEL, COMMAND, Denial, Permissions
 from comity.security.users import DEFAULT_USER, RuleError, User, read
 from comity.store.command import Command
-from comity.store.command_table import TABLE
+from comity.store.command_table import TABLE, find_subcommand
 from comity.store.compat import replies
 from comity.units import SECOND_NS
 
@@ -196,12 +197,16 @@ class AccessControl:
         flags exempt it, or its keyspace stays available during a network partition.
         """
         if info.kind == LOCAL:
-            flags = info.command.flags
-            return (
-                "no_auth" in flags or "no_acl_lease" in flags or name_of(info.command, args) in STATE_COMMANDS
-            )
+            command = info.command
+            entry = (find_subcommand(command, args[1]) if args[1:] else None) or command
+            exempt = "no_auth" in command.flags or "no_acl_lease" in entry.flags
+            return exempt or name_of(command, args) in STATE_COMMANDS
         group = self.router.tables[connection.database].route_command(info, args)
         return group.number != NO_GROUP and group.guarantees.partition_available
+
+    def current(self, rights: Permissions | None) -> Permissions | None:
+        """Return the permissions that decide which data a diagnostic shows: none if they may be stale."""
+        return None if self.lease_expired else rights
 
     def reject(
         self, connection: Connection, info: CommandInfo, args: list[bytes], denied: Denial, where: str

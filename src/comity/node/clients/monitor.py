@@ -14,6 +14,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND_EVENT, NEVER_NS
 from comity.protocols.engine.options import has_password
 from comity.security.redaction import may_hold_url_credentials
+from comity.security.visibility import reads_all_keys, visible_command
 from comity.store.command_table import INTERNAL, names_with_flag
 
 MAX_ARGUMENTS = 32
@@ -96,16 +97,13 @@ class Monitor:
     def broadcast_command(self, database: int, address: str, words: list[bytes]) -> None:
         """Send one command to all monitors."""
         seconds, milliseconds = divmod(self.context.wall_ms, 1000)
-        line = b" ".join(map(_quoted, _redacted(words)))
-        message = b"+%d.%06d [%d %b] %b\r\n" % (
-            seconds,
-            milliseconds * 1000,
-            database,
-            address.encode(),
-            line,
-        )
+        prefix = b"+%d.%06d [%d %b] " % (seconds, milliseconds * 1000, database, address.encode())
+        lines: dict[bool, bytes] = {}
         for connection in list(self.monitors.values()):
-            self.push(connection, message)
+            if (is_whole := reads_all_keys(connection.permissions)) not in lines:
+                shown = visible_command(connection.permissions, _redacted(words))
+                lines[is_whole] = prefix + b" ".join(map(_quoted, shown)) + b"\r\n"
+            self.push(connection, lines[is_whole])
 
     def record_latency(self, request: ClientRequest, took_ns: int) -> None:
         """Record a request's time from arrival to reply in the latency monitor and the slow log."""

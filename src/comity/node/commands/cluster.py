@@ -15,6 +15,7 @@ from comity.node.clients.connection import Connection
 from comity.node.control.cluster_slots import SlotMap, hex_id
 from comity.node.dispatch.local import PER_SUBCOMMAND, Commands, Handler, NodeCommand, subcommand
 from comity.placement import SLOTS, slot_of
+from comity.security.visibility import may_see_key
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import integer
 from comity.store.engines.layout import HASH_BYTES
@@ -197,7 +198,7 @@ class ClusterCommands(Commands):
         slot, limit = _parse_slot(args[2]), integer(args[3])
         if limit < 0:
             raise CommandError(b"ERR Invalid slot or number of keys")
-        found = self._keys_in_slot(slot)
+        found = (key for key in self._keys_in_slot(slot) if may_see_key(connection.permissions, key, 0))
         return resp.array([resp.bulk(key) for _, key in zip(range(limit), found, strict=False)])
 
     def _keys_in_slot(self, slot: int) -> Iterator[bytes]:

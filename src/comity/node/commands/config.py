@@ -75,7 +75,7 @@ class ConfigCommands(Commands):
         self.declare(
             NodeCommand("CONFIG", -2, "", None, "server", "2.0.0", "Read and change settings",
                 complexity=PER_SUBCOMMAND),
-            subcommand("CONFIG GET parameter...", -3, ADMIN_FLAGS, self._get, "2.0.0",
+            subcommand("CONFIG GET parameter...", -3, f"{ADMIN_FLAGS} no_acl_lease", self._get, "2.0.0",
                 "Return the settings that match the patterns"),
             subcommand("CONFIG SET {parameter value}...", -4, ADMIN_FLAGS, self._set, "2.0.0",
                 "Change settings on all nodes, and persist them"),

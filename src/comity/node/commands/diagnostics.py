@@ -16,6 +16,7 @@ from comity.node.dispatch.local import (
 )
 from comity.node.runtime.latency import MAX_SAMPLES
 from comity.node.runtime.metrics import Histogram
+from comity.security.visibility import visible_command
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 
@@ -41,7 +42,7 @@ class DiagnosticCommands(Commands):
             subcommand("SLOWLOG HELP", 2, "loading stale", None, "6.2.0", "List the subcommands"),
             NodeCommand("LATENCY", -2, "", None, "server", "2.8.13", "Inspect latency statistics",
                 complexity=PER_SUBCOMMAND),
-            subcommand("LATENCY LATEST", 2, ADMIN_FLAGS, self._latest, "2.8.13",
+            subcommand("LATENCY LATEST", 2, f"{ADMIN_FLAGS} no_acl_lease", self._latest, "2.8.13",
                 "Return the latest and worst spike of each event above `latency-monitor-threshold`"),
             subcommand("LATENCY HISTORY event", 3, ADMIN_FLAGS, self._history, "2.8.13",
                 "Return the latency spikes of one event"),
@@ -73,7 +74,7 @@ class DiagnosticCommands(Commands):
                 resp.array(
                     [
                         *(resp.integer(number) for number in (slow.number, slow.wall_s, slow.took_us)),
-                        resp.array([resp.bulk(word) for word in slow.words]),
+                        resp.array([*map(resp.bulk, visible_command(connection.permissions, slow.words))]),
                         resp.bulk(slow.address.encode()),
                         resp.bulk(slow.name),
                     ]

@@ -19,6 +19,7 @@ from comity.node.dispatch.local import (
     subcommand,
 )
 from comity.node.txn.lua.runner import ScriptRunner
+from comity.security.visibility import visible_command
 from comity.store.compat import replies
 from comity.store.compat.glob import matcher
 from comity.store.errors import CommandError
@@ -242,9 +243,10 @@ class FunctionCommands(Commands):
         for script in self.scripts.long_scripts.running:
             if script.is_function and script.lua is not None and script.lua.program is not None:
                 duration_ms = (self.context.now_ns - script.start_ns) // MILLISECOND_NS
+                words = visible_command(connection.permissions, list(script.command))
                 fields = [
                     (resp.bulk(b"name"), resp.bulk(script.lua.program.name)),
-                    (resp.bulk(b"command"), resp.array([resp.bulk(word) for word in script.command])),
+                    (resp.bulk(b"command"), resp.array([*map(resp.bulk, words)])),
                     (resp.bulk(b"duration_ms"), resp.integer(duration_ms)),
                 ]
                 running = resp.mapping(fields, protocol)

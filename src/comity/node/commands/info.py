@@ -59,8 +59,8 @@ class InfoCommand(Commands):
 
     def __post_init__(self) -> None:
         self.declare(
-            NodeCommand("INFO [section]...", -1, "loading stale dangerous", self._info, "server", "1.0.0",
-                "Return information and statistics about this node",
+            NodeCommand("INFO [section]...", -1, "loading stale dangerous no_acl_lease", self._info, "server",
+                "1.0.0", "Return information and statistics about this node",
                 tips="nondeterministic_output request_policy:all_shards response_policy:special"),
         )  # fmt: skip
         self.sections: dict[str, Callable[[], Fields]] = {

@@ -11,6 +11,7 @@ from typing import Any
 import msgspec
 
 from comity.formats import resp
+from comity.formats.escaping import escape
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import catalogue as definition
 from comity.keyspaces import databases, migrations
@@ -30,7 +31,9 @@ from comity.node.runtime.config import KeyspaceConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.status.cluster import shard_start
 from comity.node.status.ineffective_settings import ineffective_settings
+from comity.node.status.redaction import may_list
 from comity.placement import RANGE, Shards
+from comity.security.visibility import HIDDEN, visible_diagnostics
 
 KEY_COUNT_SAMPLE_SIZE = 500
 """The number of keys that KEYSPACE INFO samples to estimate a keyspace's key count, divided among its shards
@@ -87,7 +90,7 @@ class KeyspaceInfo:
 
     def describe(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle KEYSPACE INFO name: describe a keyspace as JSON."""
-        name, catalogue = parse_name(args), self.control.catalogue
+        name, catalogue, rights = parse_name(args), self.control.catalogue, connection.permissions
         found = definition.find(catalogue, name) if catalogue.has_keyspace(name) else None
         handle = self.router.by_name.get(name.encode() if found is None else found.name.encode())
         if handle is None:
@@ -126,6 +129,9 @@ class KeyspaceInfo:
         counts = {group: _count_keys(self.router.serving_handle(group), each) for group in groups}
         if shards is not None and (len(shards.groups) > 1 or shards.partition == RANGE):
             fields["partition"], fields["shards"] = shards.partition, self._describe_shards(shards, counts)
+            for row, start in zip(fields["shards"], shards.starts, strict=True):
+                if shards.partition == RANGE and not may_list(rights, escape(start), fields["database"]):
+                    row["start"] = HIDDEN if start else ""
         fields["homes"] = list(catalogue.allowed_nodes.get(name, ()))
         fields["decisions"] = [
             {"at_ms": at_ms, "reason": reason}
@@ -136,7 +142,7 @@ class KeyspaceInfo:
         fields["keys"] = sum(known) if len(known) == len(counts) else None
         fields["keys_exact"] = all(exact for _, exact in counts.values())
         fields["here"] = handle.status()
-        return resp.bulk(json.dumps(fields, indent=1, default=str).encode())
+        return resp.bulk(json.dumps(visible_diagnostics(rights, fields), indent=1, default=str).encode())
 
     def _migration_progress(self, name: str) -> dict[str, Any]:
         """Return the progress of a keyspace's migration. The key counts are complete only on the node that

@@ -23,8 +23,10 @@ from comity.node.runtime.messages import Verdict
 from comity.node.status.cluster import ClusterStatus
 from comity.node.status.redaction import hide_data
 from comity.observe.tables import format_table
+from comity.security.visibility import visible_diagnostics
 from comity.store.command import SLOW_ON_MANY_KEYS
 
+DIAGNOSTIC_FLAGS = f"{CLIENT_FLAGS} dangerous no_acl_lease"
 TIMESTAMP_DIGIT_LIMIT = 20
 """An event timestamp in a command must have fewer digits than this."""
 
@@ -59,11 +61,11 @@ class NodeCommands(Commands):
             NodeCommand("COMITY.DIGEST [keyspace]", -1, f"{CLIENT_FLAGS} dangerous", self._digest, "comity",
                 "7.0.0", "Return the applied index and a digest of all data of this replica",
                 slow_on=SLOW_ON_MANY_KEYS, complexity="O(N) in the size of all data"),
-            NodeCommand("COMITY.STATUS [TEXT|JSON]", -1, f"{CLIENT_FLAGS} dangerous", self._status, "comity",
+            NodeCommand("COMITY.STATUS [TEXT|JSON]", -1, DIAGNOSTIC_FLAGS, self._status, "comity",
                 "7.0.0", "Return the status of this node and its keyspaces, as JSON or text"),
-            NodeCommand("COMITY.CLUSTER [since]", -1, f"{CLIENT_FLAGS} dangerous", self._cluster, "comity",
+            NodeCommand("COMITY.CLUSTER [since]", -1, DIAGNOSTIC_FLAGS, self._cluster, "comity",
                 "7.0.0", "Return the last known status of all nodes, as JSON, and request fresh reports"),
-            NodeCommand("COMITY.EVENTS [since]", -1, f"{CLIENT_FLAGS} dangerous", self._events, "comity",
+            NodeCommand("COMITY.EVENTS [since]", -1, DIAGNOSTIC_FLAGS, self._events, "comity",
                 "7.0.0", "Return this node's recent events as JSON, optionally only those after a timestamp"),
             NodeCommand("COMITY.VERDICT json", 2, f"{CLIENT_FLAGS} admin", self._verdict, "comity", "7.0.0",
                 "Record a result of the consistency probe, `comity probe`"),
@@ -93,7 +95,7 @@ class NodeCommands(Commands):
         return resp.array([resp.integer(position), resp.bulk(digest.hex().encode())])
 
     def _status(self, connection: Connection, args: list[bytes]) -> bytes:
-        status = self.status()
+        status = visible_diagnostics(self.admission.access.current(connection.permissions), self.status())
         form = args[1].upper() if len(args) == 2 else b"JSON"
         if len(args) > 2 or form not in (b"TEXT", b"JSON"):
             return resp.error("ERR syntax error: use COMITY.STATUS [TEXT|JSON]")
@@ -103,12 +105,18 @@ class NodeCommands(Commands):
 
     def _cluster(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CLUSTER [since]: return the status of all nodes as JSON."""
-        status, rights = self.cluster_status.to_json, connection.permissions
+        status, rights = self.cluster_status.to_json, self.admission.access.current(connection.permissions)
         return _reply_since(args, lambda since: json.dumps(hide_data(status(since), rights)).encode())
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""
-        return _reply_since(args, lambda since: msgspec.json.encode(self.context.events.events_since(since)))
+        rights = self.admission.access.current(connection.permissions)
+
+        def render(since: int) -> bytes:
+            events = msgspec.to_builtins(self.context.events.events_since(since))
+            return msgspec.json.encode(visible_diagnostics(rights, events))
+
+        return _reply_since(args, render)
 
     def _verdict(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.VERDICT json: record a result of the consistency probe, `comity probe`."""
@@ -143,6 +151,7 @@ def status_text(status: dict[str, Any]) -> str:
         [
             f"node {status['node']} of cluster {status['cluster']}, comity {status['version']}",
             f"health    {status['health']}",
+            *([f"quorum    {lost}"] if (lost := status.get("quorum_lost")) else []),
             f"connected {', '.join(links[True]) or 'none'}",
             *([f"no link   {', '.join(links[False])}"] if links[False] else []),
             f"clients   {status['connections']}",

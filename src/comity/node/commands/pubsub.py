@@ -35,6 +35,7 @@ from comity.node.dispatch.local import (
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.timers import TimerId
+from comity.security.visibility import may_see_channel, may_see_key
 from comity.store.compat.glob import matcher
 
 Subscribers = dict[bytes, dict[int, Connection]]
@@ -305,13 +306,16 @@ class PubSub(Commands):
         for connection in connections:
             if connection is publisher:
                 connection.pushes_after_reply.append(encoded[connection.protocol])
-            elif (
-                key is None
-                or not connection.on_cluster_port
-                or self.slots.notifies(self.context.changes.group, key)
-            ):
+            elif key is None or not connection.needs_acl_check or self._is_notified(connection, key):
                 self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
+
+    def _is_notified(self, connection: Connection, key: bytes) -> bool:
+        """Return whether a restricted client, or one on the cluster port, gets a key's notification."""
+        group = self.context.changes.group
+        return may_see_key(connection.permissions, key, self.router.database_of(group)) and (
+            not connection.on_cluster_port or self.slots.notifies(group, key)
+        )
 
     def _has_subscribers(self, channel: bytes) -> bool:
         """Return whether a client of this node would receive a message on a channel."""
@@ -330,7 +334,7 @@ class PubSub(Commands):
             [
                 resp.bulk(channel)
                 for channel in self._names(connection, _kind_of(args))
-                if wanted(channel) and (rights is None or rights.allows_channel(channel, as_written=False))
+                if wanted(channel) and may_see_channel(rights, channel)
             ]
         )
 

@@ -11,8 +11,9 @@ from comity.keyspaces.catalogue import DEFAULT
 from comity.node.clients.connection import Connection
 from comity.node.control.topology import NodeLocator
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
-from comity.placement import UNLABELLED, WHOLE
+from comity.placement import UNLABELLED, WHOLE, Shards
 from comity.replica import LINEARIZABLE
+from comity.security.visibility import visible_shards
 
 ZONE = "zone"
 """The machine label that names a node's availability zone."""
@@ -48,7 +49,7 @@ class RouteCommands(Commands):
         return resp.array(
             [
                 resp.array([self._encode_node(node) for node in self.locator.voters()]),
-                resp.array(self._encode_keyspaces(connection.database)),
+                resp.array(self._encode_keyspaces(connection)),
                 resp.array([*map(resp.integer, (self.context.node, count, took_ns // 1000))]),
             ]
         )
@@ -60,13 +61,19 @@ class RouteCommands(Commands):
         up = resp.integer(self.locator.is_up(node))
         return resp.array([resp.integer(node), *(resp.bulk(word.encode()) for word in words), up])
 
-    def _encode_keyspaces(self, database: int) -> list[bytes]:
-        locator = self.locator
+    def _encode_keyspaces(self, connection: Connection) -> list[bytes]:
+        locator, database = self.locator, connection.database
         main = databases.keyspace_of(locator.metadata.catalogue, database)
         named = [] if database else locator.keyspace_names()[1:]
         return [
-            self._encode_keyspace(main, DEFAULT) if locator.has_keyspace(main) else self._encode_unwritten(),
-            *(self._encode_keyspace(name, name) for name in named if not is_database_keyspace(name)),
+            self._encode_keyspace(connection, main, DEFAULT)
+            if locator.has_keyspace(main)
+            else self._encode_unwritten(),
+            *(
+                self._encode_keyspace(connection, name, name)
+                for name in named
+                if not is_database_keyspace(name)
+            ),
         ]
 
     def _encode_unwritten(self) -> bytes:
@@ -78,15 +85,20 @@ class RouteCommands(Commands):
             [*(resp.bulk(word.encode()) for word in words), resp.integer(1), resp.array([shard])]
         )
 
-    def _encode_keyspace(self, name: str, shown_name: str) -> bytes:
-        shards = self.locator.shards(name)
-        first = self.router.serving_handle(shards.groups[0])
+    def _encode_keyspace(self, connection: Connection, name: str, shown_name: str) -> bytes:
+        """Describe a keyspace. If its boundaries must be hidden, describe one shard without a log: a client
+        then keeps no state per shard, and the node that it picks forwards its requests.
+        """
+        actual = self.locator.shards(name)
+        first = self.router.serving_handle(actual.groups[0])
+        visible = visible_shards(connection.permissions, actual, connection.database)
+        shards = visible or Shards(actual.partition, actual.starts[:1], actual.groups[:1])
         parts = [
             self._encode_shard(start, group)
             for start, group in zip(shards.starts, shards.groups, strict=True)
         ]
         words = (shown_name, first.level, shards.partition)
-        logged = resp.integer(first.has_log)
+        logged = resp.integer(first.has_log and visible is not None)
         return resp.array([*(resp.bulk(word.encode()) for word in words), logged, resp.array(parts)])
 
     def _encode_shard(self, start: bytes, group: int) -> bytes:

@@ -28,9 +28,10 @@ from comity.node.dispatch.local import (
 )
 from comity.security import tokens, users
 from comity.security.names import commands_in_category
-from comity.security.rights import COMMAND, DATABASE, Denial
+from comity.security.rights import CHANNEL, COMMAND, DATABASE, KEY, Denial
 from comity.security.rule_formats import rule_needing_upgrade
 from comity.security.users import DEFAULT_USER, RuleError, Selector, User
+from comity.security.visibility import HIDDEN, may_see_channel, reads_all_keys
 from comity.store.compat import replies
 from comity.store.compat.arguments import integer, integer_at_least
 from comity.store.errors import CommandError
@@ -194,8 +195,8 @@ class UserCommands(Commands):
             entries.clear()
             return resp.OK
         count = max(0, integer(args[2])) if len(args) > 2 else 10
-        now_ms, protocol = self.context.wall_ms, connection.protocol
-        return resp.array([_encode_log_entry(entry, now_ms, protocol) for entry in islice(entries, count)])
+        now_ms = self.context.wall_ms
+        return resp.array([_encode_log_entry(entry, now_ms, connection) for entry in islice(entries, count)])
 
     # -- changing users
 
@@ -401,13 +402,15 @@ def _denial_message(name: bytes, denied: Denial) -> bytes:
     return b"User %b has no permissions to access the '%b' %b" % (name, denied.name, denied.missing.encode())
 
 
-def _encode_log_entry(entry: Entry, now_ms: int, protocol: int) -> bytes:
-    age_s = (now_ms - entry.updated_ms) / 1000
+def _encode_log_entry(entry: Entry, now_ms: int, reader: Connection) -> bytes:
+    age_s, protocol, rights = (now_ms - entry.updated_ms) / 1000, reader.protocol, reader.permissions
+    names_data = entry.reason == KEY or (entry.reason == CHANNEL and not may_see_channel(rights, entry.name))
+    is_hidden = names_data and not reads_all_keys(rights)
     fields: dict[str, bytes] = {
         "count": resp.integer(entry.count),
         "reason": resp.bulk(entry.reason.encode()),
         "context": resp.bulk(entry.context.encode()),
-        "object": resp.bulk(entry.name),
+        "object": resp.bulk(HIDDEN.encode() if is_hidden else entry.name),
         "username": resp.bulk(entry.user),
         "age-seconds": resp.double(age_s, protocol),
         "client-info": resp.bulk(entry.client.encode()),

@@ -299,6 +299,8 @@ class CatalogueReconciler:
             self.context.definitions_changed_ns = self.context.now_ns
             self.metadata.library_changes.record(before.libraries, catalogue.libraries)
         self.acl_lease.on_catalogue_changed()
+        if before.users != catalogue.users and self.context.serving:
+            self.factory.jobs.sync_soon()  # A lone survivor must know who may log in.
         self.identities.load_from_catalogue()
         self.peers.set_locations(self.metadata.catalogue.machines)
         if not self._static_groups:

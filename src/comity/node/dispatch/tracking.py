@@ -18,6 +18,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.interruptions import Interruption
+from comity.security.visibility import may_see_key
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.state.change_feed import EXPIRED
 
@@ -162,8 +163,8 @@ class TrackingTable:
     def _may_see(self, tracking: Tracking, key: bytes) -> bool:
         """Return whether a client's ACL allows it to see a key that matches one of its BCAST prefixes."""
         connection = self.tracking_connections[tracking.number]
-        return not connection.needs_acl_check or (
-            connection.permissions is not None and connection.permissions.allows_key(key)
+        return not connection.needs_acl_check or may_see_key(
+            connection.permissions, key, self.router.database_of(self.context.changes.group)
         )
 
     def _invalidate_all(self) -> None:

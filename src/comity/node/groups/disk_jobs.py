@@ -98,6 +98,8 @@ class StorageJobs:
     _retry_delay_ns: int = RETRY_NS
     _flushing: bool = False
     _flush_due_ns: int = NEVER
+    _sync_is_wanted: bool = False
+    """Whether the next flush must be synced."""
     _flush_check_needed: bool = False
     """Whether the next `tick` must check if a flush or a sync is needed, even if none is due yet."""
     _applied_bytes: int = 0
@@ -275,6 +277,13 @@ class StorageJobs:
         else:
             self._flush(sync=False)
 
+    def sync_soon(self) -> None:
+        """Make a synced flush due now. After a crash, a node that reaches no quorum has only the synced
+        state, because it cannot tell which entries of its WAL are committed.
+        """
+        self._sync_is_wanted = True
+        self.flush_soon()
+
     def on_wal_written(self) -> None:
         """After a WAL write, start a sync of the storage engine if much of the WAL would have to be replayed
         after a crash. Applying entries triggers the same check, but the write may finish long after the last
@@ -383,6 +392,7 @@ class StorageJobs:
             dirty = self._dirty_bytes()
         # Syncing bounds the recovery time: the WAL is replayed at about 100,000 commands per second.
         sync = self.unsynced_bytes >= bounds.log_bytes // 4 or (late and bool(self._erasures))
+        sync |= self._sync_is_wanted
         # If small writes have dirtied many rows, those rows will probably change again, so flush later.
         much = dirty >= (
             bounds.flush_bytes
@@ -419,6 +429,7 @@ class StorageJobs:
         snapshot. With `sync`, the job also makes them durable.
         """
         self._flushing = True
+        self._sync_is_wanted &= not sync
         self._flush_due_ns, self._check_at_bytes = NEVER, 0
         self._flushing_bytes, self._applied_bytes, self._measured_at_bytes = self._applied_bytes, 0, 0
         self._flushing_memory_bytes = self._dirty_bytes()

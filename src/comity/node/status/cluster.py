@@ -32,6 +32,7 @@ from comity.node.runtime.event_log import EVENT_BUFFER_SIZE
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.ineffective_settings import ineffective_settings
+from comity.node.status.quorum import REMEDY, quorum_loss
 from comity.observe.messages import message_of
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
@@ -276,6 +277,8 @@ class ClusterStatus:
             ],
             "edges_ns": BUCKETS_NS,
             "leader": self.router.default.leader,
+            "quorum_lost": quorum_loss(local.node, self.metadata.members, self.peers),
+            "quorum_remedy": REMEDY,
             "version": catalogue.version,
             "keyspaces": list(self._keyspaces(catalogue)),
             "alerts": [

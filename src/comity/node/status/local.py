@@ -15,6 +15,7 @@ from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.status.quorum import quorum_loss
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
 from comity.units import SECOND_NS
@@ -103,6 +104,7 @@ class LocalStatus:
             "newest_format": config.formats.newest,
             "ready": healthy,
             "health": text,
+            "quorum_lost": quorum_loss(config.node, self.reconciler.metadata.members, self.peers),
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,
             "encrypted": wal.cipher is not None,

@@ -6,50 +6,45 @@ import re
 from typing import Any
 
 from comity.formats.escaping import TRUNCATION_MARK, unescape
-from comity.security.names import SUBCOMMANDS
 from comity.security.rights import Permissions
+from comity.security.visibility import HIDDEN, visible_command, visible_diagnostics
 from comity.store.command_table import TABLE
 
-HIDDEN = "(hidden)"
 ANY_DATABASE = 1 << 31
 """A database that only an ACL without database rules allows, for the hot keys of an earlier release."""
 _NOT_LITERAL = re.compile(rb"[\\*?\[]")
 
 
 def hide_data(status: dict[str, Any], rights: Permissions | None) -> dict[str, Any]:
-    """Redact the result of `ClusterStatus.to_json` in place, and return it. None stands for no access.
+    """Return the result of `ClusterStatus.to_json` redacted, which may change it. None stands for no access.
 
-    The arguments of slow commands require SLOWLOG GET. A hot key, and the key at which a range shard begins,
-    require a SCAN that lists them.
+    Slow commands appear as in SLOWLOG GET. A hot key, and the key at which a range shard begins, require a
+    SCAN that lists them.
     """
     if rights is not None and rights.unrestricted:
         return status
     reads_slow_log = rights is not None and rights.denial(TABLE[b"SLOWLOG"], [b"SLOWLOG", b"GET"]) is None
     for node in status["nodes"]:
         sight = node.get("sight", {})
-        for slow in () if reads_slow_log else sight.get("slow", ()):
-            slow["words"] = _without_arguments(slow["words"])
+        for slow in sight.get("slow", ()):
+            words = visible_command(rights if reads_slow_log else None, slow["words"].encode().split(b" "))
+            slow["words"] = b" ".join(words).decode()
         for hot in sight.get("keys", ()):
             # In a key without a database, a backslash may be an escape or part of the key.
             text = hot["key"] if "database" in hot else hot["key"].partition("\\")[0]
-            if not _may_list(rights, text, hot.get("database", ANY_DATABASE)):
+            if not may_list(rights, text, hot.get("database", ANY_DATABASE)):
                 hot["key"] = HIDDEN
     for keyspace in status["keyspaces"]:
         for shard in keyspace["shards"]:
-            start = shard["start"]  # A hash shard begins at a slot number.
-            if start and isinstance(start, str) and not _may_list(rights, start, keyspace["database"]):
+            start, database = shard["start"], keyspace.get("database", ANY_DATABASE)
+            # A hash shard begins at a slot number.
+            if start and isinstance(start, str) and not may_list(rights, start, database):
                 shard["start"] = HIDDEN
-    return status
+    redacted: dict[str, Any] = visible_diagnostics(rights, status)
+    return redacted
 
 
-def _without_arguments(command: str) -> str:
-    """Hide all but a command's name and its subcommand. An unknown subcommand could be data."""
-    words = command.split(" ")
-    kept = 2 if "|".join(words[:2]).lower() in SUBCOMMANDS.get(words[0].lower(), ()) else 1
-    return " ".join([*words[:kept], HIDDEN]) if words[kept:] else command
-
-
-def _may_list(rights: Permissions | None, text: str, database: int) -> bool:
+def may_list(rights: Permissions | None, text: str, database: int) -> bool:
     """Return whether a user may list every key that begins like `text`, an escaped or truncated key."""
     if rights is None:
         return False

@@ -8,9 +8,10 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.node.groups.peers import LOST_STATE
+from comity.node.status.quorum import REMEDY
 from comity.ops import admin_http
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
-from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus
+from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus, quorum_loss
 from comity.ops.redis_connection import connect
 from comity.version import __version__
 
@@ -26,6 +27,8 @@ def _has_lost_state(node: NodeStatus) -> bool:
 
 def check_nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Check that every member is reachable and ready, and does not run with --insecure."""
+    if lost := quorum_loss(seen):
+        yield Finding(PROBLEM, "quorum", lost, REMEDY)
     for each in seen:
         if each.status is None and not each.redis:
             text = f"node {each.node} cannot be checked, because the cluster has no Redis address for it"
@@ -143,6 +146,8 @@ def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
     for name, log_ms in sorted(logs_ahead_ms.items()):
         text = f"the time of {name} is {log_ms // 1000:,} s ahead of the clocks, so its keys do not expire"
         yield Finding(PROBLEM, "clocks", text, "correct the clocks, then run `comity fix-clock`")
+    if quorum_loss(seen):
+        alerts["quorum"] = Finding(WARNING, "alerts", "no alert can fire or resolve without a quorum")
     yield from alerts.values() or [Finding(FINE, "alerts", "none")]
 
 

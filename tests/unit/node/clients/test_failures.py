@@ -110,7 +110,8 @@ def test_handshakes_and_tools_are_labelled_and_not_traced(cluster: Cluster) -> N
     ("rules", "sees_arguments", "sees_key"),
     [
         ((), False, False),
-        (("+slowlog|get",), True, False),
+        (("+slowlog|get",), False, False),
+        (("+slowlog|get", "%R~*"), True, False),
         (("+scan", "~large:*"), False, True),
         (("+scan", "~other:*"), False, False),
         (("+scan", "~*", "db=1"), False, False),

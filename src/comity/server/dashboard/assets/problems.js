@@ -22,6 +22,7 @@ export function findProblems({ cluster, error }) {
   const results = [];
   const add = (kind, rule, text) => results.push({ kind, text, remedy: cluster.remedies[rule] });
   const now = cluster.at_ms / 1000;
+  if (cluster.quorum_lost) results.push({ kind: "bad", text: `${cluster.quorum_lost.replace("the", "The")}.`, remedy: cluster.quorum_remedy });
   for (const row of cluster.nodes) {
     const { node, sight } = row;
     if (row.down) add("bad", "node-away", `Node ${node} is unreachable.`);

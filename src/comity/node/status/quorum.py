@@ -1,0 +1,21 @@
+"""Tells an operator that a node cannot reach a majority of the cluster.
+
+Alerts cannot do this, because they are stored by that majority.
+"""
+
+from __future__ import annotations
+
+from comity.node.groups.peers import Peers
+from comity.replica import Members
+
+RUNBOOK = "docs/operating/disaster-recovery.md"
+REMEDY = f"start or reconnect the other nodes; if they are lost for good, follow {RUNBOOK}"
+
+
+def quorum_loss(node: int, members: Members, peers: Peers) -> str:
+    """Return how many voters a node reaches if they are no majority, and otherwise ""."""
+    reached = {node, *(peers.up - peers.silent)}
+    if peers.removed or peers.config.charters_only or not members.votes(node) or members.quorum(reached):
+        return ""
+    voters = {*members.voters, *members.outgoing}
+    return f"the quorum is lost: node {node} reaches {len(reached & voters)} of {len(voters)} voters"
