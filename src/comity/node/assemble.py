@@ -143,6 +143,8 @@ class DriverHooks:
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
     stored_files: StoredFiles | None = None
     """The files that the scrub reads. None turns the scrub off."""
+    data_path: str = ""
+    """The path of the data directory, for messages about its disk."""
 
 
 class Components:
@@ -300,7 +302,7 @@ class Components:
             self.reconciler.static_keyspaces.specs,
             self.reconciler.controller.candidate_nodes,
         )
-        self.stalls = DiskStalls(context, self.jobs, peers, self.audit)
+        self.stalls = DiskStalls(context, self.jobs, peers, self.audit, hooks.data_path)
         local = LocalStatus(
             context,
             config,

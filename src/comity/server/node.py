@@ -135,6 +135,7 @@ class Node:
             process=LocalProcess(lambda: self.redis_port),
             send_alert=self._send_alert,
             export_launcher=self._exports,
+            data_path=os.path.abspath(path) if path else "",
         )
         host = self._build_host(config, journal, files, hooks, scrubs=True)
         headroom = None
@@ -161,7 +162,6 @@ class Node:
         self._bootstrap_wait = hold_until_members_are_known(host)
         driver.start()
         if path:
-            host.stalls.directory = os.path.abspath(path)
             driver.watchdog.start()
         if tables is not None:
             host.reclaimer.attach_tables(tables)

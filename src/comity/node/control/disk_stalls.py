@@ -58,8 +58,8 @@ class DiskStalls:
     jobs: StorageJobs
     peers: Peers
     audit: AuditTrail
-    directory: str = ""
-    """The path of the data directory, which the I/O driver sets."""
+    directory: str
+    """The path of the data directory."""
     current: DiskStall | None = None
     """This node's stall, until it has ended and the node is back in service."""
     _probation_until_ns: int = 0

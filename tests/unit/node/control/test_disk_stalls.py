@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from tests.support.memory_cluster import Cluster
 
 from comity.node import HostConfig, Job, NodeLimits, Turn, WalWrite
+from comity.node.assemble import DriverHooks
 from comity.node.control.disk_stalls import DiskWork
 from comity.node.runtime.errors import DISK_STALLED
 from comity.units import SECOND_NS
@@ -26,8 +27,9 @@ class HangingCluster(Cluster):
         self.jobs: dict[int, tuple[int, Job]] = {}
         self.closed: set[tuple[int, int]] = set()
         super().__init__(count, bounds=bounds, clustered=clustered)
-        for node, host in self.hosts.items():
-            host.stalls.directory = f"/data{node}"
+
+    def hooks(self, node: int) -> DriverHooks:
+        return DriverHooks(data_path=f"/data{node}")
 
     def configured(self, config: HostConfig) -> HostConfig:
         return replace(config, alerts=True)
