@@ -48,6 +48,15 @@ def test_snapshot_that_skips_notifications_silently_is_caught(monkeypatch):
     assert "missed write" in run_case(case).violation.detail
 
 
+@pytest.mark.slow
+def test_subscriber_is_disconnected_if_its_node_adopts_a_cutover_late(monkeypatch):
+    case = case_of(19, nodes=3, protocol="chain", per_second=15)
+    case = replace(case, settings=replace(case.settings, waiters=True, listeners=False))
+    assert run_case(case).violation is None
+    ignore(monkeypatch, Interruption.SKIPPED)
+    assert "missed write" in run_case(case).violation.detail
+
+
 @pytest.mark.soak
 @pytest.mark.parametrize("profile", PROFILES)
 def test_waiting_clients_miss_nothing_under_random_faults(profile):

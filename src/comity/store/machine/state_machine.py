@@ -107,6 +107,8 @@ class StateMachine:
         self._storage = StateStorage(group, engine, self.limits)
         self.last_entry_command_count = 0
         """The number of commands that the last COMMAND entry executed."""
+        self.newest_batch_version = 0
+        """The highest `Batch.version` that was executed since this object was created."""
         self._read_counter = 0
         self.access_tracker: AccessTracker | None = None
         """Records key accesses, if the keyspace evicts by LRU or LFU."""
@@ -272,6 +274,7 @@ class StateMachine:
             commands, keys, misses = batch.commands, batch.keys, context.misses
             count = len(commands) + len(keys)
             self.last_entry_command_count += count
+            self.newest_batch_version = max(self.newest_batch_version, batch.version)
             if self.changes.enabled:
                 self.changes.entry_command_count += count
             if self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES:

@@ -113,6 +113,10 @@ class LogReplica(LogReplicaBase):
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = self._expiry_timer_ns = 0
         self._logged_faults = 0
+        self._unwatched_version = 0
+        """While notifications are off, the latest catalogue version in which a migration fills the group."""
+        self._has_unwatched_snapshot = False
+        """Whether a snapshot was installed while notifications were off. It may contain writes of clients."""
         """The state machine's count of exceptions in commands when the last one was logged."""
 
     # -- commands
@@ -215,7 +219,14 @@ class LogReplica(LogReplicaBase):
         return self.machine.frozen_version > self.context.catalogue_version
 
     def set_notifications(self, serves: bool) -> None:
-        self.machine.watch(self.context.changes if serves else UNWATCHED)
+        context, machine = self.context, self.machine
+        if serves and machine.changes is UNWATCHED:
+            # Nodes that adopted the cutover earlier may have sent writes, all routed by a newer catalogue.
+            if self._has_unwatched_snapshot or machine.newest_batch_version > self._unwatched_version:
+                context.interruptions.report(self.number, Interruption.SKIPPED)
+            self._has_unwatched_snapshot = False
+        self._unwatched_version = context.catalogue_version
+        machine.watch(context.changes if serves else UNWATCHED)
 
     def requeue_unsent(self) -> None:
         self.writes.requeue_unsent()
@@ -432,6 +443,7 @@ class LogReplica(LogReplicaBase):
         self.machine.invalidate_migrations()
         self.context.backup_buffers.drop(self.number)
         self.context.changes.invalidate_all()
+        self._has_unwatched_snapshot = self.machine.changes is UNWATCHED
         if not self.is_standby:
             self.context.interruptions.report(self.number, Interruption.SKIPPED)
         self.peers.members_changed()
