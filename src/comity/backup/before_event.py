@@ -45,13 +45,11 @@ class _Location(NamedTuple):
     """Where a backup has an event."""
 
     before: PackName
-    """The segment with the last recovery point before the event."""
+    """The segment with the recovery point that the command waited for, or else the last one before it."""
     after: PackName
     """The segment with the first recovery point after it."""
     markers: dict[int, int]
     """The log index of each group's marker. That of the metadata group is the entry that adds the event."""
-    is_awaited: bool
-    """Whether the recovery point in `before` began after the command had arrived."""
 
 
 class _FlushReached(BaseException):
@@ -72,18 +70,16 @@ def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) ->
     first, last = (early or names)[-1 if early else 0], (late or points)[0 if late else -1]
     searched = [name for name in names if first.number <= name.number <= last.number]
     token, before, markers = event.token.encode(), None, dict[int, int]()
-    has_arrived = is_awaited = False
     for name, pack in zip(searched, archive.read_packs(searched), strict=True):
         for piece in pack.pieces:
             for entry in piece.entries if isinstance(piece, Entries) else ():
                 if token in entry.payload and (piece.group or CATALOGUE_COMMAND in entry.payload):
                     markers.setdefault(piece.group, entry.index)
-                elif token in entry.payload:
-                    has_arrived = True
         if name.kind != DATA:
             if 0 in markers:
-                return _Location(before, name, markers, is_awaited) if before else None
-            before, is_awaited = name, has_arrived
+                return _Location(before, name, markers) if before else None
+            if before is None or not 0 < event.saved_ms < name.at_ms:
+                before = name
     return None
 
 
@@ -214,7 +210,7 @@ def _replay_located(
         share = point.groups.get(number)
         if number not in logs:
             return bool(share and share.base and share.exact) and (
-                location.is_awaited or not rest.is_affected(number)
+                point.at_ms <= event.saved_ms or not rest.is_affected(number)
             )
         if number in location.markers:
             return image.machines[number].applied >= location.markers[number]

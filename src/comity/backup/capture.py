@@ -23,6 +23,7 @@ from comity.node.runtime.backup_messages import (
     Group,
     LogPosition,
     PauseWrites,
+    PointStored,
     Position,
     Progress,
     ResumeWrites,
@@ -172,7 +173,17 @@ class BackupCapture:
             )
             for number, copy in self._copies.items()
         }
-        return self._store_recovery_point(RestorePoint(since_ms, cut_ms, at_ms, shares))
+        if not self._store_recovery_point(RestorePoint(since_ms, cut_ms, at_ms, shares)):
+            return False
+        inexact = tuple(number for number, share in shares.items() if not share.exact)
+        notices = {
+            at: PointStored(each.waiter, at_ms, inexact)
+            for at, each in present.items()
+            if each.waiter and at in after and after[at].incarnation == each.incarnation
+        }
+        if notices:
+            nodes.request(notices, bool, POLL_TIMEOUT_S)
+        return True
 
     def _positions_at_barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
         """Briefly pause writes on the nodes, and return the end of each log by node address and group ID.

@@ -179,6 +179,8 @@ class DestructiveEvent(msgspec.Struct, frozen=True, kw_only=True):
     """The name of each affected keyspace, with the database that it belonged to."""
     is_done: bool = msgspec.field(name="done", default=False)
     """False while the command is running, and if its outcome is unknown."""
+    saved_ms: int = msgspec.field(name="saved_ms", default=0)
+    """The time of the backup's recovery point for which the command has waited, or 0."""
 
 
 class DestructiveLog(msgspec.Struct, frozen=True, array_like=True):

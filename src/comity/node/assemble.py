@@ -6,7 +6,7 @@ outside. The few calls from a component to one that is built later go through `_
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 
 import msgspec
@@ -533,8 +533,10 @@ class _Upcalls:
     def refresh_catalogue(self) -> None:
         self._node.reconciler.adopt_catalogue()
 
-    def after_recovery_point(self, then: Callable[[], None]) -> None:
-        self._node.backup.after_recovery_point(then)
+    def after_recovery_point(
+        self, groups: Collection[int], until_ns: int, then: Callable[[int], None]
+    ) -> None:
+        self._node.backup.after_recovery_point(groups, until_ns, then)
 
     def create_database(self, database: int, done: Callable[[bytes], None]) -> None:
         self._node.database_creator.create(database, done)

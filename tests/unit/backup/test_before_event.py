@@ -8,6 +8,7 @@ from tests.support.memory_client import OK, Client
 from tests.support.recording_cluster import started
 
 from comity.backup.before_event import replay_before
+from comity.node.runtime.backup_messages import ResumeWrites
 from comity.store.engines.memory import MemoryEngine
 
 KEYS = [f"k{number}" for number in range(6)]
@@ -101,6 +102,45 @@ def test_command_waits_for_the_backup_if_it_destroys_what_no_log_keeps(
     found = before(backup)
     assert bool(found.incomplete_groups) != is_responding
     assert contents(found, keyspace) == (dict.fromkeys(KEYS, "old") if is_responding else {})
+
+
+@pytest.mark.parametrize("command", ["FLUSHDB", "KEYSPACE DROP :db1 DELETE"])
+@pytest.mark.parametrize("mode", ["gossip", "paxos"])
+def test_command_waits_for_the_first_copy_of_a_new_leaderless_keyspace(mode, command):
+    backup, client = backed_up()
+    assert client(f"KEYSPACE CREATE :db1 REPLICATION {mode}") == OK
+    fill(client, "old", 1)
+    client.send(command)
+    backup.moment()
+    assert client.receive() == [OK]
+    found = before(backup)
+    assert not found.incomplete_groups
+    assert contents(found, ":db1") == dict.fromkeys(KEYS, "old")
+
+
+@pytest.mark.parametrize("is_awaited", [True, False])
+def test_recovery_point_that_overlaps_a_leaderless_flush_is_not_trusted(is_awaited, monkeypatch):
+    backup, client = backed_up("KEYSPACE CREATE :db1 REPLICATION gossip")
+    fill(client, "old", 1)
+    recorder, edits = backup.cluster.hosts[1].recorder, []
+    monkeypatch.setattr(recorder, "edit", lambda *args: edits.append(args))
+    client.send("FLUSHDB")
+    if is_awaited:
+        backup.moment()
+    while not edits:
+        backup.cluster.run(100)
+    monkeypatch.undo()
+
+    def flush_after_the_barrier():
+        if edits and backup.asked and isinstance(backup.asked[-1][1], ResumeWrites):
+            recorder.edit(*edits.pop())
+            assert client.receive() == [OK]
+
+    backup.between = flush_after_the_barrier
+    backup.moment()
+    found = before(backup)
+    assert bool(found.incomplete_groups) != is_awaited
+    assert contents(found, ":db1") == (dict.fromkeys(KEYS, "old") if is_awaited else {})
 
 
 def test_backup_that_began_after_the_event_has_nothing_before_it():

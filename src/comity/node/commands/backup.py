@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Collection, Hashable
 from dataclasses import dataclass
 from functools import partial
+from typing import NamedTuple
 
 import msgspec
 
@@ -36,6 +37,15 @@ EXPORT_IDLE_NS = 60 * SECOND_NS
 """The session of an export is closed after this long without a request."""
 
 
+class _Waiter(NamedTuple):
+    """A call of `BackupCommands.after_recovery_point` that has not been answered."""
+
+    number: int
+    groups: frozenset[int]
+    until_ns: int
+    then: Callable[[int], None]
+
+
 @dataclass(eq=False)
 class BackupCommands(Commands):
     """The handler of COMITY.BACKUP requests.
@@ -63,9 +73,8 @@ class BackupCommands(Commands):
         self._backup_session: BackupSession | None = None
         self._export_sessions: dict[Hashable, BackupSession] = {}
         self._progress, self._progress_ns = Progress(), 0
-        self._awaiting_barrier: list[Callable[[], None]] = []
-        self._awaiting_fetch: list[Callable[[], None]] = []
-        """The callbacks of `after_recovery_point`, before and after that point's write barrier."""
+        self._waiters: list[_Waiter] = []
+        self._waiter_count = 0
         self.context.settings.watch(self._configure)
 
     def _configure(self) -> None:
@@ -120,22 +129,25 @@ class BackupCommands(Commands):
         age_ms = min(self._progress.age_ms + silent_ms, NEVER)
         return msgspec.structs.replace(self._progress, age_ms=age_ms, trouble=trouble)
 
-    def after_recovery_point(self, then: Callable[[], None]) -> None:
-        """Call `then` once the backup has fetched every write so far, or at once if it is not responding."""
+    def after_recovery_point(
+        self, groups: Collection[int], until_ns: int, then: Callable[[int], None]
+    ) -> None:
+        """Pass `then` the time of the first recovery point that has every write to `groups` so far. Pass it 0
+        at once if no backup is responding. After `until_ns`, it may never be called.
+        """
         if self._backup_reader is None or self.context.now_ns > self._progress_ns + BACKUP_SILENCE_NS:
-            then()
+            then(0)
         else:
-            self._awaiting_barrier.append(then)
+            self._waiter_count += 1
+            self._waiters.append(_Waiter(self._waiter_count, frozenset(groups), until_ns, then))
 
-    def _advance_waiters(self, request: backup_messages.Request) -> None:
-        """Follow the backup's requests: it polls the nodes again once it has fetched up to a barrier."""
-        if isinstance(request, backup_messages.ResumeWrites):
-            self._awaiting_fetch += self._awaiting_barrier
-            self._awaiting_barrier = []
-        elif isinstance(request, backup_messages.GetCatalogue):
-            waiters, self._awaiting_fetch = self._awaiting_fetch, []
-            for then in waiters:
-                then()
+    def _on_point_stored(self, point: backup_messages.PointStored) -> None:
+        waiters, self._waiters = self._waiters, []
+        for each in waiters:
+            if each.number <= point.waiter and each.groups.isdisjoint(point.inexact):
+                each.then(point.at_ms)
+            else:
+                self._waiters.append(each)
 
     def _backup(self, connection: Connection, args: list[bytes]) -> bytes | None:
         """Handle COMITY.BACKUP: answer an encoded request, or return the backup's progress if there
@@ -162,14 +174,16 @@ class BackupCommands(Commands):
             raise CommandError(b"ERR COMITY.BACKUP is not allowed while the node is starting")
         # Yield to other clients.
         self.clients.read_bytes += READ_BYTES_PER_TURN
-        if reader == self._backup_reader:
-            self._advance_waiters(request)
         if isinstance(request, backup_messages.GetCatalogue):
             return self._get_catalogue(reader, request)
         session = self._backup_session if reader == self._backup_reader else self._export_sessions.get(reader)
         if session is None:
             raise CommandError(b"ERR this connection does not own the running backup")
         session.last_request_ns = self.context.now_ns
+        if isinstance(request, backup_messages.PointStored):
+            if session is self._backup_session:
+                self._on_point_stored(request)
+            return True
         return session.handle(request, defer)
 
     def _defer_reply(self, connection: Connection) -> Callable[[object], None]:
@@ -222,6 +236,7 @@ class BackupCommands(Commands):
             for peer, at_ns in self.peers.last_contact_ns.items()
             if context.now_ns - at_ns < PEER_TIMEOUT_NS
         ]
+        self._waiters = [each for each in self._waiters if each.until_ns > context.now_ns]
         return Greeting(
             context.node,
             context.incarnation,
@@ -231,6 +246,7 @@ class BackupCommands(Commands):
             groups,
             tuple(reachable),
             context.format,
+            self._waiter_count if self._waiters and session is self._backup_session else 0,
         )
 
     def describe_groups(self) -> dict[int, Group]:

@@ -3,18 +3,20 @@
 1. The node writes the event's token to the log of each affected group. Every write that was acknowledged
    before the command precedes this *marker*, and the command's effect follows it. A restore therefore finds
    its place in each log without comparing clocks.
-2. If the command destroys data that a backup cannot fetch later, the node waits for one recovery point.
-   A marker in the metadata group then shows which recovery points began after the command arrived.
+2. If the command destroys data that a backup cannot fetch later, the node waits for a recovery point that
+   has this data. The event names that point, since a later one may have read keys during the flush.
 3. It adds the event to the catalogue. That entry is the metadata group's place in the event.
 4. The command is dispatched again, and now runs as usual. Its reply decides the event's outcome.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
+
+from msgspec.structs import replace
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS
@@ -38,7 +40,8 @@ from comity.units import SECOND_NS
 
 MARKER_TIMEOUT_NS = SECOND_NS
 """A group that does not take its marker in this time does not delay the command any longer."""
-BACKUP_TIMEOUT_NS = 2 * SECOND_NS
+BACKUP_TIMEOUT_NS = 3 * SECOND_NS
+"""Enough for the next recovery point, and for one more if the first copy of a new keyspace delays it."""
 RETRY_NS = SECOND_NS
 MAX_EDITS_PER_CHANGE = 32
 
@@ -94,8 +97,8 @@ class DestructiveRecorder(Commands):
 
     metadata: Metadata
     databases: Databases
-    after_recovery_point: Callable[[Callable[[], None]], None]
-    """Calls back once the backup has fetched all earlier writes, or at once if none is running."""
+    after_recovery_point: Callable[[Collection[int], int, Callable[[int], None]], None]
+    """See `BackupCommands.after_recovery_point`."""
     _edits: list[_QueuedEdit] = field(default_factory=list)
     """The edits that wait for the change in flight. They share the next one, and so do not conflict."""
     _is_changing: bool = False
@@ -247,15 +250,19 @@ class _Recording:
             self._run_command()
             return
         groups = [recorder.router.serving_handle(number) for each in self._scope.values() for number in each]
-        is_lost = self._event.command.endswith("DELETE") or not all(group.has_log for group in groups)
-        groups = [group for group in groups if group.number] + [recorder.router.default] * is_lost
+        is_deleted = self._event.command.endswith("DELETE")
+        lost = [group.number for group in groups if is_deleted or not group.has_log]
         logs = [
             group
             for group in groups
-            if group.has_log and not recorder.admission.rejection_ignoring_scripts(group, True, removes=True)
+            if group.number
+            and group.has_log
+            and not recorder.admission.rejection_ignoring_scripts(group, True, removes=True)
         ]
         self._unmarked = {group.number for group in logs}
-        proceed = self._wait(self._await_backup if is_lost else self._add_event, MARKER_TIMEOUT_NS)
+        proceed = self._wait(
+            partial(self._await_backup, lost) if lost else self._add_event, MARKER_TIMEOUT_NS
+        )
         marker = encode_effects([], [[b"EXISTS", self._event.token.encode()]], 0)
         for group in logs:
             submit_or_fail(group, [marker], partial(self._on_marked, group.number, proceed))
@@ -300,9 +307,16 @@ class _Recording:
         elif not self._unmarked:
             proceed()
 
-    def _await_backup(self) -> None:
+    def _await_backup(self, groups: list[int]) -> None:
         self._unmarked = set()
-        self.recorder.after_recovery_point(self._wait(self._add_event, BACKUP_TIMEOUT_NS))
+        proceed = self._wait(self._add_event, BACKUP_TIMEOUT_NS)
+
+        def on_saved(at_ms: int) -> None:
+            if self._event is not None and self._next_step is not None:
+                self._event = replace(self._event, saved_ms=at_ms)
+                proceed()
+
+        self.recorder.after_recovery_point(groups, self.recorder.context.now_ns + BACKUP_TIMEOUT_NS, on_saved)
 
     def _add_event(self) -> None:
         event, self._unmarked = self._event, set()

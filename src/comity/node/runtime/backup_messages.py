@@ -97,6 +97,19 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     """The peers that this node has heard from recently; None if the response omits them."""
     format: int = WITH_ENGINES
     """The cluster format version that the node writes. The default is that of the release that omits it."""
+    waiter: int = 0
+    """The number of the latest command that waits for `PointStored`, or 0 if none does."""
+
+
+class PointStored(Request, frozen=True, tag="Stored"):
+    """Tells a node that the backup has stored a recovery point, which began after a `Greeting` with `waiter`.
+
+    `at_ms` is the point's time, and `inexact` has the groups whose copies are missing or out of date in it.
+    """
+
+    waiter: int
+    at_ms: Natural
+    inexact: tuple[int, ...]
 
 
 class PauseWrites(Request, frozen=True, tag="Hold"):
@@ -189,5 +202,14 @@ Values = dict[bytes, list[list[bytes]]]
 
 encode = msgspec.msgpack.Encoder().encode
 decode_request = msgspec.msgpack.Decoder(
-    GetCatalogue | PauseWrites | ResumeWrites | Fetch | ReadSnapshot | Sample | Changed | ScanKeys | Read
+    GetCatalogue
+    | PointStored
+    | PauseWrites
+    | ResumeWrites
+    | Fetch
+    | ReadSnapshot
+    | Sample
+    | Changed
+    | ScanKeys
+    | Read
 ).decode
