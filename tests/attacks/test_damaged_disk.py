@@ -82,10 +82,23 @@ def test_wal_missing_durable_frames_is_rejected_until_operator_overrides(
         lambda data: max((data / "state").glob("*.sst")).write_bytes(b"junk" * 1000),
         lambda data: max((data / "state").glob("*.sst")).unlink(),
         lambda data: (data / "state" / "CURRENT").write_bytes(b"junk"),
-        lambda data: shutil.rmtree(data / "state"),
-        cut_between_frames,
     ],
-    ids=["junk in a table", "no table", "junk in CURRENT", "no state", "log cut"],
+    ids=["junk in a table", "no table", "junk in CURRENT"],
+)
+def test_member_with_damaged_engine_repairs_itself_at_start(tmp_path: Path, damage: Damage) -> None:
+    with running_cluster(tmp_path, 3) as nodes:
+        lost = nodes.follower()
+        write_some(lost, 500_000)  # Write enough that the log is compacted.
+        assert lost.stop() == 0
+        write_some(nodes.leader())
+        damage(lost.data)
+        assert lost.start().ready().call("GET", "key19") == b"vvvvv"
+        assert (lost.data / "damaged-state-1").is_dir()
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    "damage", [lambda data: shutil.rmtree(data / "state"), cut_between_frames], ids=["no state", "log cut"]
 )
 def test_member_with_damaged_disk_fails_to_start_and_can_be_replaced(tmp_path: Path, damage: Damage) -> None:
     with running_cluster(tmp_path, 3) as nodes:

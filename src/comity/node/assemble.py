@@ -85,6 +85,8 @@ from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
 from comity.node.groups.space_reclaimer import SpaceReclaimer
+from comity.node.repair.coordinator import Repairs
+from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
@@ -145,6 +147,8 @@ class DriverHooks:
     """The files that the scrub reads. None turns the scrub off."""
     data_path: str = ""
     """The path of the data directory, for messages about its disk."""
+    repair: RepairHooks | None = None
+    """Lets the node repair its data from its peers. Without it, the node only supplies theirs."""
 
 
 class Components:
@@ -235,8 +239,9 @@ class Components:
         """The local replica of the metadata group, which is also the initial home of the `default`
         keyspace.
         """
-        self.byzantine_replicas = [self.factory.create_chartered(charter) for charter in config.charters]
-        self.scrubber = Scrubber(self.jobs, hooks.stored_files)
+        charters = () if config.is_stopped_for_repair else config.charters
+        self.byzantine_replicas = [self.factory.create_chartered(charter) for charter in charters]
+        self.scrubber = Scrubber(self.jobs, None if config.is_stopped_for_repair else hooks.stored_files)
 
     def _build_executors(self, upcalls: _Upcalls) -> None:
         common = self._common_arguments
@@ -303,6 +308,7 @@ class Components:
             self.reconciler.controller.candidate_nodes,
         )
         self.stalls = DiskStalls(context, self.jobs, peers, self.audit, hooks.data_path)
+        self.repairs = Repairs(self.reconciler, hooks.repair, self.scrubber)
         local = LocalStatus(
             context,
             config,
@@ -315,6 +321,7 @@ class Components:
             self.audit,
             self.reconciler,
             self.stalls,
+            self.repairs,
         )
         self.health, self.status = local.health, local.status
         self.readiness = Readiness(
@@ -349,7 +356,7 @@ class Components:
         self.sentinel = SentinelCommands(*common, locator, self.slots, self.pubsub, self.sentinel_ports)
         roles = PortRoles(locator, self.sentinel)
         self.authenticator = Authenticator(
-            self.context, self.clients, self.admission, self.access, control, not self.config.charters_only
+            self.context, self.clients, self.admission, self.access, control, not self.config.is_dormant
         )
         self.waits = WaitCommands(*common, peers, control)
         self.client_commands = ClientCommands(*common, self.blocked_clients, self.waits, peers)
@@ -450,8 +457,11 @@ class Components:
         All other kinds are addressed to one group, see `PeerInput.on_frame`.
         """
         keyspaces, clock, queries = self.reconciler, self.clock, self.client_commands.queries
+        if self.config.is_stopped_for_repair:
+            return self.repairs.peer_handlers()
         return {
             **self.scrubber.peer_handlers(),
+            **self.repairs.peer_handlers(),
             messages.KIND_ALIVE: ignore,
             messages.KIND_LARGE_REQUEST: decoding_handler(
                 messages.LargeRequest,

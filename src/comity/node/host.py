@@ -155,18 +155,19 @@ class Host(Components):
         """Start all components. Clients are served once the WAL record of the new incarnation is durable."""
         self.context.started_ns = self.context.now_ns
         self.audit.record_start()
-        if self.config.charters_only:
+        if self.config.is_dormant:
             self.router.keep_only_byzantine()
             self.wal.pinned = bool(self.wal.unclaimed_groups())
         for group in self.router.replicas.values():
             group.core.start(self.context.now_ns)
             self.context.dirty_groups[group.key] = None
         self.reconciler.start()
-        if self.config.alerts and not self.config.charters_only:
+        if self.config.alerts and not self.config.is_dormant:
             self.alerts.start()
         self.peers.members_changed()
         self.clock.start()
         self.scrubber.begin_schedule()
+        self.repairs.start()
         self.context.log_event("host started", incarnation=self.incarnation)
 
     def begin_bootstrap(self) -> None:

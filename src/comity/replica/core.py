@@ -320,6 +320,8 @@ class Protocol(msgspec.Struct, frozen=True, kw_only=True):
     - `views`: whether the metadata group sets the membership, through `Core.view`.
     - `members`: without views, whether `Core.administer` can change the membership.
     - `chartered`: whether an operator's charter defines the keyspace, instead of the metadata group.
+    - `adopt_view`: given the WAL records of a stopped replica, a peer's view and the term of that peer's
+      snapshot, returns the records to add so that the replica can recover with the snapshot as its state.
     """
 
     name: str
@@ -331,3 +333,4 @@ class Protocol(msgspec.Struct, frozen=True, kw_only=True):
     views: bool = False
     members: bool = False
     chartered: bool = False
+    adopt_view: Callable[[Sequence[Record], View, int], Sequence[Record]] | None = None

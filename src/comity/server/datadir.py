@@ -10,6 +10,7 @@ DIR/reserve         the ballast file, released when the disk is full
 DIR/keys.json       the encrypted data keys, with encryption at rest (`comity.server.encryption`)
 DIR/audit/          the default location of the audit log, if there is one (`comity.server.audit`)
 DIR/successor.json  present after a rebuild (`comity.server.replacement`)
+DIR/repair.json     present after a repair has begun (`comity.server.repair_files`)
 DIR/damaged-N/      the files of node N, which a rebuild replaced
 """
 

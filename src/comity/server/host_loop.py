@@ -198,5 +198,6 @@ class HostLoop(ABC):
         """Stop the node after a fatal error. It produces no further output."""
         if self.fatal is None:
             self.fatal, self._halted = reason, True
+            self._context.note_corruption(error)
             self.log_event("node failed", reason=reason, exc_info=error)
             self.ended.set()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import gc
 import importlib
 import os
 import secrets
@@ -18,6 +19,7 @@ import msgspec
 from comity.formats.errors import CorruptLog, TruncatedLog
 from comity.node import DriverHooks, Host, HostConfig, WriteAheadLog
 from comity.node.clients.connection import REPLICA, SENTINEL
+from comity.node.runtime.repair_messages import RepairOrder
 from comity.node.scrub.files import StoredFiles
 from comity.protocols.plugins import with_outside
 from comity.replica import ReplicaError, UnusableRecord
@@ -38,12 +40,14 @@ from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, b
 from comity.server.memory import RECLAIM_INTERVAL_S, MemoryReclaimer, keep_freed_memory, tune_gc
 from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
+from comity.server.repair_files import RepairFiles
 from comity.server.resources import resource_reader
 from comity.server.stored_files import DataDirectoryFiles
 from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
-from comity.store.errors import REBUILD_ADVICE, StoreError
+from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import REBUILD_ADVICE, EngineError, StoreError
 from comity.store.limits import StoreLimits
 from comity.system.calls import trim_heap
 from comity.version import __version__
@@ -86,6 +90,12 @@ class Node:
         self._bootstrap_wait: asyncio.Task[None] | None = None
         self._key_watcher: asyncio.Task[None] | None = None
         self._admin_sockets: list[socket.socket] = []
+        self._repair: RepairFiles | None = None
+        self._can_repair = False
+        """Whether the node has a data directory, and has ever had a peer."""
+        self._restarting: asyncio.Task[None] | None = None
+        self.restart_due = False
+        """Whether the node has stopped in order to start again, before or after a repair."""
 
     async def open(self, *, listen: bool = True) -> AsyncioDriver:
         """Recover the data directory, start the host and, with `listen`, open the ports.
@@ -116,6 +126,7 @@ class Node:
             config = msgspec.structs.replace(
                 config, directory=self._directory.name, bounds=self._directory.fit_limits(config.bounds)
             )
+            config = self._open_repair(self._directory.path, config, journal, listen)
         if listen and not secret.is_from_settings:
             cluster_key = secret.text or secrets.token_hex(32)
             config = msgspec.structs.replace(config, cluster_key=cluster_key)
@@ -136,6 +147,7 @@ class Node:
             send_alert=self._send_alert,
             export_launcher=self._exports,
             data_path=os.path.abspath(path) if path else "",
+            repair=self._repair if listen else None,
         )
         host = self._build_host(config, journal, files, hooks, scrubs=True)
         headroom = None
@@ -150,6 +162,7 @@ class Node:
             self._notifier = AlertNotifier(config.cluster, driver)
             Exporter(config.cluster, driver).start()
             self.peer_port = driver.peers.listen(settings.peer)
+        if listen and not config.is_stopped_for_repair:  # Clients go to other nodes if the port is closed.
             self.redis_port = driver.clients.listen(settings.redis, self._tls)
             if settings.cluster_address:
                 self.cluster_port = driver.clients.listen_on_cluster_port(settings.cluster_address)
@@ -157,8 +170,8 @@ class Node:
                 self._listen_in_role(REPLICA, settings.replica_port),
                 self._listen_in_role(SENTINEL, settings.sentinel_port),
             )
-            if settings.admin:
-                self._admin_sockets = bind(settings.admin, "admin", "--admin")
+        if listen and settings.admin:
+            self._admin_sockets = bind(settings.admin, "admin", "--admin")
         self._bootstrap_wait = hold_until_members_are_known(host)
         driver.start()
         if path:
@@ -168,6 +181,41 @@ class Node:
         if self._keys is not None:
             self._key_watcher = asyncio.get_running_loop().create_task(self._keys.watch(self.log_event))
         return driver
+
+    def _open_repair(self, path: str, config: HostConfig, journal: WriteAheadLog, listen: bool) -> HostConfig:
+        """Return `config` with the repair that the data directory has ordered, if any."""
+        try:
+            repair = self._repair = RepairFiles(
+                path, lambda at: self._encrypted(self._tables_at(at)), self._restart
+            )
+        except OSError as error:
+            raise DataDirectoryError(f"{error.filename} cannot be used: {error.strerror}") from error
+        self._can_repair = listen and bool(journal.directories)
+        if repair.order is not None and not listen:
+            raise CorruptDataError(
+                f"{path} awaits a repair: {repair.order.reason}", "start the node with its peers first"
+            )
+        return msgspec.structs.replace(config, repair=repair.order)
+
+    def _restart(self) -> None:
+        self.restart_due = True
+        self._restarting = asyncio.get_running_loop().create_task(_stop(self))
+
+    def order_repair(self, error: BaseException | None) -> bool:
+        """Order a repair if the node has failed because its storage engine is damaged, and has peers. Return
+        whether it should start again. `error` is what `open` has raised, if it has failed.
+        """
+        host = None if self.driver is None else self.driver.host
+        reason = _corruption_behind(error) if host is None else host.context.corruption
+        can_repair = self._can_repair or (host is not None and bool(host.wal.directories))
+        if self._repair is None or not (reason and can_repair):
+            return False
+        try:
+            self._repair.record(RepairOrder(reason=reason, replaces_engine=True))
+        except OSError:
+            return False
+        self.log_event("repair needed", reason=reason)
+        return True
 
     def _listen_in_role(self, role: str, port: int) -> int:
         """Open the replica or the sentinel port and return its number, or return 0 if it is disabled."""
@@ -193,7 +241,14 @@ class Node:
         scrubs: bool = False,
     ) -> Host:
         settings = self.settings
-        self._engine = self._open_engine(files)
+        engine: Engine
+        if config.is_stopped_for_repair:
+            self._engine = self._open_damaged_engine(files)
+            engine, self._rocksdb = MemoryEngine(), None  # Only the repair uses the stored data.
+        else:
+            engine = self._engine = self._open_engine(files)
+        if self._repair is not None:
+            self._repair.source = self._engine
         stored = StoredFiles()
         if self._directory is not None and self._rocksdb is not None:
             stored = DataDirectoryFiles(self._directory.path, self._directory.wal_path, self._rocksdb)
@@ -206,7 +261,7 @@ class Node:
             host = Host(
                 config,
                 journal,
-                self._engine,
+                engine,
                 protocols,
                 int.from_bytes(os.urandom(16), "big"),
                 self.log_event,
@@ -328,25 +383,37 @@ class Node:
 
     def _open_engine(self, files: WalFiles | NoFiles) -> Engine:
         if self.settings.engine == "memory":
-            from comity.store.engines.memory import MemoryEngine
-
             return MemoryEngine()
-        from comity.store.engines.encrypted import EncryptedEngine
-        from comity.store.engines.rocksdb import RocksEngine
-        from comity.store.errors import EngineError
-
         assert self._directory is not None
         while True:
             try:
-                engine = self._rocksdb = RocksEngine(
-                    self._directory.state_path,
-                    self.settings.block_cache_bytes,
-                    open_tables=self._max_open_table_files,
-                )
-                return engine if self._keys is None else EncryptedEngine(engine, self._keys.cipher())
+                self._rocksdb = self._tables_at(self._directory.state_path)
+                return self._encrypted(self._rocksdb)
             except EngineError as error:
                 if not error.full or not files.release_ballast(0, error.what):
                     raise DataDirectoryError(str(error)) from error
+
+    def _open_damaged_engine(self, files: WalFiles | NoFiles) -> Engine | None:
+        """Open the storage engine for a repair, or return None if its damage prevents that."""
+        assert self._directory is not None
+        if not os.path.exists(os.path.join(self._directory.state_path, "CURRENT")):
+            return None  # RocksDB would replace the remaining files with an empty database.
+        try:
+            return self._open_engine(files)
+        except DataDirectoryError as error:
+            if not _corruption_behind(error):
+                raise
+            return None
+
+    def _tables_at(self, path: str) -> RocksEngine:
+        from comity.store.engines.rocksdb import RocksEngine
+
+        return RocksEngine(path, self.settings.block_cache_bytes, open_tables=self._max_open_table_files)
+
+    def _encrypted(self, engine: Engine) -> Engine:
+        from comity.store.engines.encrypted import EncryptedEngine
+
+        return engine if self._keys is None else EncryptedEngine(engine, self._keys.cipher())
 
     async def wait_until_ended(self) -> None:
         """Wait until the node has stopped or failed."""
@@ -370,6 +437,8 @@ class Node:
             self._tls.close()
         if self._key_watcher is not None:
             self._key_watcher.cancel()
+        if self._restarting is not None:
+            self._restarting.cancel()
         if self._bootstrap_wait is not None:
             self._bootstrap_wait.cancel()
         if self._exports is not None:
@@ -380,6 +449,8 @@ class Node:
             await self.driver.close()
         if self._engine is not None and (self.driver is None or self.driver.workers_stopped):
             self._engine.close()
+        if self._repair is not None and (self.driver is None or self.driver.workers_stopped):
+            self._repair.close()
         if self._directory is not None:
             self._directory.close()
 
@@ -393,7 +464,8 @@ def serve(
     """Run a node until SIGINT or SIGTERM, calling `ready` once it serves. Raises `StartError`.
 
     End of file on `parent_fd` also stops the node, so that it exits when its parent process dies. If a node
-    with charters and a data directory fails, it restarts once and serves only its Byzantine keyspaces.
+    with charters and a data directory fails, it restarts once and serves only its Byzantine keyspaces. A node
+    also restarts, in the same process, before and after it repairs its data.
     """
     import signal
 
@@ -402,8 +474,12 @@ def serve(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
 
-    async def main(settings: ServerConfig) -> bool:
-        """Run the node. Return True if it failed and should restart with only its Byzantine keyspaces."""
+    def fall_back(settings: ServerConfig) -> ServerConfig:
+        note("node failed, and goes on with chartered keyspaces only")
+        return msgspec.structs.replace(settings, charters_only=True)
+
+    async def main(settings: ServerConfig) -> ServerConfig | None:
+        """Run the node. Return the settings with which it must start again, if it must."""
         node = Node(settings, note)
         # A Byzantine node in the metadata group can make this node fail, again at every start.
         can_fall_back = settings.charters and settings.engine != "memory" and not settings.charters_only
@@ -425,22 +501,36 @@ def serve(
             watcher.cancel()
             if stopping:
                 await stopping[0]
+            is_damaged = driver.fatal is not None and node.order_repair(None)
+            if not stopping and (is_damaged or node.restart_due):
+                return settings
             if driver.fatal is not None and (stopping or not can_fall_back):
                 raise StartError(
                     f"node {settings.node} failed: {driver.fatal}", "see the preceding log lines"
                 )
-            return driver.fatal is not None
+            return None if driver.fatal is None else fall_back(settings)
         except Exception as error:
+            if node.driver is None and node.order_repair(error):
+                return settings
             if not (can_fall_back and node.building_host):
                 raise
             note("node failed", reason=str(error))
-            return True
+            return fall_back(settings)
         finally:
             await node.close()
 
-    if uvloop.run(main(settings)):
-        note("node failed, and goes on with chartered keyspaces only")
-        uvloop.run(main(msgspec.structs.replace(settings, charters_only=True)))
+    following: ServerConfig | None = settings
+    while following is not None:
+        following = uvloop.run(main(following))
+        if following is not None:
+            gc.unfreeze()  # `tune_gc` has exempted the stopped node's objects from collection.
+            gc.collect()
+
+
+def _corruption_behind(error: BaseException | None) -> str:
+    """Return the damage to the storage engine that has caused a `StartError`, or ""."""
+    cause = None if error is None else error.__cause__
+    return cause.what if isinstance(cause, EngineError) and cause.corrupt else ""
 
 
 def _on_parent_fd_readable(parent_fd: int, stop: Callable[[], None]) -> None:

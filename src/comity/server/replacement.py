@@ -17,7 +17,16 @@ from comity.system.files import replace_file, sync_directory
 REPLACEMENT_FILE = "successor.json"
 DAMAGED_DIR_PREFIX = "damaged-"
 """The prefix of the subdirectory that keeps a damaged node's files. The node's ID follows."""
-FILES_MOVED_ASIDE = ("wal", "state", "written", "keys.json", "audit", "identity.json")
+FILES_MOVED_ASIDE = (
+    "wal",
+    "state",
+    "written",
+    "keys.json",
+    "audit",
+    "identity.json",
+    "repair.json",
+    "state.new",
+)
 """The files that are always moved aside. `cluster.key` is moved too if the replacement has no join token, and
 any other file stays.
 """

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from comity.replica import SeededRng
 from comity.simulator.byzantine.simulation import BYZANTINE_FAULTS
+from comity.simulator.faults.damaged_state import DAMAGE_KINDS, SCRUB_MS
 from comity.simulator.faults.hung_disk import HUNG_DISK, SHORT_STALL_NS
 from comity.simulator.faults.injector import KINDS, random_fault
 from comity.simulator.faults.lost_disk import lost_disk_episode
@@ -36,6 +37,7 @@ FAMILIES = {
     ),
     "network": ("loss", "duplicate", "reorder", "slow-link"),
     "disk": ("slow-disk", HUNG_DISK, "full-disk", "rot", EMPTY_DISK, "torn", "misdirect"),
+    "damage": DAMAGE_KINDS,
     "clock": ("jump", "drift", *CLOCK_KINDS),
     "membership": ("transfer", "remove", "replace"),
     "reshape": ("reshape", "found", "alter"),
@@ -58,6 +60,7 @@ SELECTABLE_FAULT_KINDS = (
     "reshape",
     EMPTY_DISK,
     HUNG_DISK,
+    *DAMAGE_KINDS,
     *CLOCK_KINDS,
 )
 """The fault kinds that a user can select by name."""
@@ -149,13 +152,15 @@ def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
         for fault in case.faults
         if fault.kind in BYZANTINE_FAULTS or (upgrades and fault.kind in UPGRADE_FAULTS)
     ]
-    timed = [kind for kind in kinds if kind in (*KINDS, "reshape", HUNG_DISK, *CLOCK_KINDS)]
+    timed = [kind for kind in kinds if kind in (*KINDS, "reshape", HUNG_DISK, *DAMAGE_KINDS, *CLOCK_KINDS)]
     at_ms, gap_ms = stream.below(min(1000, case.duration_ms)), stream.pick((250, 700, 1500))
     while timed and at_ms < case.duration_ms:
         faults.append(random_fault(stream, stream.pick(timed), case.nodes, at_ms))
         at_ms += 1 + stream.below(2 * gap_ms)
     if HUNG_DISK in kinds:
         changes["bounds"] = {**case.settings.bounds, "stall_ns": SHORT_STALL_NS}
+    if not set(DAMAGE_KINDS).isdisjoint(kinds):
+        changes |= {"repairs": True, "scrub_ms": SCRUB_MS}
     if EMPTY_DISK in kinds:
         faults += lost_disk_episode(stream, case.nodes, stream.below(1 + case.duration_ms // 2))
     return replace(case, settings=replace(case.settings, **changes), faults=tuple(faults))

@@ -65,6 +65,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     listeners: bool = True
     """Whether to run the background clients that check client-side caching and Pub/Sub."""
+    repairs: bool = False
+    """Whether nodes repair their data from their peers, as servers always do."""
     waiters: bool = False
     """Whether nodes mind their waiting clients, as servers always do, and background clients check that."""
     records_destructive: bool = False

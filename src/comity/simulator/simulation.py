@@ -276,6 +276,8 @@ class Simulation:
         for process in live:
             if process.host is None:
                 return f"node {process.number} is not running"
+            if process.repair.is_due or process.host.config.is_stopped_for_repair:
+                return f"node {process.number} is not repaired: {process.host.repairs.status().own}"
         waiting = sum(
             len(client.queued_operations) + len(client.in_flight) for client in self.clients.values()
         )
@@ -319,6 +321,9 @@ class Simulation:
             if not all(group.core.leader for group in members.values()):
                 return "some replicas do not know the leader"
             digests = {group.machine.digest() for group in members.values()}
+            if len(digests) != 1 and name in self.cluster.changed_groups:
+                leader.send_command("COMITY.SCRUB", "START")
+                return f"the changed replica of group {name} is not repaired"
             if len(digests) != 1:
                 raise ViolationFound("digest", f"replicas differ in group {name} at index {applied.pop()}")
         return None

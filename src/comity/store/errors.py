@@ -14,16 +14,25 @@ class EngineError(StoreError):
     """A storage engine could not be opened, read or written.
 
     `what` describes the failure, `where` is the path, and `advice` is the remedy. `damage` is true if
-    retrying is pointless, and `full` is true if the disk is out of space.
+    retrying is pointless, and `full` is true if the disk is out of space. `corrupt` is true if a file is
+    damaged or missing, and implies `damage`.
     """
 
     def __init__(
-        self, what: str, where: str, advice: str, *, damage: bool = False, full: bool = False
+        self,
+        what: str,
+        where: str,
+        advice: str,
+        *,
+        damage: bool = False,
+        full: bool = False,
+        corrupt: bool = False,
     ) -> None:
         self.what = what
         self.where = where
         self.advice = advice
-        self.damage = damage
+        self.damage = damage or corrupt
+        self.corrupt = corrupt
         self.full = full
         super().__init__(f"{where}: {what}; {advice}")
 

@@ -19,6 +19,7 @@ ERROR_TEXTS = (
     "CLUSTERDOWN this node cannot read the format of '…': nothing was done; upgrade it",
     "CLUSTERDOWN this node is not a member of the cluster: nothing was done; use another one",
     "CLUSTERDOWN this node is not a replica of '…': nothing was done; use …",
+    "CLUSTERDOWN this node's replica is damaged: nothing was done; use another node",
     "CLUSTERDOWN …: nothing was done; try again later",
     "CLUSTERDOWN …; nothing was done",
     "CROSSSLOT Keys in request don't belong to the same keyspace or shard: nothing was done; use one keyspace and a hash tag, as in o:{7}a and o:{7}b",

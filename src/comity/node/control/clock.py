@@ -100,7 +100,7 @@ class ClusterClock:
         """Start checking the system clock, unless that is disabled or this node serves only Byzantine
         keyspaces.
         """
-        self._started = self.peers.config.checks_clock and not self.peers.config.charters_only
+        self._started = self.peers.config.checks_clock and not self.peers.config.is_dormant
         if self._started:
             self.context.clock_unchecked = True
             self.on_timer()

@@ -129,7 +129,7 @@ class CatalogueReconciler:
         """Adopt the catalogue stored on disk, then request the metadata group's read index in order to become
         ready.
         """
-        if self.config.charters_only:
+        if self.config.is_dormant:
             # Users are stored in the catalogue, and this node has none.
             self.access.set_users({b"default": b"off"})
             return
@@ -161,7 +161,7 @@ class CatalogueReconciler:
         confirm the catalogue version to the controller once older requests have finished. Call after the
         groups have run, if there is a new catalogue or `NodeContext.reconcile_due` is set.
         """
-        if self.config.charters_only:
+        if self.config.is_dormant:
             return
         machine = self.router.default.machine
         if machine.catalogue[0] != self.metadata.version:
@@ -213,7 +213,7 @@ class CatalogueReconciler:
 
     def _deadline_ns(self) -> int:
         """Return the earliest deadline of the reconciler and its parts."""
-        if self.config.charters_only:
+        if self.config.is_dormant:
             return NEVER
         deadline_ns = min(
             self._read_retry_ns,
@@ -398,7 +398,9 @@ class CatalogueReconciler:
         # A replica with stored data is kept for as long as its group exists, even outside the view. Its log
         # still needs compaction, and its votes must be remembered in case it rejoins.
         fresh = replica is None and number not in self.router.proxies
-        if replica is None and (
+        if number in self.router.restoring:
+            pass
+        elif replica is None and (
             here or node in keyspace.nodes or (fresh and self.factory.has_stored_data(number))
         ):
             replica = self.factory.create(keyspace)
@@ -425,6 +427,13 @@ class CatalogueReconciler:
             group.level = keyspace.level
             group.min_read_tokens = keyspace.floor
             group.configure(keyspace.options, len(keyspace.nodes))
+
+    def start_group(self, keyspace: GroupSpec) -> None:
+        """Start the replica of a group whose data has been restored from a peer."""
+        self.factory.create(keyspace)
+        self._reconcile_group(keyspace)
+        self._update_routing([keyspace])
+        self.factory.clients.parked.retry_all()
 
     def on_members_changed(self) -> None:
         """Handle a cluster membership change. If this node was removed, it stops serving keyspaces, because

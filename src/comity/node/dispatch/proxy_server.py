@@ -71,12 +71,14 @@ class ProxyServer(Commands):
                 if relay.can_fail_over
                 else resp.error(self.router.serving_handle(number).closed_reason)
             )
+        elif relay.can_fail_over and number in self.router.restoring:
+            rejection = REPLICA_BEHIND
         elif group is None or self.router.serving_handle(number) is not group or group.closed_reason:
             # An explicit error saves the sender from waiting for a timeout.
             rejection = MOVED
         elif relay.swap_epoch != group.swap_epoch and not relay.importing:
             rejection = MOVED  # One of the two nodes has missed a SWAPDB.
-        elif relay.can_fail_over and (group.is_lagging or self.context.withdrawn):
+        elif relay.can_fail_over and (group.is_lagging or group.is_damaged or self.context.withdrawn):
             rejection = REPLICA_BEHIND
         elif relay.importing:
             connection.queue.clear()

@@ -166,6 +166,7 @@ class StorageJobs:
             work.run()
         except EngineError as error:
             if error.damage:
+                self.context.note_corruption(error)
                 raise
             self._retryable_error = error
 
@@ -225,6 +226,7 @@ class StorageJobs:
             self.engine.recover()
         except EngineError as error:
             if error.damage:
+                self.context.note_corruption(error)
                 self._fail(str(error))
             else:
                 self._back_off(error)
@@ -526,7 +528,7 @@ class StorageJobs:
                 )
 
         def then() -> None:
-            group.core.snapshot_chunk(self.context.now_ns, request, found[0])
+            group.core.snapshot_chunk(self.context.now_ns, request, None if group.is_damaged else found[0])
             self.context.dirty_groups[group.key] = None
 
         urgent = request.pressing or not request.cursor or group.core.members.votes(request.peer)

@@ -46,6 +46,11 @@ def group_number(name: str) -> int:
     return 0 if name == "default" else 1 + crc32(name.encode()) % 0xFFFF_FFFD
 
 
+def chartered_group_number(name: str) -> int:
+    """Return the group number of a Byzantine keyspace. It is below those that the catalogue assigns."""
+    return 1 + crc32(b"charter " + name.encode()) % (FIRST_GROUP_ID - 1)
+
+
 @dataclass(eq=False)
 class ReplicaFactory:
     """Builds replicas from their stored state, registers them with the router, and removes them."""
@@ -89,10 +94,10 @@ class ReplicaFactory:
 
     def create_chartered(self, data: bytes) -> ByzantineReplica:
         """Create the replica of a Byzantine keyspace from the contents of its charter file, the signed list
-        of its replicas and clients. Its group ID is below those that the catalogue assigns.
+        of its replicas and clients.
         """
         context, first = self.context, read_charters(data)[0]
-        number = 1 + crc32(b"charter " + first.name.encode()) % (FIRST_GROUP_ID - 1)
+        number = chartered_group_number(first.name)
         if number in self.router.replicas or first.name.encode() in self.router.by_name:
             raise ValueError(f"the charter of {first.name} collides with another keyspace; rename one")
         surroundings = msgspec.structs.replace(
@@ -181,15 +186,16 @@ class ReplicaFactory:
             )
             directory.unsupported[number] = lacking.reason
             self.context.log_event("keyspace failed to start", reason=lacking.reason)
-            self._pin_wal()
+            self.pin_wal()
         directory.proxies[number].level = keyspace.level
         self.serve_by_proxy(keyspace)
 
-    def _pin_wal(self) -> None:
-        """Keep all WAL segments while they hold records of a group whose protocol is not installed. Such a
-        group cannot copy its votes into a new segment.
+    def pin_wal(self) -> None:
+        """Keep all WAL segments while they hold records of a group whose protocol is not installed, or whose
+        data is being restored. Such a group cannot copy its votes into a new segment.
         """
-        self.wal.pinned = not self.router.unsupported.keys().isdisjoint(self.wal.unclaimed_groups())
+        idle = self.router.unsupported.keys() | self.router.restoring
+        self.wal.pinned = not idle.isdisjoint(self.wal.unclaimed_groups())
 
     def drop(self, number: int) -> None:
         """Remove a group's replica and proxies, fail their pending commands, and queue the erasure of the
@@ -210,7 +216,7 @@ class ReplicaFactory:
             self.context.backup_buffers.drop(number)
             self.jobs.queue_erasure(replica.machine.erase, partial(self._on_erased, replica))
         elif directory.unsupported.pop(number, None):
-            self._pin_wal()
+            self.pin_wal()
             self.erase_dropped_groups(range(number, number + 1))
 
     def _on_erased(self, replica: Replica) -> None:
@@ -259,7 +265,7 @@ class ReplicaFactory:
             if place not in self.router.replicas:
                 left.add(place)
             place += 1
-        for number in sorted(left - self.router.unsupported.keys()):
+        for number in sorted(left - self.router.unsupported.keys() - self.router.restoring):
             self.context.log_event("leftover of a keyspace removed", number=number)
             self.jobs.queue_erasure(KeyedStore(number, self.engine).erase, partial(self.wal.forget, number))
 
@@ -275,7 +281,7 @@ class ReplicaFactory:
     ) -> LogReplica:
         context = self.context
         answers_for = (context.node, context.incarnation)
-        dormant = self.config.charters_only  # Ignore the stored data, which may be what makes the node fail.
+        dormant = self.config.is_dormant  # Ignore the stored data, which may be what makes the node fail.
         engine = MemoryEngine() if dormant else self.engine
         machine = StateMachine(
             number,

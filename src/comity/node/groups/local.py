@@ -51,6 +51,8 @@ class LocalReplica(ActiveGroup):
     """The indexes of the log entries that belong to a traced request."""
     access_tracker: AccessTracker | None = None
     """Records key accesses, if the keyspace evicts by LRU or LFU."""
+    is_damaged = False
+    """Whether the data is known to be wrong. It is not used until the node restarts to repair it."""
     is_lagging = False
     """Whether the replica is installing a snapshot, or has so many committed entries to apply that clients
     would wait a long time.
@@ -151,7 +153,7 @@ class LocalReplica(ActiveGroup):
     @property
     def can_migrate(self) -> bool:
         """Whether this replica may start migrating the group's keys to another group."""
-        return self.is_leader
+        return self.is_leader and not self.is_damaged
 
     @property
     def is_replicating(self) -> bool:

@@ -52,7 +52,7 @@ class PeerInput:
             try:
                 if kind == messages.KIND_CORE:
                     accepted = peers.on_core_message(peer, number, body)
-                elif peers.config.charters_only:
+                elif peers.config.charters_only and not peers.config.is_stopped_for_repair:
                     accepted = False
                 elif handler := self.handlers.get(kind):
                     handler(peer, number, body)

@@ -91,6 +91,8 @@ class Peers:
         """The time at which the connection to each peer came up."""
         self.up = self.context.connected_peers
         """The peers to which this node has a working connection."""
+        self._stopped: set[int] = set()
+        """The connected peers that run no replicas while they repair their data. They are not in `up`."""
         self.has_quorum = False
         """Whether a majority of the metadata group's voters is reachable, counting this node."""
         self.last_contact_ns: dict[int, int] = {}
@@ -146,6 +148,7 @@ class Peers:
         """Handle a new outgoing connection. `formats` updates the peer's supported cluster versions, which an
         upgrade may have changed since its last handshake.
         """
+        self._stopped.discard(peer)
         if formats is not None:
             self._link_formats[peer] = formats
             if peer in self.formats_by_node:
@@ -190,6 +193,8 @@ class Peers:
             self._join_tokens[peer] = invitation
             self.formats_by_node[peer] = formats
         self._record_directory(peer, directory)
+        if peer in self._stopped:
+            self.link_up(peer)  # It has restarted. If it is still stopped, it says so again.
         known = peer in self._handshake_addresses or len(self._handshake_addresses) < MAX_HANDSHAKE_PEERS
         if peer != self.context.node and known and address:
             self._handshake_addresses[peer] = address
@@ -293,10 +298,21 @@ class Peers:
         if empty and reason.startswith(f"node {self.context.node} {LOST_STATE}"):
             self.own_state_loss_report = f"node {peer} rejected this node: {reason}"
 
+    def on_peer_stopped(self, peer: NodeId) -> None:
+        """Treat a connected peer as down, because it runs no replicas until it restarts."""
+        if peer in self.up:
+            self.link_down(peer, refused=True)
+            self._stopped.add(peer)
+
+    def stopped_peers(self) -> list[int]:
+        """Return the connected peers for which `on_peer_stopped` was called."""
+        return sorted(self._stopped)
+
     def link_down(self, peer: NodeId, refused: bool) -> None:
         """Handle a lost connection. `refused` means that the peer's port is closed, so its process has
         exited.
         """
+        self._stopped.discard(peer)
         if peer in self.up:
             self.up.discard(peer)
             self.context.metrics.peers_lost += 1
@@ -334,7 +350,9 @@ class Peers:
                 if member.node != self.context.node and member.peer:
                     links[member.node] = member.peer
         for member in self.config.members:
-            if self.config.joining and member.node != self.context.node:
+            if (
+                self.config.joining or self.config.is_stopped_for_repair
+            ) and member.node != self.context.node:
                 links.setdefault(member.node, member.peer)
         if links != self.links:
             self.links = links

@@ -59,6 +59,8 @@ class KeyRouter:
         """The placeholder for keys that are frozen for a migration."""
         self.replicas: dict[int, Replica] = {}
         """The local replicas, by group number."""
+        self.restoring: set[int] = set()
+        """The groups whose local replicas do not run, because their data is being restored from a peer."""
         self.unsupported: dict[int, str] = {}
         """An error message for each group whose protocol is not installed on this node."""
         self.proxies: dict[int, RemoteGroup] = {}

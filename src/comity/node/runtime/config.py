@@ -9,6 +9,7 @@ import msgspec
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces.creation import KeyspaceSpec
+from comity.node.runtime.repair_messages import RepairOrder
 from comity.placement import UNLABELLED, Machine
 from comity.replica import NEVER, Member
 from comity.units import MILLISECOND_NS, SECOND_NS
@@ -157,6 +158,18 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     signing_key: bytes = b""
     # Whether the node serves only Byzantine keyspaces and stays out of the metadata group.
     charters_only: bool = False
+    # The repair that the node must complete first, see `comity.node.repair`.
+    repair: RepairOrder | None = None
+
+    @property
+    def is_stopped_for_repair(self) -> bool:
+        """Whether the node runs no replicas, and only restores its data from its peers."""
+        return self.repair is not None and self.repair.stops_node
+
+    @property
+    def is_dormant(self) -> bool:
+        """Whether the node stays out of the metadata group, and so has no catalogue."""
+        return self.charters_only or self.is_stopped_for_repair
 
     def __post_init__(self) -> None:
         if self.node < 1:

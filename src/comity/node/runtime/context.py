@@ -23,6 +23,7 @@ from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NEVER, NodeId
+from comity.store.errors import EngineError as StorageEngineError
 from comity.store.limits import ENCODING_LIMITS
 from comity.store.state.change_feed import ChangeFeed
 
@@ -90,6 +91,10 @@ class NodeContext:
         """Why this node must stop at once. The I/O driver checks it after every turn."""
         self.withdrawn = False
         """Whether this node is out of service because its disk is stalled, see `DiskStalls`."""
+        self.corruption = ""
+        """The damage that a read or write of the storage engine has met, or "". If the node fails, the I/O
+        driver then restarts it for a repair.
+        """
         self.stopping = False
         self.drained = False
         """Whether shutdown has finished draining clients, so that new commands are rejected."""
@@ -187,11 +192,21 @@ class NodeContext:
         self.fatal_error = reason
         self.background_due = True
 
+    def note_corruption(self, error: BaseException | None) -> bool:
+        """Set `corruption` and return True if `error` reports a damaged storage engine."""
+        if isinstance(error, StorageEngineError) and error.corrupt:
+            self.corruption = error.what
+            return True
+        return False
+
     def report_internal_error(self, error: Exception, **fields: object) -> None:
         """Log and count an internal error in a command.
 
         The node keeps running. Otherwise a client that retries the command on each node would crash them all.
         """
+        if self.note_corruption(error):
+            self.fail(f"the storage engine failed: {error}")
+            return
         self.metrics.defects += 1
         self.log_event("a command failed by a defect of comity: please report this", exc_info=error, **fields)
 

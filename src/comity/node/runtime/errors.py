@@ -36,6 +36,7 @@ PARK_TIMEOUT = (
     b"was done; try again\r\n"
 )
 INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
+REPLICA_DAMAGED = b"-CLUSTERDOWN this node's replica is damaged: nothing was done; use another node\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
 TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-BUSY ")
 """The codes of the errors that depend on the state of the cluster, not on the command."""

@@ -9,6 +9,7 @@ import msgspec
 
 from comity.node.runtime.backup_messages import Progress
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
 from comity.node.runtime.scrub_messages import DigestQuery, DigestReport, ScrubRequest
 from comity.node.runtime.scrub_messages import Verdict as ScrubVerdict
 from comity.placement import UNLABELLED, Machine
@@ -713,6 +714,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(LargeRequest, AccessReport, DiskStall),
         *(CopiesQuery, CopiesReport),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
+        *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse),
         *(

@@ -46,6 +46,7 @@ class TimerId(IntEnum):
     BACKUP_BARRIER = auto()
     EXPORTS = auto()
     RECLAIMER = auto()
+    REPAIR = auto()
     ACL_EXPIRY = auto()
     TIMEOUT_EXTENSION = auto()
     WRITE_WAVE = auto()

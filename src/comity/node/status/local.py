@@ -13,6 +13,7 @@ from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
+from comity.node.repair.coordinator import Repairs
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.status.quorum import quorum_loss
@@ -39,6 +40,7 @@ class LocalStatus:
     audit: AuditTrail
     reconciler: CatalogueReconciler
     stalls: DiskStalls
+    repairs: Repairs
 
     @property
     def is_insecure(self) -> bool:
@@ -72,6 +74,8 @@ class LocalStatus:
             return "starting: waiting for the other initial members to connect"
         if self.context.stopping:
             return "stopping"
+        if self.config.is_stopped_for_repair:
+            return self.repairs.describe()
         if self.config.charters_only:
             return "this node serves only signed requests for Byzantine keyspaces"
         if self.peers.removed:

@@ -63,7 +63,7 @@ class Readiness:
         return (
             context.serving
             and not (context.fatal_error or context.bootstrapping or context.stopping)
-            and not (self.config.charters_only or self.peers.removed)
+            and not (self.config.is_dormant or self.peers.removed)
             and not (self.audit.write_error and self.audit.rejects_commands)
             and not self.stalls.unready_reason
             and self.reconciler.metadata.ready

@@ -184,6 +184,16 @@ class WriteAheadLog:
         """Return the recovered records of a group, oldest first. A second call returns nothing."""
         return self._recovered.pop(group, ())
 
+    def peek_recovered(self, group: int) -> Sequence[Record]:
+        """Return the recovered records of a group without claiming them."""
+        return self._recovered.get(group, ())
+
+    def add_to_recovered(self, group: int, records: Sequence[Record]) -> None:
+        """Queue records of a group that is not running. It may start once they are durable."""
+        self._recovered.setdefault(group, []).extend(records)
+        self._open_batch.records += [(group, record.index, record.data) for record in records]
+        self.write_due = self.inflight is None
+
     def unclaimed_groups(self) -> Sequence[int]:
         """Return the groups whose recovered records have not been claimed with `take_recovered`."""
         return tuple(sorted(self._recovered))

@@ -9,6 +9,7 @@ from comity.protocols.chain.core import ChainCore
 from comity.protocols.chain.guarantees import promise
 from comity.protocols.chain.messages import CODEC
 from comity.protocols.chain.options import ChainOptions
+from comity.protocols.chain.records import adopt_view
 from comity.replica import Protocol
 
 __all__ = ["PROTOCOL", "ChainCore", "ChainOptions"]
@@ -21,4 +22,5 @@ PROTOCOL = Protocol(
     build=ChainCore,
     promise=promise,
     views=True,
+    adopt_view=adopt_view,
 )

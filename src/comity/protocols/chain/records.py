@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from comity.replica import NodeId, Record, Recovered, View
@@ -36,6 +38,13 @@ def view_record(view: View) -> Record:
 def counted_record(epoch: int, nodes: tuple[NodeId, ...]) -> Record:
     """Return the WAL record of the joining nodes that the tail requires for commits in `epoch`."""
     return Record(0, _encode(Counted(epoch, nodes)))
+
+
+def adopt_view(records: Sequence[Record], view: View, epoch: int) -> list[Record]:
+    """Return the record of `view` if a snapshot of `epoch` is newer than any view among `records`."""
+    bodies = (decode(record.data) for record in records if not record.index)
+    adopted = max((body.epoch for body in bodies if isinstance(body, Adopted)), default=0)
+    return [view_record(view)] if adopted < epoch else []
 
 
 class DurableState(msgspec.Struct):

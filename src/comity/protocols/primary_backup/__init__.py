@@ -6,6 +6,7 @@ from comity.protocols.primary_backup.core import PrimaryBackupCore
 from comity.protocols.primary_backup.guarantees import promise
 from comity.protocols.primary_backup.messages import CODEC
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
+from comity.protocols.primary_backup.records import adopt_view
 from comity.replica import Protocol
 
 __all__ = ["PROTOCOL", "PrimaryBackupCore", "PrimaryBackupOptions"]
@@ -18,4 +19,5 @@ PROTOCOL = Protocol(
     build=PrimaryBackupCore,
     promise=promise,
     views=True,
+    adopt_view=adopt_view,
 )

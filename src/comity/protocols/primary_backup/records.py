@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
-from comity.protocols.primary_backup.terms import epoch_of
+from comity.protocols.primary_backup.terms import epoch_of, make_term
 from comity.replica import Record, Recovered, UnusableRecord, View
 from comity.replica.logged import Appended, Base, Entry, LogRecovery, Natural
 
@@ -61,6 +63,15 @@ def replacing_record(index: int, term: int) -> Record:
 def replaced_record(index: int, term: int) -> Record:
     """Return the WAL record that restarts the log after `index`."""
     return Record(0, _encode(Replaced(index, term)))
+
+
+def adopt_view(records: Sequence[Record], view: View, term: int) -> list[Record]:
+    """Return the record of `view` if a snapshot of `term` is newer than the hard state among `records`."""
+    bodies = (decode(record.data) for record in records if not record.index)
+    adopted = max((body.reign for body in bodies if isinstance(body, HardState)), default=0)
+    if term <= adopted or view.epoch < epoch_of(term):
+        return []
+    return [hard_state_record(max(term, make_term(view.epoch, 0)), view, ())]
 
 
 class DurableState(msgspec.Struct):

@@ -25,6 +25,7 @@ from comity.replica import (
     TransferLeadership,
 )
 from comity.simulator.faults import wrong_clocks
+from comity.simulator.faults.damaged_state import damage_state
 from comity.simulator.faults.hung_disk import hang_disk, resume_disk
 from comity.simulator.faults.lost_disk import empty_disk, remount
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
@@ -379,6 +380,12 @@ class Nemesis:
             process.boot()
             return None
         return process.boot
+
+    def _bad_block(self, fault: Fault) -> None:
+        """Damage a node's storage engine; see `damaged_state`."""
+        damage_state(self.cluster, fault)
+
+    _lost_table = _wrong_value = _bad_block
 
     def _write_burst(self, fault: Fault) -> Callable[[], None] | None:
         """Send the leader one write after another; see `write_bursts`."""

@@ -68,6 +68,8 @@ class Cluster(Environment):
             for process in self.processes.values()
             if process.permanently_failed or process.disk.damaged or process.number == number
         }
+        if self.changed_groups or any(process.repair.is_due for process in self.processes.values()):
+            return False  # The repair may need this node.
         holders = self.case.settings.replicas or self.case.nodes
         few = self.trial.spares and len(lost) <= (holders - 1) // 2
         return few and not self._removes_members() and self._survives(number, lost)

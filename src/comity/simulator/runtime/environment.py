@@ -82,6 +82,8 @@ class Environment(ABC):
         self.network.check_sampled_frame = _check_round_trip
         self.events: list[tuple[int, int, str]] = []
         """(time_ns, node, description) of lifecycle events and faults, for diagrams and reports."""
+        self.changed_groups: set[int] = set()
+        """The groups in which a fault has changed a replica's data."""
         self.boot_count = 0
         self.healed = False
         """Whether the fault phase is over."""
@@ -112,7 +114,10 @@ class Environment(ABC):
         """Handle a node's log event: keep the reason of a failed migration, and treat a difference between
         replicas as a violation.
         """
-        if event == "replicas differ" or (event == "scrub found damage" and fields["kind"] == "shard"):
+        is_alarm = event == "replicas differ" and not self.changed_groups
+        if is_alarm or (
+            event == "scrub found damage" and fields["kind"] == "shard" and not self.case.settings.repairs
+        ):
             raise ViolationFound("scrub", f"{event}: {fields}")
         if event in ("move begins anew", "move given up"):
             self.migration_failure = str(fields["reason"])

@@ -13,6 +13,7 @@ from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
 from comity.node.control.disk_stalls import DiskWork
+from comity.node.runtime.repair_messages import RepairOrder
 from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
 from comity.placement import UNLABELLED, Machine
 from comity.protocols.byzantine.charter import write_charters
@@ -27,10 +28,12 @@ from comity.simulator.runtime.cpu import Processor
 from comity.simulator.runtime.delaying_output import DelayingOutput
 from comity.simulator.runtime.disk import RESERVE_BYTES, Disk
 from comity.simulator.runtime.environment import Environment
+from comity.simulator.runtime.repairs import DamagedEngine, SimulatedRepair
 from comity.simulator.runtime.stored_files import SimulatedFiles
 from comity.simulator.runtime.volume import Volume
 from comity.simulator.settings import DelayKind
 from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import EngineError
 from comity.units import MICROSECOND_NS, MILLISECOND_NS
 
 LONG_TASK_DELAYS_US = (1, 300, 3000, 30_000)
@@ -103,7 +106,8 @@ class Process:
         self.disk = Disk(SeededRng(seed, f"disk {number}"))
         self.hung_work: dict[DiskWork, tuple[int, Callable[[], None]]] | None = None
         """While the disk hangs: since when each kind of work has waited, and how to finish it."""
-        self.engine = MemoryEngine()
+        self.engine: MemoryEngine = DamagedEngine() if settings.repairs else MemoryEngine()
+        self.repair = SimulatedRepair(self)
         self.volume = Volume(self.case, number)
         self.host: Host | None = None
         self.generation = 0
@@ -171,7 +175,10 @@ class Process:
             self.disk.truncate(name, valid)
             if not valid:
                 del self.disk.files[name]
-        self._start_host(journal)
+        try:
+            self._start_host(journal)
+        except EngineError as error:
+            self._on_engine_error(error)
 
     def _start_host(self, journal: WriteAheadLog) -> None:
         case = self.case
@@ -198,6 +205,7 @@ class Process:
             charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),
             signing_key=signing_key_of(self.number),
             charters_only=self.byzantine_only,
+            repair=self.repair.order,
         )
         check_readable(self.engine, self.formats, self.number)
         environment = self.environment
@@ -206,13 +214,14 @@ class Process:
         processor = self.processor
         hooks = DriverHooks(
             cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
+            repair=self.repair if case.settings.repairs else None,
             on_replica_created=partial(environment.watch_replica, self.number),
             stored_files=SimulatedFiles(self.disk) if case.settings.scrub_ms else None,
         )
         host = self.host = Host(
             config,
             journal,
-            self.engine,
+            MemoryEngine() if config.is_stopped_for_repair else self.engine,
             environment.protocols,
             case.seed,
             environment.on_log_event,
@@ -287,6 +296,21 @@ class Process:
             self.environment.record_event(self.number, "stop")
             self._schedule_turn()
 
+    def restart_soon(self) -> None:
+        """Call `stop` after the current event, or once the process is no longer paused."""
+        self.world.after(0, self.deliver, self.generation, self.stop)
+
+    def _on_engine_error(self, error: EngineError) -> None:
+        if not error.corrupt:
+            raise error
+        self._restart_for_repair(error.what)
+
+    def _restart_for_repair(self, reason: str) -> None:
+        """Do what a server does after its storage engine has failed a checksum."""
+        self.repair.record(RepairOrder(reason=reason, replaces_engine=True))
+        self.crash("damage found")
+        self.world.after(50 * MILLISECOND_NS, self.boot)
+
     def install(self, formats: Formats) -> None:
         """Install a release that supports `formats`, and restart the process gracefully if it is running."""
         self.formats = formats
@@ -327,6 +351,9 @@ class Process:
             action(*arguments)
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
+        except EngineError as error:
+            self._on_engine_error(error)
+            return
         if host.peers.last_contradiction:
             raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
         if not self._turn_due:
@@ -376,6 +403,9 @@ class Process:
                 host.check()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
+        except EngineError as error:
+            self._on_engine_error(error)
+            return
         if host.peers.last_contradiction:
             raise ViolationFound("invariant", host.peers.last_contradiction, self.number)
         for group, core, commit in commits:
@@ -463,6 +493,12 @@ class Process:
                 self.host.check()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
+        except EngineError as error:
+            self._on_engine_error(error)
+            return
+        if self.host.fatal is not None and self.host.context.corruption:
+            self._restart_for_repair(self.host.context.corruption)
+            return
         if self.host.fatal is not None and self.host.byzantine_replicas and not self.byzantine_only:
             self.byzantine_only = True
             self.crash("retreat")
@@ -525,6 +561,8 @@ class Process:
             self._close(connection)
         for job in turn.jobs:
             self._begin_job(job)
+            if self.host is None:
+                return
         for number, work in turn.tasks:
             if isinstance(work, LongTask):  # It runs late, so that it has to withstand the changes meanwhile.
                 delay_ns = self.stream.pick(LONG_TASK_DELAYS_US) * MICROSECOND_NS
@@ -612,6 +650,9 @@ class Process:
             due = self.host.on_timer()
         except (InvariantBroken, AssertionError) as error:
             raise ViolationFound("invariant", str(error), self.number) from error
+        except EngineError as error:
+            self._on_engine_error(error)
+            return
         if due:
             self._schedule_turn()
         else:
@@ -664,9 +705,18 @@ class Process:
     def _begin_job(self, job: Job) -> None:
         delay = self._duration_ns("job", self.case.settings.job_us, self.disk.slowdown_factor)
         late = self.stream.chance(self.case.settings.job_late)
-        if not late:
-            job.run()
+        if not late and not self._run_job(job):
+            return
         self.world.after(delay, self._job_done, self.generation, job, late)
+
+    def _run_job(self, job: Job) -> bool:
+        """Execute a storage job. Return False if it has met damage, which ends the process."""
+        try:
+            job.run()
+        except EngineError as error:
+            self._on_engine_error(error)
+            return False
+        return True
 
     def _job_done(self, generation: int, job: Job, run: bool) -> None:
         """Report a storage job as done. With `run`, it has not been executed yet, so execute it first."""
@@ -678,7 +728,7 @@ class Process:
                 partial(self._job_done, generation, job, run),
             )
             return
-        if run:
-            job.run()
+        if run and not self._run_job(job):
+            return
         check_readable(self.engine, self.host.config.formats, self.number)
         self.deliver(generation, self.host.on_job_done, job.number)

@@ -520,7 +520,7 @@ def _engine_error(error: Exception, path: str) -> EngineError:
             f"the database is damaged or was not created by comity ({text})",
             path,
             REBUILD_ADVICE,
-            damage=True,
+            corrupt=True,
         )
     if any(phrase in text for phrase in ("No space left", "quota exceeded")):
         return EngineError(f"the disk is full ({text})", path, "free some space", full=True)

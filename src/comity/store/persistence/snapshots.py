@@ -278,6 +278,11 @@ class SnapshotReceiver:
         value = self._parts.add(part.offset, part.size, part.data)
         return [] if value is None else [(part.key, value)]
 
+    def staged_meta(self) -> Meta:
+        """Return the meta record of the snapshot whose first chunk has been staged."""
+        assert self._meta is not None
+        return self._meta
+
     def completed_meta(self) -> Meta:
         """Return the meta record of the staged snapshot. Raise `SnapshotError` if it is incomplete."""
         if self._meta is None or self._expected_cursor != b"" or self._parts.missing_bytes:

@@ -28,7 +28,7 @@ from comity.node.groups.log.writes import WritePipeline, awaited_count
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED
+from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED, REPLICA_DAMAGED
 from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.timers import TimerId
 from comity.replica import (
@@ -196,6 +196,8 @@ class LogReplica(LogReplicaBase):
         """Reject commands if this node is not a member of the metadata group, or if its queues are full. If
         it is not a member of another group, return `HELD`, so that the commands wait and are routed again.
         """
+        if self.is_damaged:
+            return REPLICA_DAMAGED
         node, members = self.context.node, self.core.members
         if not members.votes(node) and node not in members.learners:
             # Even if a leader is known: it would execute the command, but this node would never apply it.
@@ -599,6 +601,8 @@ class LogReplica(LogReplicaBase):
                 "is waiting for this node to be added to the cluster: comity member add "
                 f"{self.context.node} {where}"
             )
+        if self.is_damaged:
+            return "differs from the other replicas, and awaits its repair"
         if not self.core.leader:
             return "has no leader known to this node"
         return "is installing a snapshot" if self.installing_snapshot else ""

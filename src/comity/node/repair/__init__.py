@@ -1,0 +1,12 @@
+"""Restores a node's damaged or differing data from its peers.
+
+A repair replaces only applied state. The WAL stays, and with it every vote and acknowledged entry. The
+replica does not run meanwhile, so to its protocol a repair is a crash, after which the state machine is ahead
+of the log's start. Recovery handles that case already.
+
+- `coordinator.py` decides when to repair, and takes turns with the other nodes.
+- `restorer.py` carries out a `RepairOrder`, one group after the other.
+- `groups.py` lists the node's groups, and checks a snapshot against a group's WAL records.
+- `donor.py` supplies snapshots to other nodes.
+- `hooks.py` is what a repair needs from the I/O driver.
+"""
