@@ -1,4 +1,4 @@
-"""Nodes find damaged data and repair it from their peers without an operator, on real processes under load."""
+"""Nodes find damaged data and repair it from their peers, on real processes under load."""
 
 from __future__ import annotations
 

@@ -101,7 +101,7 @@ class Repairs:
         return f"repairing its data: {self._order.reason}{waiting}"
 
     def _is_withheld(self, number: int) -> bool:
-        """Return whether no peer gets a group: its data is wrong, or only its charter says who may read it."""
+        """Return whether no peer gets a group, because its data is wrong or a charter restricts it."""
         if self._order is not None and number in self._order.groups:
             return True
         return any(each.number == number and not each.is_restorable for each in self._configured_groups)

@@ -9,7 +9,8 @@ from comity.simulator.mutants.plans import often, world
 from comity.simulator.settings import Settings
 from comity.store.engines import Engine
 
-_carry_over = Restorer._carry_over
+_carry_over = Restorer._carry_over  # noqa: SLF001
+"""The original method, which the mutant wraps."""
 
 
 def carry_over_only_logs(self: Restorer, group: StoredGroup, target: Engine) -> Steps[bool]:
