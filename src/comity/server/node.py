@@ -248,7 +248,7 @@ class Node:
         else:
             engine = self._engine = self._open_engine(files)
         if self._repair is not None:
-            self._repair.source = self._engine
+            self._repair.on_engine_opened(self._engine)
         stored = StoredFiles()
         if self._directory is not None and self._rocksdb is not None:
             stored = DataDirectoryFiles(self._directory.path, self._directory.wal_path, self._rocksdb)

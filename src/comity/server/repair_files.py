@@ -79,6 +79,10 @@ class RepairFiles:
     def _evidence(self) -> Path:
         return self._directory / f"{EVIDENCE_PREFIX}{self._stored.completed + 1}"
 
+    def on_engine_opened(self, engine: Engine | None) -> None:
+        """Take the node's storage engine as `source`. It is None if damage has kept it from opening."""
+        self.source = engine
+
     def record(self, order: RepairOrder) -> None:
         merged = order if self.order is None else self.order.merged(order)
         if merged != self.order:
