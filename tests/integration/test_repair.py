@@ -47,7 +47,7 @@ def load(nodes: Nodes, values: dict[str, bytes]) -> Iterator[None]:
     done, written = threading.Event(), {}
 
     def write() -> None:
-        with comity.Client(",".join(f"127.0.0.1:{node.port}" for node in nodes.all)) as client:
+        with comity.Client(nodes=[f"127.0.0.1:{node.port}" for node in nodes.all]) as client:
             for number in range(1 << 30):
                 key = f"{PREFIXES[number % len(PREFIXES)]}:load{number}"
                 with suppress(redis.RedisError):
