@@ -68,7 +68,8 @@ class KeyspaceEvents:
 
     def on_interruption(self, group: int, cause: Interruption) -> None:
         """Disconnect the clients whose subscriptions may match a notification of the group."""
-        if group not in self.awaited_groups():
+        keeps_keys = cause is not Interruption.SKIPPED_BEFORE_HANDOVER
+        if keeps_keys and group not in self.awaited_groups():
             return  # It owns no keys, as while a migration fills it.
         database = self.router.database_of(group)
         starts = [b"%b%d__:" % (prefix, database) for at, prefix in _PREFIXES.items() if at in self._wanted]
@@ -76,7 +77,7 @@ class KeyspaceEvents:
 
         def is_affected(kind: str, name: bytes) -> bool:
             names_key = kind != PATTERN and name.startswith(of_key)
-            if names_key and not self.router.still_owns(group, name.removeprefix(of_key)):
+            if keeps_keys and names_key and not self.router.still_owns(group, name.removeprefix(of_key)):
                 return False
             return any(_may_start_with(kind, name, start) for start in starts)
 

@@ -291,7 +291,7 @@ class CatalogueReconciler:
                 )
                 return
         before, self.metadata.catalogue = self.metadata.catalogue, catalogue
-        has_skipped_versions = version > self.metadata.version + 1
+        next_version = self.metadata.version + 1
         self.metadata.version = self.context.catalogue_version = version
         self.cluster_version.adopt_format()
         self._adopted_ns = self.context.now_ns
@@ -319,6 +319,7 @@ class CatalogueReconciler:
         for migration in self.metadata.catalogue.migrations.values():
             if self.context.node in migration.absent:
                 self._fail_stale_requests(migration)
+        self._track_handovers(before, next_version, leaving)
         for keyspace in changed:
             self._reconcile_group(keyspace)
         if self.metadata.ready:
@@ -334,7 +335,7 @@ class CatalogueReconciler:
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
-        if has_skipped_versions:
+        if version > next_version:
             self._reroute_writes()
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
@@ -358,6 +359,21 @@ class CatalogueReconciler:
         )
         self._next_report_ns = self.context.now_ns + (0 if urgent else REPORT_INTERVAL_NS)
         self.controller.on_catalogue_changed()
+
+    def _track_handovers(self, before: Catalogue, next_version: int, leaving: Iterable[GroupSpec]) -> None:
+        """Record which freeze ends the writes of each log replica that gives up keys, and report those in
+        `leaving` that have not reached it. `before` must still route the keys. `next_version` is its version
+        plus one.
+        """
+        now, replicas = self.metadata.catalogue, self.router.replicas
+        freezing = {each for move in now.migrations.values() if move.stage == FROZEN for each in move.sources}
+        frozen_earlier = {number for number, _ in _frozen_sources(before)} - freezing
+        for number in _groups_losing_keys(before, now) - frozen_earlier:
+            if isinstance(replica := replicas.get(number), LogReplica):
+                replica.handover_version = next_version
+        for group in leaving:
+            if isinstance(replica := replicas.get(group.number), LogReplica):
+                replica.report_unapplied_writes()
 
     def _fail_stale_requests(self, migration: Migration) -> None:
         """Fail this node's pending requests to a migration's leaderless source groups, which were frozen

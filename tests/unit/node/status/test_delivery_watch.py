@@ -33,9 +33,9 @@ LOG_MODES = ["raft", "chain", "primary-backup", "primary-backup OPTION mode asyn
 class ClosingCluster(Cluster):
     """Records the connections that the nodes close."""
 
-    def __init__(self, **bounds):
+    def __init__(self, deadline_ms=DEADLINE_MS, **bounds):
         self.closed = set()
-        super().__init__(3, bounds=NodeLimits(request_deadline_ns=DEADLINE_MS * MILLISECOND_NS, **bounds))
+        super().__init__(3, bounds=NodeLimits(request_deadline_ns=deadline_ms * MILLISECOND_NS, **bounds))
 
     def turned(self, node, turn):
         self.closed.update(turn.close)
@@ -201,3 +201,39 @@ def test_watch_lets_an_idle_group_quiesce_and_ends_with_the_last_waiter():
     assert client.receive()[0].startswith("CLUSTERDOWN")
     cluster.run(DEADLINE_MS)
     assert not interruptions.listeners
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("change", ["ALTER q SHARDS 2", "ALTER q REPLICATION chain", "DROP q DELETE"])
+@pytest.mark.parametrize("lags", [False, True])
+def test_removed_migration_source_disconnects_subscribers_only_if_it_lags(change, lags, monkeypatch):
+    cluster = cluster_with(deadline_ms=60_000)
+    node = follower(cluster)
+    source = cluster.replica(node)
+    subscribers = [waiting(cluster, node, each) for each in ("SUBSCRIBE __keyspace@0__:q:l", "PSUBSCRIBE *")]
+    waiting(cluster, node, "SUBSCRIBE __keyspace@1__:q:l")
+    if lags:
+        monkeypatch.setattr(source, "apply_entries", lambda limit: False)
+    admin = Client(cluster, source.leader)
+    assert admin("RPUSH q:l job") == 1
+    assert admin(f"KEYSPACE {change}") == OK
+    cluster.run(3000)
+    assert source.number not in cluster.hosts[node].router.replicas
+    assert [b"rpush" in received(each) for each in subscribers] == [not lags] * 2
+    assert cluster.closed == {each.connection for each in subscribers if lags}
+
+
+@pytest.mark.slow
+def test_snapshot_of_a_source_disconnects_the_subscribers_of_keys_that_have_left_it(monkeypatch):
+    cluster = cluster_with()
+    node = follower(cluster)
+    subscriber = waiting(cluster, node, "SUBSCRIBE __keyspace@0__:new:k")
+    assert Client(cluster)("SET new:k v") == OK
+    assert Client(cluster)("KEYSPACE CREATE new") == OK
+    cluster.run(DEADLINE_MS)
+    assert not cluster.closed
+    host = cluster.hosts[node]
+    monkeypatch.setattr(type(host.router.default.core), "snapshot_installed", lambda *_: None)
+    host.router.default.on_snapshot_installed(host.router.default.machine.applied, host.context.now_ns)
+    cluster.run(100)
+    assert cluster.closed == {subscriber.connection}

@@ -117,6 +117,8 @@ class LogReplica(LogReplicaBase):
         """While notifications are off, the latest catalogue version in which a migration fills the group."""
         self._has_unwatched_snapshot = False
         """Whether a snapshot was installed while notifications were off. It may contain writes of clients."""
+        self.handover_version = 0
+        """If the group has given up keys, the least `frozen_version` that follows all writes to them."""
         """The state machine's count of exceptions in commands when the last one was logged."""
 
     # -- commands
@@ -229,6 +231,11 @@ class LogReplica(LogReplicaBase):
             self._has_unwatched_snapshot = False
         self._unwatched_version = context.catalogue_version
         machine.watch(context.changes if serves else UNWATCHED)
+
+    def report_unapplied_writes(self) -> None:
+        """Tell the waiting clients if this replica, which is about to be removed, lacks its last writes."""
+        if not self.is_standby and self.machine.frozen_version < self.handover_version:
+            self.context.interruptions.report(self.number, Interruption.SKIPPED_BEFORE_HANDOVER)
 
     def requeue_unsent(self) -> None:
         self.writes.requeue_unsent()
@@ -447,7 +454,10 @@ class LogReplica(LogReplicaBase):
         self.context.changes.invalidate_all()
         self._has_unwatched_snapshot = self.machine.changes is UNWATCHED
         if not self.is_standby:
-            self.context.interruptions.report(self.number, Interruption.SKIPPED)
+            cause = Interruption.SKIPPED_BEFORE_HANDOVER if self.handover_version else Interruption.SKIPPED
+            self.context.interruptions.report(self.number, cause)
+        if self.machine.frozen_version >= self.handover_version:
+            self.handover_version = 0
         self.peers.members_changed()
         if self.reads.awaiting_apply:
             self.reads.execute_ready_reads()
