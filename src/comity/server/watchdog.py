@@ -10,8 +10,9 @@ from __future__ import annotations
 
 import contextlib
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
 from comity.formats.frames import encode_frame
 from comity.node.control.disk_stalls import DiskWork
@@ -22,6 +23,8 @@ from comity.server.host_loop import HostLoop
 from comity.server.peer_client import send_without_loop
 from comity.server.peer_server import PeerPort
 from comity.server.threads import Worker
+from comity.store.engines import ROCKSDB_THREADS
+from comity.system.calls import threads_cpu_ticks
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 CHECKS_PER_STALL = 8
@@ -38,6 +41,9 @@ class Wait:
     It is counted in checks and not read from a clock, so that a process that was paused sees no stall.
     """
 
+    delegated_work: Callable[[], int] = lambda: 0
+    """Returns a number that changes whenever other threads have computed on behalf of this one."""
+    delegated: int = 0
     task: int | None = None
     cpu_ns: int = 0
     age_ns: int = 0
@@ -46,8 +52,18 @@ class Wait:
         """Return the age, given the number of the running task (None if idle) and the thread's CPU time."""
         is_working = WORKING_DIVISOR * (cpu_ns - self.cpu_ns) >= interval_ns
         waits = task is not None and task == self.task and not is_working
+        if waits:
+            before, self.delegated = self.delegated, self.delegated_work()
+            waits = self.delegated == before
         self.task, self.cpu_ns, self.age_ns = task, cpu_ns, self.age_ns + interval_ns if waits else 0
         return self.age_ns
+
+
+def wait_of(work: DiskWork) -> Wait:
+    """Return the measure for a worker. A flush or compaction sleeps while RocksDB's own threads run it. Any
+    CPU time of theirs is progress, because they have a low priority and compute nothing when the disk hangs.
+    """
+    return Wait(partial(threads_cpu_ticks, ROCKSDB_THREADS)) if work is DiskWork.ENGINE else Wait()
 
 
 class DiskWatchdog:
@@ -65,7 +81,7 @@ class DiskWatchdog:
         workers: Sequence[tuple[DiskWork, Worker]],
     ) -> None:
         self._driver, self._clients, self._peers = driver, clients, peers
-        self._workers = [(work, worker, Wait()) for work, worker in workers]
+        self._workers = [(work, worker, wait_of(work)) for work, worker in workers]
         self._loop_wait = Wait()
         self._loop_stall: DiskStall | None = None
         """The notice that was last sent for the blocked loop, until the loop runs again."""

@@ -194,13 +194,27 @@ def thread_usage() -> resource.struct_rusage | None:
     return resource.getrusage(resource.RUSAGE_THREAD) if hasattr(resource, "RUSAGE_THREAD") else None
 
 
+def _threads_named(prefix: str) -> list[int]:
+    """Return the IDs of this process's threads whose names start with `prefix`, or none without /proc."""
+    try:
+        threads = os.listdir(f"{PROC}/self/task")
+    except OSError:
+        return []
+    return [int(thread) for thread in threads if _read_proc(f"self/task/{thread}/comm").startswith(prefix)]
+
+
 def set_thread_priority(name_prefix: str, nice: int) -> None:
     """Set the nice value of the threads with such a name. Only Linux gives each thread its own."""
-    with contextlib.suppress(OSError):
-        for thread in os.listdir(f"{PROC}/self/task"):
-            if _read_proc(f"self/task/{thread}/comm").startswith(name_prefix):
-                with contextlib.suppress(OSError):
-                    os.setpriority(os.PRIO_PROCESS, int(thread), nice)
+    for thread in _threads_named(name_prefix):
+        with contextlib.suppress(OSError):
+            os.setpriority(os.PRIO_PROCESS, thread, nice)
+
+
+def threads_cpu_ticks(name_prefix: str) -> int:
+    """Return the CPU time of the threads with such a name in clock ticks, or 0 if it is unknown."""
+    # User and system time are the 12th and 13th field after the name, which may contain spaces.
+    stats = (_read_proc(f"self/task/{thread}/stat") for thread in _threads_named(name_prefix))
+    return sum(int(ticks) for stat in stats for ticks in stat.rpartition(")")[2].split()[11:13])
 
 
 def file_limits(process: int) -> tuple[int | None, int | None]:

@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from comity.server.watchdog import Wait
+import random
+import sys
+from pathlib import Path
+
+import pytest
+
+from comity.node.control.disk_stalls import DiskWork
+from comity.server.watchdog import Wait, wait_of
+from comity.store.engines.rocksdb import RocksEngine
 
 INTERVAL_NS = 1000
 
@@ -23,3 +31,23 @@ def test_age_grows_only_while_one_task_runs_without_computing() -> None:
     ]
     ages = [wait.check(task, cpu_ns, INTERVAL_NS) // INTERVAL_NS for task, cpu_ns in checks]
     assert ages == [0, 0, 0, 1, 2, 0, 1, 0, 1, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_job_that_waits_for_rocksdb_ages_only_while_its_threads_are_idle(tmp_path: Path) -> None:
+    engine, rng = RocksEngine(str(tmp_path)), random.Random(1)
+    waits = [wait_of(DiskWork.ENGINE), wait_of(DiskWork.WAL)]
+
+    def ages() -> list[int]:
+        return [wait.check(1, 0, INTERVAL_NS) // INTERVAL_NS for wait in waits]
+
+    try:
+        engine.write([(rng.randbytes(16), rng.randbytes(100)) for _ in range(150_000)])
+        ages(), ages()
+        assert ages()[0] > 0
+        engine.sync()
+        engine.compact(b"", b"\xff")
+        assert ages() == [0, 3]
+    finally:
+        engine.close()

@@ -5,6 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
+ROCKSDB_THREADS = "rocksdb:"
+"""The start of the names of RocksDB's background threads, which run all flushes and compactions."""
+
 
 class EngineView(Protocol):
     """A point-in-time view of an engine, for one thread and one scan at a time. It pins disk space until

@@ -33,6 +33,7 @@ from rocksdict import (
     WriteOptions,
 )
 
+from comity.store.engines import ROCKSDB_THREADS
 from comity.store.engines.block_cache import BlockCache, bulk_read_options
 from comity.store.engines.compaction import (
     HEADROOM_TABLES,
@@ -501,7 +502,7 @@ def _lower_thread_priority() -> None:
 
     One flush can use half a second of CPU time.
     """
-    set_thread_priority("rocksdb:", THREADS_NICE)
+    set_thread_priority(ROCKSDB_THREADS, THREADS_NICE)
 
 
 def _engine_error(error: Exception, path: str) -> EngineError:
