@@ -237,3 +237,23 @@ def test_snapshot_of_a_source_disconnects_the_subscribers_of_keys_that_have_left
     host.router.default.on_snapshot_installed(host.router.default.machine.applied, host.context.now_ns)
     cluster.run(100)
     assert cluster.closed == {subscriber.connection}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", LOG_MODES)
+@pytest.mark.parametrize("withdraws", [False, True])
+def test_interrupted_pop_that_is_in_the_log_is_reported_as_indeterminate(mode, withdraws, monkeypatch):
+    cluster = cluster_with(mode)
+    node = follower(cluster)
+    replica, context = cluster.replica(node), cluster.hosts[node].context
+    client = waiting(cluster, node, "BLPOP q:l 0")
+    (blocked,), apply = context.interruptions.listeners, replica.apply_entries
+    monkeypatch.setattr(replica, "apply_entries", lambda limit: not blocked.writes_in_flight and apply(limit))
+    writer = Client(cluster, replica.leader)
+    assert writer("RPUSH q:l job") == 1
+    cluster.run(200)
+    assert writer("LLEN q:l") == 0
+    context.withdrawn = withdraws
+    context.admission_epoch += 1
+    context.interruptions.report(replica.number, Interruption.UNAVAILABLE)
+    assert client.receive(within_ms=2 * DEADLINE_MS)[0].startswith("INDETERMINATE")
