@@ -288,6 +288,8 @@ class Repairs:
         self._factory.pin_wal()
         self._restorer = self._state = None
         self._claimed_ns, self._order, self._later_order = NEVER, self._later_order, None
+        if self._order is not None and self._order.groups:
+            self._record(self._order)  # A restart must not bring a differing replica back.
         self._announce(RepairState("", "", False, False, False, False, 0, ()))
 
     # -- peers

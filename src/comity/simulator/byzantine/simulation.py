@@ -86,7 +86,11 @@ class ByzantineSimulation(Simulation):
     def _honest_replicas(self) -> dict[int, ByzantineReplica]:
         """Return the replicas of the honest nodes that are running."""
         hosts = {node: self.cluster.processes[node].host for node in self.cluster.honest_nodes}
-        return {node: host.byzantine_replicas[0] for node, host in hosts.items() if host is not None}
+        return {
+            node: host.byzantine_replicas[0]
+            for node, host in hosts.items()
+            if host is not None and not host.config.is_stopped_for_repair
+        }
 
     def _amend(self, fault: Fault) -> None:
         """Amend the charter as the operator would: add a client, and raise the format to the newest."""

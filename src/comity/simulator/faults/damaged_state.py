@@ -36,6 +36,7 @@ def damage_state(cluster: Cluster, fault: Fault) -> None:
         or not isinstance(engine, DamagedEngine)
         or not others_are_whole
         or cluster.case.nodes < 3
+        or process.number in cluster.case.liars
     ):
         return
     logs = [log for log in host.router.log_replicas() if log.protocol.name != "byzantine"]

@@ -27,7 +27,9 @@ class RespConnection(ABC):
     def node_is_listening(self) -> bool:
         """Whether the node is running and accepts connections."""
         process = self.cluster.processes[self.node]
-        return process.listening and process.host is not None
+        # A node that is stopped for a repair opens only its peer port.
+        host = process.host
+        return process.listening and host is not None and not host.config.is_stopped_for_repair
 
     def open(self, client_address: str) -> None:
         """Connect to the node, which must be running, and discard any partly received reply."""
