@@ -158,7 +158,13 @@ def assert_all_whole(nodes: Nodes, values: dict[str, bytes]) -> None:
 def test_scrub_finds_damage_and_node_repairs_it_under_load(
     tmp_path: Path, damage: Callable[[NodeProcess], None], at_leader: bool
 ) -> None:
-    with running_cluster(tmp_path, 3) as nodes:
+    flags = {}
+    if not at_leader and damage is not change_value:  # These cases also cover encryption at rest.
+        key = tmp_path / "key"
+        key.touch(0o600)
+        key.write_text(random.Random(2).randbytes(32).hex())
+        flags["encryption_key"] = f"file:{key}"
+    with running_cluster(tmp_path, 3, **flags) as nodes:
         values, victim = fill(nodes), nodes.all[1]
         with load(nodes, values):
             damage(victim)

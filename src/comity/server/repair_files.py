@@ -36,7 +36,7 @@ class _Stored(RepairHistory, frozen=True, kw_only=True):
 
 
 class RepairFiles:
-    """Implements `RepairHooks` on a locked data directory. Opening completes an interrupted `finish`.
+    """Implements `RepairHooks` on a locked data directory. Opening puts a filled engine in place.
 
     `open_engine` opens the storage engine in a directory. Raises `CorruptDataError` or `OSError`.
     """
@@ -73,7 +73,7 @@ class RepairFiles:
 
     @property
     def history(self) -> RepairHistory:
-        return self._stored
+        return self._completed() if self._stored.is_filled else self._stored
 
     @property
     def _evidence(self) -> Path:
@@ -119,10 +119,9 @@ class RepairFiles:
             self._complete()
             return
         self.close()
-        if self.source is not None:
-            self.source.close()
+        # RocksDB deletes unknown files under its path when its last iterator is freed, which can be after
+        # `close`. So the directories are renamed by the next start, when nothing of this node is left.
         self._write(msgspec.structs.replace(self._stored, is_filled=True))
-        self._switch_engines()
 
     def _switch_engines(self) -> None:
         """Move the old engine aside and the new one into its place. This can resume after a crash."""
@@ -136,9 +135,12 @@ class RepairFiles:
         self._complete()
 
     def _complete(self) -> None:
+        self._write(self._completed())
+
+    def _completed(self) -> _Stored:
         stored = self._stored
         reason = stored.order.reason if stored.order is not None else ""
-        self._write(_Stored(completed=stored.completed + 1, last_reason=reason, evidence=str(self._evidence)))
+        return _Stored(completed=stored.completed + 1, last_reason=reason, evidence=str(self._evidence))
 
     def close(self) -> None:
         """Close the new engine, if it is open."""

@@ -47,6 +47,8 @@ def test_crash_at_any_step_leaves_the_order_or_a_complete_repair(tmp_path, monke
             patch.setattr("comity.system.files.sync_directory", sync_or_crash)
             try:
                 files.finish()
+                assert (directory / "state/old").exists()  # The old engine may still use its path.
+                opened(directory)
                 break
             except CrashError:
                 pass

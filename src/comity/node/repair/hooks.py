@@ -48,6 +48,6 @@ class RepairHooks(Protocol):
         """Discard the new engine, if there is one."""
 
     def finish(self) -> None:
-        """Put the new engine, if there is one, in place of the old, keep the old, and delete the order. The
-        engine has been synced.
+        """Complete the order. The engine has been synced. A new engine takes the place of the old one, which
+        is kept, when the node next starts.
         """

@@ -317,20 +317,24 @@ class RocksEngine:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
         just ends.
         """
-        iterator.seek(start)
-        while iterator.valid():
-            key = iterator.key()
-            if key >= end:
-                return
-            yield key, iterator.value()
-            iterator.next()
-        self.check_status(iterator)
+        try:
+            iterator.seek(start)
+            while iterator.valid():
+                key = iterator.key()
+                if key >= end:
+                    return
+                yield key, iterator.value()
+                iterator.next()
+            self.check_status(iterator)
+        finally:
+            del iterator  # Otherwise an error's traceback would keep the database open after `close`.
 
     def check_status(self, iterator: RdictIter) -> None:
         """Raise `EngineError` if `iterator` stopped because of an error."""
         try:
             iterator.status()
         except Exception as error:
+            del iterator  # See `scan_iterator`.
             raise _engine_error(error, self.path) from error
 
     def view(self) -> RocksView:
