@@ -87,3 +87,18 @@ groups:
         for: 0s
         annotations:
           summary: "The periodic test restore of the backup failed. Run `comity backup verify` for details. The backup takes new snapshots automatically, so later recovery points do not depend on the damaged data."
+      - alert: ComityScrubOverdue
+        expr: "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)"
+        for: 60s
+        annotations:
+          summary: "A node has not scrubbed all of its data within `comity-scrub-period`. Run `comity scrub`. If a scrub takes longer than the period, raise the period."
+      - alert: ComityReplicasDiffer
+        expr: "max(comity_scrub_findings{kind='no-majority'}) > 0"
+        for: 0s
+        annotations:
+          summary: "The replicas of a shard differ, and no majority agrees. Nothing is repaired. Start the nodes that are down. If the alert persists, choose the correct data."
+      - alert: ComityRepairWaiting
+        expr: "max(comity_scrub_findings{kind='repair-waits'}) > 0"
+        for: 15s
+        annotations:
+          summary: "A node has damaged data, and its repair cannot proceed. `comity status` gives the reason. Free disk space, start the other nodes, or run `comity rebuild`."

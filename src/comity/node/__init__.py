@@ -8,6 +8,8 @@ Each layer imports only from those below it, which `make lint` checks:
     assemble.py  construction of all components, and the tables of commands and peer messages
     commands/    handlers of the commands that the node answers itself
     status/      cluster status, alerts, trace collection
+    repair/      restoring damaged or differing replicas from peers
+    scrub/       verifying files, comparing replicas
     control/     catalogue reconciliation, controller, rebalancer, migration
     txn/         the stages of MULTI, scripts and commands on several groups
     dispatch/    client input, admission, dispatcher, scatter-gather, blocking commands, proxying

@@ -99,6 +99,7 @@ from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.delivery_watch import DeliveryWatch
 from comity.node.status.history.keeper import HistoryKeeper
+from comity.node.status.integrity import IntegrityReport
 from comity.node.status.local import LocalStatus
 from comity.node.status.readiness import Readiness
 from comity.node.status.trace_collector import TraceCollector
@@ -309,6 +310,7 @@ class Components:
         )
         self.stalls = DiskStalls(context, self.jobs, peers, self.audit, hooks.data_path)
         self.repairs = Repairs(self.reconciler, hooks.repair, self.scrubber)
+        integrity = IntegrityReport(context, self.router, self.scrubber.status, self.repairs.status)
         local = LocalStatus(
             context,
             config,
@@ -320,6 +322,7 @@ class Components:
             self.access,
             self.audit,
             self.reconciler,
+            integrity,
             self.stalls,
             self.repairs,
         )
@@ -341,6 +344,7 @@ class Components:
             hooks.resources,
             self.backup.progress,
             self.stalls.alerts,
+            integrity,
         )
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)

@@ -14,6 +14,7 @@ from prometheus_client.core import (
     Metric,
 )
 
+from comity.observe.integrity import IntegrityStatus
 from comity.system.calls import peak_resident_bytes, resident_bytes
 from comity.units import SECOND_NS
 
@@ -67,6 +68,7 @@ class _Collector:
         yield from self._wal_metrics()
         yield from self._replica_metrics()
         yield from self._node_metrics()
+        yield from self._integrity_metrics()
 
     def _request_metrics(self) -> Iterable[Metric]:
         metrics = self.host.metrics
@@ -212,6 +214,22 @@ class _Collector:
                 for what, value in _numeric_fields(statuses[name]):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics
+
+    def _integrity_metrics(self) -> Iterable[Metric]:
+        status: IntegrityStatus = self.host.cluster_status.integrity.status()
+        for name, text, value in (
+            ("age_seconds", "Age of this node's oldest scrub result.", status.age_s),
+            ("period_seconds", "The scrub period; 0 if scrubs run only on request.", status.period_s),
+            ("running", "1 while a scrub runs on this node.", status.is_running),
+        ):
+            yield GaugeMetricFamily(f"comity_scrub_{name}", text, value=value)
+        counts = status.counts_by_kind()
+        text = f"Open findings known to this node: {', '.join(f'`{kind}`' for kind in counts)}."
+        findings = GaugeMetricFamily("comity_scrub_findings", text, labels=["kind"])
+        for kind, count in counts.items():
+            findings.add_metric([kind], count)
+        yield findings
+        yield CounterMetricFamily("comity_repairs", "Completed repairs of this node.", value=status.repairs)
 
     def _named_replicas(self) -> Iterable[tuple[str, Any]]:
         return [(group.name, group) for group in self.host.router.replicas.values()]

@@ -49,6 +49,10 @@ HEALTHY: Series = {
     "comity_hottest_key_share": 0,
     "comity_backup_age_seconds": 0,
     "comity_backup_unverified": 0,
+    "comity_scrub_age_seconds": 500,
+    "comity_scrub_period_seconds": 1000,
+    "comity_scrub_findings kind='no-majority'": 0,
+    "comity_scrub_findings kind='repair-waits'": 0,
     "comity_processor_lacked_seconds_total": lambda t: 0.1 * t,
     "process_cpu_seconds_total": lambda t: 0.5 * t,
     "process_resident_memory_bytes": 1e8,
@@ -102,6 +106,11 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "one node missed the backup": ({"comity_backup_age_seconds": 99}, {"comity_backup_age_seconds": 1}, {}),
     "old backup unknown to one node": ({}, {"comity_backup_age_seconds": 99}, {"BackupOld": ""}),
     "backup unverified": ({"comity_backup_unverified": 1}, {}, {"BackupUnverified": ""}),
+    "scrub overdue": ({"comity_scrub_age_seconds": 1001}, {}, {"ScrubOverdue": A}),
+    "scrub only on request": ({"comity_scrub_period_seconds": 0}, {}, {}),
+    "no majority": (*[{"comity_scrub_findings kind='no-majority'": 1}] * 2, {"ReplicasDiffer": ""}),
+    "repair waits": ({}, {"comity_scrub_findings kind='repair-waits'": 1}, {"RepairWaiting": ""}),
+    "repair proceeds": ({}, {"comity_scrub_findings kind='repairing'": 1}, {}),
 }
 
 

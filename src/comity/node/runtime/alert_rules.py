@@ -9,10 +9,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 from comity.node.runtime.messages import GroupStatus, NodeStatus
 from comity.node.runtime.metrics import BUCKETS_NS
+from comity.observe.integrity import NO_MAJORITY, REPAIR_WAITS
 from comity.units import DAY_S
 
 SLOW_FSYNC_NS = 100_000_000
@@ -264,6 +266,22 @@ def backup_unverified(cluster: AlertInput) -> Findings:
     return {"cluster": reason} if reason else {}
 
 
+def scrub_overdue(cluster: AlertInput) -> Findings:
+    """Find nodes that have not scrubbed all of their data within the period."""
+    return {
+        f"node {node}": f"some of its data has not been scrubbed for {scrub.age_s:,} s; the period is "
+        f"{scrub.period_s:,} s"
+        for node, status in cluster.statuses.items()
+        if (scrub := status.integrity) is not None and scrub.is_overdue
+    }
+
+
+def integrity_findings(kind: str, cluster: AlertInput) -> Findings:
+    """Find what any node reports with this kind. The peers report for a node that stops for a repair."""
+    reports = [status.integrity for status in cluster.statuses.values() if status.integrity is not None]
+    return {each.subject: each.text for report in reports for each in report.findings if each.kind == kind}
+
+
 RATE_WINDOW = "4m"
 """The range of each rate in PromQL. A rate needs two samples, and this holds four at Prometheus's default
 scrape interval, so that a failed scrape does not reset an alert.
@@ -441,6 +459,31 @@ RULES = (
         "max(comity_backup_unverified) > 0",
         backup_unverified,
         0,
+    ),
+    Rule(
+        "scrub-overdue",
+        "A node has not scrubbed all of its data within `comity-scrub-period`.",
+        "Run `comity scrub`. If a scrub takes longer than the period, raise the period.",
+        "comity_scrub_age_seconds > (comity_scrub_period_seconds > 0)",
+        scrub_overdue,
+        60,
+    ),
+    Rule(
+        "replicas-differ",
+        "The replicas of a shard differ, and no majority agrees. Nothing is repaired.",
+        "Start the nodes that are down. If the alert persists, [choose the correct "
+        "data](../operating/scrubbing-and-repair.md#no-majority-agrees).",
+        f"max(comity_scrub_findings{{kind='{NO_MAJORITY}'}}) > 0",
+        partial(integrity_findings, NO_MAJORITY),
+        0,
+    ),
+    Rule(
+        "repair-waiting",
+        "A node has damaged data, and its repair cannot proceed.",
+        "`comity status` gives [the reason](../operating/scrubbing-and-repair.md#a-repair-waits). Free disk "
+        "space, start the other nodes, or run `comity rebuild`.",
+        f"max(comity_scrub_findings{{kind='{REPAIR_WAITS}'}}) > 0",
+        partial(integrity_findings, REPAIR_WAITS),
     ),
 )
 

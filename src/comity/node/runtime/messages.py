@@ -12,6 +12,7 @@ from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
 from comity.node.runtime.scrub_messages import DigestQuery, DigestReport, ScrubRequest
 from comity.node.runtime.scrub_messages import Verdict as ScrubVerdict
+from comity.observe.integrity import IntegrityStatus
 from comity.placement import UNLABELLED, Machine
 
 Natural = Annotated[int, msgspec.Meta(ge=0, lt=1 << 62)]
@@ -657,6 +658,7 @@ class NodeStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """The address of the admin port."""
     keeps_history: bool = msgspec.field(name="keeps_history", default=False)
     """Whether the node understands the messages of `history_messages`."""
+    integrity: IntegrityStatus | None = msgspec.field(name="integrity", default=None)
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True):

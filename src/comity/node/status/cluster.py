@@ -32,6 +32,7 @@ from comity.node.runtime.event_log import EVENT_BUFFER_SIZE
 from comity.node.runtime.messages import Event, GroupStatus, NodeStatus, SlowCommand, StatusRequest, Verdict
 from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.ineffective_settings import ineffective_settings
+from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import REMEDY, quorum_loss
 from comity.observe.messages import message_of
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
@@ -91,6 +92,7 @@ class ClusterStatus:
     """Returns the status of the backup, or None if this node knows of none."""
     unrecorded_alerts: Callable[[], dict[str, Alert]]
     """Returns the alerts that this node knows of by itself, and that its catalogue may lack."""
+    integrity: IntegrityReport
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     """The latest result that the consistency probe (`comity probe`) reported for each keyspace."""
     _peer_statuses: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
@@ -135,7 +137,8 @@ class ClusterStatus:
             events=tuple(context.events.events_since(since)[-MAX_EVENTS:]),
             verdicts=tuple(self.verdicts.values()),
             backup=self.backup(),
-            keys=tuple(self.clients.sampler.hot_keys.report()),
+            keys=self.integrity.with_large_keys(self.clients.sampler.hot_keys.report()),
+            integrity=self.integrity.status(),
             requests=tuple(context.tracer.latest_request_spans(MAX_TRACED_REQUESTS)),
             admin=self.peers.config.admin,
             keeps_history=True,

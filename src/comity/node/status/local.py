@@ -5,6 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+import msgspec
+
 from comity.keyspaces import databases
 from comity.node.auth.acl import DEFAULT_USER_NAME, AccessControl
 from comity.node.clients.audit import AuditTrail
@@ -16,6 +18,7 @@ from comity.node.groups.router import KeyRouter
 from comity.node.repair.coordinator import Repairs
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import quorum_loss
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
@@ -39,6 +42,7 @@ class LocalStatus:
     access: AccessControl
     audit: AuditTrail
     reconciler: CatalogueReconciler
+    integrity: IntegrityReport
     stalls: DiskStalls
     repairs: Repairs
 
@@ -127,6 +131,7 @@ class LocalStatus:
             "commands": self.clients.command_index.total_calls(),
             "disk": self.disk.write_rejection_reason or "ok",
             "disk_stalls": {node: stall.text for node, stall in self.stalls.recent(SHOWN_STALL_NS).items()},
+            "integrity": msgspec.to_builtins(self.integrity.status()),
             "journal": {
                 "segments": wal.segment_count,
                 "bytes": wal.size,
