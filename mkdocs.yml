@@ -64,6 +64,7 @@ nav:
       - Backup and point-in-time recovery: operating/backup.md
       - Exporting data: operating/exporting-data.md
       - Scaling: operating/scaling.md
+      - Scrubbing and repair: operating/scrubbing-and-repair.md
       - Replacing or rebuilding a node: operating/replacing-a-node.md
       - Disaster recovery: operating/disaster-recovery.md
       - Rolling upgrades: operating/upgrades.md

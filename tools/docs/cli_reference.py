@@ -25,6 +25,7 @@ MARKER = "<!-- make docs: everything below is made from the command line -->\n"
 GUIDES = {
     "config": "operating/runtime-configuration.md",
     "upgrade": "operating/upgrades.md",
+    "scrub": "operating/scrubbing-and-repair.md",
     "fix-clock": "operating/clocks.md#a-majority-of-clocks-was-ahead",
     "encryption-keys": "operating/encryption-at-rest.md#key-rotation",
     "token": "operating/access-control.md#access-tokens",

@@ -16,6 +16,7 @@ from comity.cli.options import AsJson, Config, Url
 from comity.node import NodeLimits
 from comity.ops.doctor import cluster, machine
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding
+from comity.ops.doctor.integrity import check_integrity
 from comity.ops.local.data_dir import addresses_at, node_directories, url_of
 from comity.ops.node_status import NodeStatus, NoNodeReachableError, query_members
 from comity.ops.redis_connection import DEFAULT_NODES, explain_error, resolve_url
@@ -142,6 +143,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
             cluster.check_links,
             cluster.check_versions,
             cluster.check_encryption,
+            check_integrity,
             cluster.check_clocks_and_alerts,
         )
         checks += [("nodes", check(seen)) for check in cluster_checks]

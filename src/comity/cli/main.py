@@ -31,6 +31,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "trace": ("comity.cli.trace", "Trace one Redis command across the cluster."),
         "alerts": ("comity.cli.alerts", "List or silence active alerts."),
         "doctor": ("comity.cli.doctor", "Diagnose problems on this machine and in the cluster."),
+        "scrub": ("comity.cli.scrub", "Verify all stored data and compare the replicas."),
         "member": ("comity.cli.member", "List, add or remove members, or transfer leadership."),
         "config": ("comity.cli.config", "Show, change or roll back runtime settings."),
         "upgrade": ("comity.cli.upgrade", "Check or finalize a rolling upgrade."),

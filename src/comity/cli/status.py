@@ -23,8 +23,10 @@ from comity.ops.node_status import (
     quorum_loss,
 )
 from comity.ops.redis_connection import database_in
+from comity.ops.scrub import ClusterIntegrity, describe
 
 HEADINGS = ("node", "redis", "role", "term", "applied", "behind", "clients")
+MAX_FINDINGS = 5
 
 
 def status(
@@ -121,6 +123,12 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
     for note in _health_notes(seen):
         typer.echo(note)
+    if (integrity := ClusterIntegrity.of(seen)).nodes:
+        typer.secho(f"scrub: {integrity.headline()}", fg="yellow" if integrity.is_overdue else None)
+        for finding in integrity.findings[:MAX_FINDINGS]:
+            typer.secho(f"  {describe(finding)}", fg="red" if finding in integrity.problems else None)
+        if len(integrity.findings) > MAX_FINDINGS:
+            typer.echo(f"  and {len(integrity.findings) - MAX_FINDINGS} more; see `comity doctor`")
     if other_shards:
         typer.secho(f"other shards: {', '.join(other_shards)}", dim=True)
     numbered = {name: number for name, number in numbers.items() if label_of(name, number) != name}

@@ -58,7 +58,14 @@ def query_members(url: str, open_client: Callable[[str, float], Any] | None = No
     `open_client` replaces `connect`. Raise `ValueError` if the URL is invalid, and `NoNodeReachableError` if
     no node responds.
     """
-    addresses, query = resolve_url(url), partial(_status, open_client or connect)
+    return query_addresses(resolve_url(url), open_client)
+
+
+def query_addresses(
+    addresses: list[str], open_client: Callable[[str, float], Any] | None = None
+) -> list[NodeStatus]:
+    """Like `query_members`, but start from Redis addresses. The login is that of the URL resolved last."""
+    query = partial(_status, open_client or connect)
     with ThreadPoolExecutor(MAX_CONCURRENT_QUERIES) as pool:
         replies = dict(zip(addresses, pool.map(query, addresses), strict=True))
         answers = {address: found if isinstance(found, dict) else None for address, found in replies.items()}
