@@ -336,3 +336,29 @@ def test_dashboard_shows_killed_leader_and_its_recovery(cluster: Cluster, browse
     assert "Uptime" not in browser.find_element(By.ID, "view").text
     leader.start()
     wait_for_text(browser, "3 of 3 nodes healthy", within_s=30.0)
+
+
+def test_scrub_age_and_large_idle_key_appear_after_a_scrub(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    address = cluster.node(1).endpoint.admin_address
+    with cluster.node(1).client(5.0) as client:
+        client.eval("redis.call('SETRANGE', 'idle-giant', 300000, 'x')", 0)
+        client.execute_command("COMITY.SCRUB", "START")
+    browser.get(f"http://{address}/#overview")
+    wait_for_text(browser, "no damage found", 30)
+    browser.get(f"http://{address}/#commands")
+    wait_for_text(browser, "idle-giant", 30)
+
+
+def test_finding_that_several_nodes_report_is_one_problem(
+    cluster: Cluster, browser: webdriver.Chrome
+) -> None:
+    findings = [
+        {"kind": "repair-waits", "subject": "node 2", "text": "no room"},
+        {"kind": "incomplete", "subject": "keyspace a", "text": "was compared without node 2"},
+    ]
+    statuses = [{"integrity": {"findings": findings}}] * 2 + [{}, None]
+    assert evaluate(cluster, browser, "integrity.js", "module.scrubProblems(data)", statuses) == [
+        {"kind": "bad", "rule": "repair-waiting", "text": "Node 2: no room."}
+    ]

@@ -6,6 +6,7 @@ import { commandName, element, formatBytes, formatCount, formatDateTime, formatM
 
 const INTERNAL = commandName("comity.status");
 const SENDERS = { handshake: "client library", comity: "comity" };
+const MAX_KEYS = 15;
 const filters = new Filters("Filter by command, key, error or client", { own: "Show comity's own traffic and handshakes" });
 
 /** Returns the kinds of failure on the chosen nodes, added up and most recent first. */
@@ -24,6 +25,17 @@ function errorTotals(nodes, withHandshakes) {
   return [...totals].filter(([, count]) => count > 0);
 }
 
+/** Returns the hottest keys of the chosen nodes, and then the largest others, each once. */
+function hotAndLargeKeys(nodes) {
+  const all = nodes.flatMap(({ node, sight }) => (sight?.keys ?? []).map((item) => ({ node, share: 0, bytes: 0, ...item })));
+  const keys = all.filter(({ key }) => filters.hasText(key)).sort((a, b) => b.share - a.share || b.bytes - a.bytes);
+  const hot = keys.filter(({ share }) => share).slice(0, MAX_KEYS);
+  const identity = ({ database, key, bytes }) => `${database} ${key} ${key === "(hidden)" ? bytes : ""}`;
+  const shown = new Set(hot.map(identity));
+  const large = keys.toSorted((a, b) => b.bytes - a.bytes).filter((item) => item.bytes && !shown.has(identity(item)) && shown.add(identity(item)));
+  return [...hot, ...large.slice(0, MAX_KEYS)];
+}
+
 export function render({ cluster, clusterRates, redraw }) {
   const edges = cluster.edges_ns;
   const nodes = cluster.nodes.filter(({ node }) => filters.hasNode(node));
@@ -32,8 +44,6 @@ export function render({ cluster, clusterRates, redraw }) {
   const failures = failuresOf(nodes).filter(({ command, error, sender, client }) => (own || !sender) && filters.hasText(command, error, client));
   const slow = nodes.flatMap(({ node, sight }) => (sight?.slow ?? []).map((item) => ({ node, ...item })));
   slow.sort((a, b) => b.at_s - a.at_s);
-  const keys = nodes.flatMap(({ node, sight }) => (sight?.keys ?? []).map((item) => ({ node, share: 0, bytes: 0, ...item })));
-  keys.sort((a, b) => b.share - a.share || b.bytes - a.bytes);
   return [
     filters.render(cluster, redraw),
     element("h2", {}, "Current traffic"),
@@ -67,7 +77,7 @@ export function render({ cluster, clusterRates, redraw }) {
         ["% of traffic", ({ node, share }) => (share ? `${Math.round(100 * share)} % on node ${node}` : "–"), true],
         ["Size", ({ bytes: size }) => formatBytes(size), true],
       ],
-      keys.filter(({ key }) => filters.hasText(key)).slice(0, 20),
+      hotAndLargeKeys(nodes),
     ),
     element("h2", {}, "Errors since node start"),
     table(

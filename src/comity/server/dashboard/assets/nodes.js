@@ -2,6 +2,7 @@
 
 import { formatKeys, nodeLink, nodeState, sumOf } from "./cluster.js";
 import { percentile } from "./figures.js";
+import { scrubAge, scrubResult } from "./integrity.js";
 import { element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
 import { certificateText } from "./problems.js";
 import { shardTable } from "./shards.js";
@@ -61,6 +62,8 @@ function nodePage({ cluster, shards }, row) {
       status && ["Admin address", address(status.admin)],
       ["Labels", labels.join(", ") || "none"],
       status && ["Version", status.version],
+      status?.integrity && ["Scrub age", [scrubAge([status]), " ", styledText("faint", scrubResult([status]))]],
+      status?.integrity?.repairs > 0 && ["Repairs", `${status.integrity.repairs}; last cause: ${status.integrity.last_repair}`],
       status && ["Certificate expiry", certificateText(cluster, status)],
     ]),
   ];

@@ -1,6 +1,7 @@
 // The Overview view: the cluster's key figures, its topology and its history.
 
 import { formatKeys, sumOf, underReplicatedText } from "./cluster.js";
+import { scrubAge, scrubResult } from "./integrity.js";
 import { element, formatBytes, formatCount, formatDateTime, formatDuration, shardName, styledText, table, tiles } from "./page.js";
 import { certificateText } from "./problems.js";
 import { topology } from "./topology.js";
@@ -33,6 +34,7 @@ export function render({ cluster, shards, clusterRates }) {
       ["Data size", formatBytes(sumOf(shards, "bytes")), "without replicas"],
       ["Under-replicated", underReplicatedText(shards), leaderless ? styledText("bad", `${formatCount(leaderless)} without a leader`) : "shards"],
       backupTile(statuses),
+      ["Scrub age", scrubAge(statuses), scrubResult(statuses)],
       certificateTile(cluster, statuses),
     ]),
     element("h2", {}, "Topology"),

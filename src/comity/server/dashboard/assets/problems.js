@@ -1,5 +1,6 @@
 // Finds what needs an operator's attention in the cluster's status.
 
+import { scrubProblems } from "./integrity.js";
 import { element, formatBytes, formatDateTime, formatDuration, shardName, styledText } from "./page.js";
 
 const CERTIFICATE_WARNING_S = 14 * 86400;
@@ -14,7 +15,7 @@ export function certificateText(cluster, status) {
 }
 
 /** Alerts that the dashboard detects itself, sooner than the server does. */
-const LOCAL_ALERTS = new Set(["node-away", "node-not-ready", "disk-full-soon", "certificate-ends", "promise-broken"]);
+const LOCAL_ALERTS = new Set(["node-away", "node-not-ready", "disk-full-soon", "certificate-ends", "promise-broken", "replicas-differ", "repair-waiting"]);
 
 /** Returns the problems that need an operator's attention, as {kind, text, remedy}. */
 export function findProblems({ cluster, error }) {
@@ -38,6 +39,7 @@ export function findProblems({ cluster, error }) {
   for (const { keyspace, level, holds, history } of latestVerdicts(cluster).values()) {
     if (!holds) add("bad", "promise-broken", `Keyspace ${keyspace} is not ${level}. The history is in ${history}.`);
   }
+  for (const { kind, rule, text } of scrubProblems(cluster.nodes.map(({ sight }) => sight))) add(kind, rule, text);
   for (const { name, text, since_ms: since } of cluster.alerts) {
     const [rule, ...subject] = name.split(" ");
     if (!LOCAL_ALERTS.has(rule)) add("bad", rule, `${shardName(subject.join(" "))}: ${text} (active for ${formatDuration((cluster.at_ms - since) / 1000)}).`);
