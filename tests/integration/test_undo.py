@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 import redis
-from tests.integration.test_backup import KEYSPACES, VALUES, read_all, run_each
 from tests.support.backup_commands import run_command
+from tests.support.backup_samples import KEYSPACES, VALUES, read_all, run_each
 from tests.support.real_nodes import RespConnection
 from tests.support.runbooks import blocks
 from tests.support.waiting import until

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 import pytest
-from tests.simulation.test_raft_migrations import case_with_migrations
+from tests.support.migration_cases import case_with_migrations
 
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.rounds.plan import generated_case

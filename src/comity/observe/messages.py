@@ -35,6 +35,7 @@ MESSAGES = {
     "data keys were changed, and are not open to this node's key: start it with the new one": (
         "Cannot decrypt the rotated data keys; restart this node with the new encryption key"
     ),
+    "destructive command": "Recorded a flush, SWAPDB or keyspace drop",
     "disk full, reserve in use": "Disk is full; using the reserved space",
     "disk has room again": "Disk space is available again",
     "disk stall ended": "Disk responds again",
@@ -108,6 +109,14 @@ MESSAGES = {
     "quorum reached": "Connected to a quorum of the metadata group",
     "raft.no_quorum": "Raft leader lost its quorum and stepped down",
     "raft.role": "Raft role changed",
+    "repair finished": "Repair finished",
+    "repair needed": "This node's data needs a repair",
+    "repair started": "Repair started; this node serves no clients until it ends",
+    "repair waits": "Repair cannot continue yet",
+    "replicas differ": "The replicas of a shard have different contents",
+    "scrub found damage": "Scrub found damaged data",
+    "scrub interrupted": "Scrub was interrupted, and will be repeated",
+    "shard restored": "Restored a shard from a peer",
     "script says": "Script log message",
     "snapshot refused": "Rejected a snapshot",
     "save ignored": "SAVE or BGSAVE wrote no file; start the node with --export-dir, or use `comity export`",

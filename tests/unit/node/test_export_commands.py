@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from functools import partial
 
 import pytest
 from tests.support import memory_cluster
 
-from comity.node import DriverHooks, Host
+from comity.node import DriverHooks
 from comity.node.runtime.backup_messages import EXPORT_RUN, GetCatalogue, Progress, encode
 from comity.node.runtime.export_messages import Captured, Continue, Outcome, Output, Request, Size
 from comity.observe.log import level_of
@@ -40,7 +39,7 @@ class Node:
     def __init__(self, monkeypatch, directory="/exports", count=1):
         self.launcher = Launcher(directory)
         hooks = DriverHooks(export_launcher=self.launcher)
-        monkeypatch.setattr(memory_cluster, "Host", partial(Host, hooks=hooks))
+        monkeypatch.setattr(memory_cluster.Cluster, "hooks", lambda self, node: hooks)
         self.cluster = memory_cluster.Cluster(count)
         self.cluster.elect()
         self.cluster.run(200)

@@ -209,3 +209,11 @@ def test_crashed_survivor_knows_the_users_and_shows_its_status_but_no_data() -> 
     cluster.run(3000)
     _, status = parse_all(cluster.call(3, ("AUTH", "ops", "pw"), ("COMITY.STATUS",)))
     assert json.loads(status)["quorum_lost"] == ""
+
+
+def test_node_whose_peers_are_frozen_reports_the_lost_quorum():
+    cluster = started(3)
+    cluster.cut = {(sender, receiver) for sender in cluster.hosts for receiver in cluster.hosts}
+    cluster.run(5000)
+    for node in cluster.hosts:
+        assert "reaches 1 of 3" in json.loads(Client(cluster, node)("COMITY.STATUS"))["quorum_lost"]

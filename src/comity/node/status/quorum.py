@@ -7,14 +7,21 @@ from __future__ import annotations
 
 from comity.node.groups.peers import Peers
 from comity.replica import Members
+from comity.units import SECOND_NS
 
 RUNBOOK = "docs/operating/disaster-recovery.md"
 REMEDY = f"start or reconnect the other nodes; if they are lost for good, follow {RUNBOOK}"
+ELECTION_SILENCE_NS = 3 * SECOND_NS
+"""Voters without a leader exchange votes more often than this."""
 
 
 def quorum_loss(node: int, members: Members, peers: Peers) -> str:
     """Return how many voters a node reaches if they are no majority, and otherwise ""."""
     reached = {node, *(peers.up - peers.silent)}
+    if not peers.router.default.leader:
+        # A frozen peer stays connected, and `silent` is not maintained while only `default` exists.
+        since_ns = peers.context.now_ns - ELECTION_SILENCE_NS
+        reached -= {peer for peer, at_ns in peers.last_contact_ns.items() if at_ns < since_ns}
     if peers.removed or peers.config.charters_only or not members.votes(node) or members.quorum(reached):
         return ""
     voters = {*members.voters, *members.outgoing}
