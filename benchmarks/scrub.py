@@ -4,8 +4,7 @@ Three nodes hold data that the load does not touch, so that a scrub outlasts a r
 workload without a scrub and with one, in alternating order. A run counts as scrubbed only if every node
 reports a running scrub throughout. The cost is the median over the rounds.
 
-A node without traffic scrubs almost unthrottled. Here it takes CPU time from the other nodes, since all share
-one machine. Use an idle one. The exit code is 1 if a cost exceeds the goal.
+Use an idle machine. The exit code is 1 if a cost exceeds the goal.
 """
 
 from __future__ import annotations

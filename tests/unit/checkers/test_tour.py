@@ -59,7 +59,7 @@ def test_each_history_satisfies_exactly_the_documented_models(
 def test_the_tour_has_ten_histories_and_a_section_for_each(build: ModuleType) -> None:
     assert sorted(path.stem for path in (ROOT / build.HISTORIES).glob("*.jsonl")) == sorted(STRONGEST)
     page = (ROOT / build.PAGE).read_text(encoding="utf-8")
-    for name in STRONGEST:
+    for name, models in STRONGEST.items():
         text, picture, _ = page.partition(f"](../images/tour/{name}.svg)")
         assert picture
-        assert all(f"`{model}`" in text.rpartition("\n## ")[2] for model in STRONGEST[name]), name
+        assert all(f"`{model}`" in text.rpartition("\n## ")[2] for model in models), name

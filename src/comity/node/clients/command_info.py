@@ -152,7 +152,7 @@ class OnceInfo(CommandInfo):
 
     __slots__ = ("inner",)
 
-    calls, rejected, failed = map(_counter_of_inner, ("calls", "rejected", "failed"))  # type: ignore[assignment]
+    calls, rejected, failed = map(_counter_of_inner, ("calls", "rejected", "failed"))
 
     def __init__(self, inner: CommandInfo) -> None:
         self.inner = CommandInfo(inner.command)  # It takes the initial counts, so that the real ones survive.

@@ -13,12 +13,16 @@ from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idle_detector import IdleDetector
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
-from comity.units import MILLISECOND_NS
+from comity.units import MILLISECOND_NS, SECOND_NS
 
 JOB_KIND = "scrub"
 PAUSE_FACTOR, OVERDUE_PAUSE_FACTOR, IDLE_PAUSE_FACTOR = 40, 8, 1
 """The pause after a slice, as a multiple of the time that the slice took."""
 MAX_PAUSE_NS = 500 * MILLISECOND_NS
+IDLE_FRAMES_PER_SECOND, FRAME_SAMPLE_NS = 200, 100 * MILLISECOND_NS
+"""Heartbeats stay below this rate of frames from peers. A follower that receives more is confirming the
+leader's reads, and so would delay clients although it has none.
+"""
 
 
 @dataclass(eq=False)
@@ -42,6 +46,8 @@ class Pacer:
         self._tasks: deque[Task] = deque()
         self._is_active = False
         """Whether a slice or the pause after it is in progress."""
+        self._sampled_ns = self._sampled_frames = 0
+        self._are_peers_busy = False
         self.is_overdue = False
         """Whether the scrub has exceeded its period, and so takes a larger share of the time."""
 
@@ -81,6 +87,11 @@ class Pacer:
         self._jobs.add(JOB_KIND, run, then)
 
     def _pause_factor(self) -> int:
-        if self._idle_detector.is_idle():
+        now_ns, frames = self._context.now_ns, self._context.metrics.peer_frames
+        if (elapsed_ns := now_ns - self._sampled_ns) >= FRAME_SAMPLE_NS:
+            rate = (frames - self._sampled_frames) * SECOND_NS / elapsed_ns
+            self._are_peers_busy = rate > IDLE_FRAMES_PER_SECOND
+            self._sampled_ns, self._sampled_frames = now_ns, frames
+        if self._idle_detector.is_idle() and not self._are_peers_busy:
             return IDLE_PAUSE_FACTOR
         return OVERDUE_PAUSE_FACTOR if self.is_overdue else PAUSE_FACTOR
