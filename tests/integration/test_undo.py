@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import redis
@@ -19,7 +20,9 @@ from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
 from comity.ops.backup.control import backup_progress
+from comity.ops.backup.differences import Comparison
 from comity.ops.backup.undo import plan_undo
+from comity.ops.errors import CommandError
 
 
 def documented(heading: str, directory: Path) -> list[list[str]]:
@@ -95,6 +98,9 @@ def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
         with plan_undo(f"127.0.0.1:{port}", restore[1], restore[3], 1, [0], no_bar) as undo:
             clients[0].set("unseen", "v")
             undo.apply()
+            monkeypatch.setattr(Comparison, "apply", Mock(side_effect=KeyboardInterrupt))
+            with pytest.raises(CommandError, match="interrupted; it is partly restored; run the same"):
+                undo.apply()
         assert (clients[0].exists("seen"), clients[0].exists("unseen")) == (0, 1)
         assert not undo.parts[0].is_restored
 

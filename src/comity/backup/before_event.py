@@ -104,7 +104,8 @@ class _Continuation:
 
     def is_affected(self, number: int) -> bool:
         """Return whether the event's command has changed a group."""
-        return keyspace_of_group(self.replaying.image.groups[number].name) in dict(self.event.keyspaces)
+        name = keyspace_of_group(self.replaying.image.groups[number].name)
+        return name in dict(self.event.keyspaces) or name in self.event.kept
 
     def feed(self, pieces: Iterable[AnyPiece]) -> None:
         """Apply the log entries in a segment."""

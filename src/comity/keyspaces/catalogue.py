@@ -177,6 +177,8 @@ class DestructiveEvent(msgspec.Struct, frozen=True, kw_only=True):
     command: str = msgspec.field(name="command")
     keyspaces: tuple[tuple[str, int], ...] = msgspec.field(name="keyspaces")
     """The name of each affected keyspace, with the database that it belonged to."""
+    kept: tuple[str, ...] = msgspec.field(name="kept", default=())
+    """The keyspaces that were dropped with KEEP, and whose keys were affected as part of database 0."""
     is_done: bool = msgspec.field(name="done", default=False)
     """False while the command is running, and if its outcome is unknown."""
     saved_ms: int = msgspec.field(name="saved_ms", default=0)

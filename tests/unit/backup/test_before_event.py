@@ -143,6 +143,13 @@ def test_recovery_point_that_overlaps_a_leaderless_flush_is_not_trusted(is_await
     assert contents(found, ":db1") == (dict.fromkeys(KEYS, "old") if is_awaited else {})
 
 
+def test_replay_has_the_flushed_keys_of_a_keyspace_that_was_dropped_with_keep():
+    backup, client = backed_up("KEYSPACE CREATE x", "KEYSPACE DROP x KEEP")
+    assert client.pipeline("SET x:1 old", "FLUSHDB", "SET x:1 later") == [OK] * 3
+    found = before(backup)
+    assert (found.incomplete_groups, contents(found, "x")) == (set(), {"x:1": "old"})
+
+
 def test_backup_that_began_after_the_event_has_nothing_before_it():
     cluster = started(1)
     assert Client(cluster).pipeline("SET k v", "FLUSHALL") == [OK, OK]

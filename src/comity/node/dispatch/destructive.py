@@ -276,13 +276,17 @@ class _Recording:
         connection, context = self.connection, self.recorder.context
         commands = {command for command, _, _ in self.targets | self.script_targets}
         user = connection.permissions.name if connection.permissions is not None else b""
+        kept = tuple(name for name in self._scope if name in catalogue.dropped_with_keys)
         return DestructiveEvent(
             token=context.random_bytes(12).hex(),
             at_ms=self._at_ms,
             user=user[:128].decode(errors="backslashreplace"),
             address=connection.address,
             command=min(commands),  # FLUSHALL rather than FLUSHDB.
-            keyspaces=tuple((name, databases.database_of(catalogue, name)) for name in self._scope),
+            keyspaces=tuple(
+                (name, databases.database_of(catalogue, name)) for name in self._scope if name not in kept
+            ),
+            kept=kept,
         )
 
     def _wait(self, step: Callable[[], None], timeout_ns: int) -> Callable[[], None]:

@@ -23,6 +23,7 @@ from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
 from comity.backup.restore_online import definition_of, source_keyspaces
 from comity.formats.keyspace_names import database_keyspace, key_prefix
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DestructiveEvent
 from comity.keyspaces.destructive_events import label_of
@@ -47,7 +48,16 @@ KEYSPACE_TIMEOUT_S = 60.0
 
 def recorded_events(url: str) -> list[DestructiveEvent]:
     """Return the cluster's destructive commands, oldest first."""
-    return msgspec.json.decode(execute(url, "COMITY.DESTRUCTIVE"), type=list[DestructiveEvent])
+    try:
+        return msgspec.json.decode(execute(url, "COMITY.DESTRUCTIVE"), type=list[DestructiveEvent])
+    except CommandError as error:
+        if REQUIRES_FINALIZE not in str(error):
+            raise
+        raise CommandError(
+            "events are recorded only after `comity upgrade finalize`; find the time of an earlier one in "
+            'the nodes\' logs ("destructive command"), and use `comity restore --at`',
+            error.exit_code,
+        ) from None
 
 
 @dataclass(eq=False)
@@ -142,6 +152,8 @@ class Undo:
                 yield Comparison(image, sources, client, key_prefix(part.keyspace), owns)
         except redis.RedisError as error:
             raise CommandError(f"{part.label}: {str(error)[-300:]}; {advice}", 1) from None
+        except KeyboardInterrupt:
+            raise CommandError(f"{part.label}: interrupted; {advice}", 130) from None
 
 
 def _is_agreed(part: Part, difference: Difference) -> bool:
@@ -207,13 +219,14 @@ def _await_upload(url: str, archive: Archive, event: DestructiveEvent) -> None:
 def _parts(found: EventImage, event: DestructiveEvent, selected: Collection[int | str]) -> list[Part]:
     image = found.image
     known = {name: databases.database_of(image.catalogue, name) for name in image.shard_maps}
-    known |= dict.fromkeys(image.external_keyspaces, 0) | dict(event.keyspaces)
+    known |= dict.fromkeys(image.external_keyspaces, 0)
     for name in image.catalogue.dropped_with_keys:  # They are part of database 0.
         known.pop(name, None)
+    known |= dict(event.keyspaces)
     by_choice: dict[int | str, str] = {
         name if key_prefix(name) else database: name for name, database in known.items()
     }
-    names = [name for name, _ in event.keyspaces if name in known]
+    names = [name for name, _ in event.keyspaces]
     if selected:
         if unknown := [each for each in selected if each not in by_choice]:
             kind = "database" if isinstance(unknown[0], int) else "named keyspace"
@@ -255,6 +268,11 @@ def _notes(found: EventImage, event: DestructiveEvent, parts: list[Part]) -> lis
     image, point, notes = found.image, found.point, []
     if not event.is_done:
         notes.append("the outcome of this command is unknown: it may have had no effect")
+    if event.command == "SWAPDB":
+        swap = " ".join(map(str, sorted(database for _, database in event.keyspaces)))
+        notes.append(
+            f"swapped keys count as later writes; to keep real ones, run SWAPDB {swap} again instead"
+        )
     for part in (each for each in parts if each.is_in_backup):
         shares: list[Any] = [point.groups.get(number) for number in _groups_of(image, part)]
         if any(share and share.group.holders for share in shares):

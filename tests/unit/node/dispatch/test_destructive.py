@@ -147,3 +147,4 @@ def test_flush_deletes_the_keys_of_a_keyspace_that_was_dropped_with_keep(flush):
     for each in ("KEYSPACE CREATE x", "KEYSPACE CREATE y", "MSET x:1 v y:1 v k v", "KEYSPACE DROP x KEEP"):
         assert client(each) == OK
     assert client.pipeline(flush, "KEYS *")[1] == [b"y:1"]
+    assert affected_text(cluster.events()[-1]) == "database 0"

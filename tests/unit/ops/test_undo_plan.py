@@ -1,0 +1,44 @@
+"""What a restore in place covers, and what it tells the operator."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client
+from tests.support.recording_cluster import started
+from tests.unit.backup.test_before_event import backed_up, before, fill
+
+from comity.backup.before_event import replay_before
+from comity.formats.versions import Formats
+from comity.ops.backup import undo
+from comity.ops.errors import CommandError
+from comity.store.engines.memory import MemoryEngine
+
+
+def test_keyspace_that_an_outdated_backup_knows_as_dropped_is_not_left_out():
+    backup, client = backed_up("KEYSPACE CREATE x", "KEYSPACE DROP x KEEP")
+    for each in ("KEYSPACE CREATE x", "SET x:1 v", "KEYSPACE DROP x DELETE"):
+        assert client(each) == OK
+    event = backup.cluster.events()[-1]
+    found = replay_before(backup.archive, backup.archive.list_packs(), event, MemoryEngine())
+    (part,) = undo._parts(found, event, ())
+    assert (part.label, part.is_restored) == ("keyspace x", False)
+
+
+def test_preview_of_a_swap_names_the_command_that_keeps_later_writes():
+    backup, client = backed_up()
+    fill(client, "v", 2)
+    assert client("SWAPDB 2 0") == OK
+    found, event = before(backup), backup.cluster.events()[-1]
+    (note,) = undo._notes(found, event, undo._parts(found, event, ()))
+    assert "run SWAPDB 0 2 again" in note
+
+
+def test_listing_before_the_upgrade_says_that_finalizing_brings_no_event_back(monkeypatch):
+    client = Client(started(1, formats=Formats(1, 9)))
+
+    def execute(url, command):
+        raise CommandError(str(client(command)), 2)
+
+    monkeypatch.setattr(undo, "execute", execute)
+    with pytest.raises(CommandError, match=r"recorded only after .* restore --at"):
+        undo.recorded_events("")
