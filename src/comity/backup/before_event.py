@@ -21,6 +21,8 @@ from comity.backup.replay import ProgressCallback, Replay, read_restore_point, r
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import destructive_events
 from comity.keyspaces.catalogue import Catalogue, CatalogueDecoder, DestructiveEvent
+from comity.node.clients.command_info import without_once
+from comity.node.dispatch.destructive import flush_target
 from comity.replica import Committed, EntryKind
 from comity.store.commands.catalogue import NAME as CATALOGUE_COMMAND
 from comity.store.engines import Engine
@@ -58,6 +60,12 @@ class _FlushReached(BaseException):
 
 def _stop_at_flush() -> None:
     raise _FlushReached
+
+
+def _stop_at_flushing_transaction(commands: Iterable[list[bytes] | bytes]) -> None:
+    """Stop before a transaction or script that flushes. No client has seen a state in the middle of it."""
+    if any(isinstance(args, list) and args and flush_target(without_once(args), 0) for args in commands):
+        raise _FlushReached
 
 
 def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) -> _Location | None:
@@ -133,6 +141,7 @@ class _Continuation:
             if not self.is_affected(number) or self.event.command.endswith("KEEP"):
                 return False
             machine.context.flush_all = _stop_at_flush
+            machine.context.before_transaction = _stop_at_flushing_transaction
         try:
             self.replaying.apply_entry(machine, entry)
         except _FlushReached:

@@ -60,6 +60,21 @@ def test_replay_separates_two_flushes_between_the_same_recovery_points(flush, no
             assert contents(found, keyspace) == dict.fromkeys(KEYS, value)
 
 
+@pytest.mark.parametrize("setup", [[], ["KEYSPACE CREATE :db1"]])
+@pytest.mark.parametrize(
+    "flush",
+    [
+        ["MULTI", "SET k half", "flushall", "EXEC"],
+        [["EVAL", "redis.call('set', 'k', 'half') redis.call('flushdb')", 0]],
+        [["EVAL", "redis.call('set', 'k', 'half') redis.call('flushall')", 0]],
+    ],
+)
+def test_replay_leaves_out_the_whole_transaction_of_a_flush(flush, setup):
+    backup, client = backed_up(*setup, "SET k old")
+    client.pipeline(*flush)
+    assert contents(before(backup), "default") == {"k": "old"}
+
+
 def test_replay_has_the_writes_that_were_acknowledged_while_the_flush_was_being_recorded():
     backup, flusher = backed_up("KEYSPACE CREATE :db1", nodes=3)
     writer, counts = Client(backup.cluster, 1, 1), [0]

@@ -63,6 +63,8 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return _exec_within_budgets(ctx, commands)
     if rejection := limit_rejection(ctx, commands, len(args[2])):
         return _ABORTED + rejection[1:]
+    if ctx.before_transaction:
+        ctx.before_transaction(commands)
     return array([given if isinstance(given, bytes) else ctx.execute(ctx, given) for given in commands])
 
 

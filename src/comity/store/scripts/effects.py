@@ -150,6 +150,8 @@ def execute_as_of(
     """Execute commands as of the time of their speculative run, so that they give the same result.
     `min_format` is the format of that run, if it can be newer than the current log entry's.
     """
+    if ctx.before_transaction:
+        ctx.before_transaction(commands)
     # They were within the work limits when they ran, so the rest of this entry must not count against them.
     made, visited, left, now_ms = ctx.generated_bytes, ctx.scanned_count, ctx.reply_budget, ctx.now_ms
     ctx.generated_bytes = ctx.scanned_count = 0

@@ -96,6 +96,7 @@ class CommandContext(WriteBackCache):
     """
 
     __slots__ = (
+        "before_transaction",
         "blocked_keys",
         "catalogue",
         "catalogue_version",
@@ -195,6 +196,8 @@ class CommandContext(WriteBackCache):
         """Returns the keys of a command."""
         self.unpredictable_commands: frozenset[bytes]
         self.flush_all: Callable[[], None]
+        self.before_transaction: Callable[[Sequence[list[bytes] | bytes]], None] | None = None
+        """Lets a restore see the commands of a transaction, or a script's writes, before they run."""
         self.validations: list[tuple[list[tuple[bytes, int, int]], bool]] = []
         """The reads of each COMITY.EFFECTS in the current batch, and whether they were still valid."""
         self.speculate: Callable[[CommandContext, Sequence[list[bytes] | bytes], int, int], Any]
