@@ -18,7 +18,7 @@ from comity.units import MILLISECOND_NS, SECOND_NS
 JOB_KIND = "scrub"
 PAUSE_FACTOR, OVERDUE_PAUSE_FACTOR, IDLE_PAUSE_FACTOR = 40, 8, 1
 """The pause after a slice, as a multiple of the time that the slice took."""
-MAX_PAUSE_NS = 500 * MILLISECOND_NS
+MAX_PAUSE_NS = 1000 * MILLISECOND_NS
 IDLE_FRAMES_PER_SECOND, FRAME_SAMPLE_NS = 200, 100 * MILLISECOND_NS
 """Heartbeats stay below this rate of frames from peers. A follower that receives more is confirming the
 leader's reads, and so would delay clients although it has none.
