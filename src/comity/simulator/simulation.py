@@ -233,7 +233,7 @@ class Simulation:
         deadline = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
         while True:
             self.world.run_until(self.world.now_ns + STEP_NS)
-            reason = self._convergence_blocker()
+            reason = self._pending_repair() or self._convergence_blocker()
             restoring = self._restore_members()
             if reason is None and not restoring:
                 break
@@ -267,6 +267,14 @@ class Simulation:
             self.nemesis.restore_member(missing[0])
         return True
 
+    def _pending_repair(self) -> str | None:
+        """Describe a running node that has yet to complete a repair, or return None."""
+        for process in self.cluster.processes.values():
+            host = process.host
+            if host is not None and (process.repair.is_due or host.config.is_stopped_for_repair):
+                return f"node {process.number} is not repaired: {host.repairs.status().own}"
+        return None
+
     def _convergence_blocker(self) -> str | None:
         """Return why the cluster has not converged yet, or None if it has.
 
@@ -276,8 +284,6 @@ class Simulation:
         for process in live:
             if process.host is None:
                 return f"node {process.number} is not running"
-            if process.repair.is_due or process.host.config.is_stopped_for_repair:
-                return f"node {process.number} is not repaired: {process.host.repairs.status().own}"
         waiting = sum(
             len(client.queued_operations) + len(client.in_flight) for client in self.clients.values()
         )
