@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import cast
 
@@ -83,6 +83,7 @@ REOPEN_RETRY_SECONDS = 0.1
 REOPEN_ATTEMPTS = 30
 
 Puts = Sequence[tuple[bytes, bytes | None]]
+Scan = Generator[tuple[bytes, bytes], None, None]
 Ranges = Sequence[tuple[bytes, bytes]]
 _pack = msgspec.msgpack.Encoder().encode
 _unpack = msgspec.msgpack.Decoder(tuple[list[tuple[bytes, bytes]], list[tuple[bytes, bytes | None]]]).decode
@@ -95,12 +96,13 @@ class RocksView:
     a scan must not continue after another scan or a `get`.
     """
 
-    __slots__ = ("_engine", "_iterator", "_snapshot")
+    __slots__ = ("_engine", "_iterator", "_scan", "_snapshot")
 
     def __init__(self, engine: RocksEngine, database: Rdict) -> None:
         self._engine = engine
         self._iterator: RdictIter | None = database.iter(bulk_read_options())
         self._snapshot: Snapshot | None = database.snapshot()
+        self._scan: Scan | None = None
 
     def _open_iterator(self) -> RdictIter:
         if self._iterator is None:
@@ -126,11 +128,20 @@ class RocksView:
         """
         self._engine.view_was_scanned = True
         self._snapshot = None  # A view that is scanned may last long, and a snapshot defeats compactions.
-        return self._engine.scan_iterator(self._open_iterator(), start, end)
+        self._scan = self._engine.scan_iterator(self._open_iterator(), start, end)
+        return self._checked(self._scan)
+
+    def _checked(self, scan: Scan) -> Scan:
+        yield from scan
+        self._open_iterator()  # A scan that `close` has ended must not seem complete.
 
     def close(self) -> None:
-        """Let RocksDB reclaim what only this view needed."""
+        """Let RocksDB reclaim what only this view needed. A suspended scan fails when it resumes."""
+        scan, self._scan = self._scan, None
         self._iterator = self._snapshot = None
+        if scan is not None:
+            with contextlib.suppress(ValueError):  # It is running on another thread.
+                scan.close()  # Its iterator would keep the database open.
         self._engine.on_view_closed(self)
 
 
@@ -313,7 +324,7 @@ class RocksEngine:
         options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
         return self.scan_iterator(self._require_database().iter(options), start, end)
 
-    def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_iterator(self, iterator: RdictIter, start: bytes, end: bytes) -> Scan:
         """Yield a range from `iterator`. Raise at a corrupt block, where rocksdict's own iteration
         just ends.
         """

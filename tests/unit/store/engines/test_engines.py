@@ -417,6 +417,18 @@ def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: 
     engine.close()
 
 
+def test_rocksdb_reopens_while_a_scan_of_a_view_is_suspended(tmp_path: Path) -> None:
+    engine = RocksEngine(str(tmp_path))
+    engine.write([(b"a", b"1"), (b"b", b"2")])
+    begun, waiting = engine.view().scan(b"a", b"z"), engine.view().scan(b"a", b"z")
+    assert next(begun) == (b"a", b"1")
+    engine.close()
+    RocksEngine(str(tmp_path)).close()
+    for scan in (begun, waiting):
+        with pytest.raises(EngineError, match="the view is closed"):
+            next(scan)
+
+
 def test_rocksdb_scan_gives_the_iterator_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without that bound, RocksDB steps over all deleted keys between the range and the next key."""
     engine = RocksEngine(str(tmp_path))
