@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
-from typing import TYPE_CHECKING, Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any, NoReturn
 
 import typer
 from msgspec.structs import replace
@@ -223,4 +224,14 @@ def _serve(config: str | None, flags: dict[str, Any], stop_with_stdin: bool, gat
 
     if gateway:
         join(settings, note)
-    run(settings, note, ready, sys.stdin.fileno() if stop_with_stdin else None)
+    following = run(settings, note, ready, sys.stdin.fileno() if stop_with_stdin else None)
+    if following is not None:
+        _restart_process({"COMITY_CHARTERS_ONLY": "true"} if following.charters_only else {})
+
+
+def _restart_process(variables: dict[str, str]) -> NoReturn:
+    """Run this process's command line again, with the same process ID and standard streams."""
+    try:
+        os.execve(sys.executable, [sys.executable, *sys.orig_argv[1:]], os.environ | variables)  # noqa: S606
+    except OSError as error:
+        raise StartError(f"the node cannot restart itself: {error.strerror}", "start it again") from error

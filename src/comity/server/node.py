@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
-import gc
 import importlib
 import os
 import secrets
@@ -460,12 +459,14 @@ def serve(
     note: Callable[..., None],
     ready: Callable[[Node], None],
     parent_fd: int | None = None,
-) -> None:
+) -> ServerConfig | None:
     """Run a node until SIGINT or SIGTERM, calling `ready` once it serves. Raises `StartError`.
 
-    End of file on `parent_fd` also stops the node, so that it exits when its parent process dies. If a node
-    with charters and a data directory fails, it restarts once and serves only its Byzantine keyspaces. A node
-    also restarts, in the same process, before and after it repairs its data.
+    End of file on `parent_fd` also stops the node, so that it exits when its parent process dies.
+
+    Return the settings with which the node must start again, if it must: before and after it repairs its
+    data, and with `charters_only` if it has charters and a data directory and has failed. That start needs a
+    new process image, because any leftover iterator or thread keeps the storage engine open in this one.
     """
     import signal
 
@@ -478,15 +479,15 @@ def serve(
         note("node failed, and goes on with chartered keyspaces only")
         return msgspec.structs.replace(settings, charters_only=True)
 
-    async def main(settings: ServerConfig) -> ServerConfig | None:
-        """Run the node. Return the settings with which it must start again, if it must."""
+    stopping: list[asyncio.Task[None]] = []
+
+    async def main() -> ServerConfig | None:
         node = Node(settings, note)
         # A Byzantine node in the metadata group can make this node fail, again at every start.
         can_fall_back = settings.charters and settings.engine != "memory" and not settings.charters_only
         try:
             driver = await node.open()
             loop = asyncio.get_running_loop()
-            stopping: list[asyncio.Task[None]] = []
 
             def on_signal() -> None:
                 if not stopping:
@@ -519,12 +520,8 @@ def serve(
         finally:
             await node.close()
 
-    following: ServerConfig | None = settings
-    while following is not None:
-        following = uvloop.run(main(following))
-        if following is not None:
-            gc.unfreeze()  # `tune_gc` has exempted the stopped node's objects from collection.
-            gc.collect()
+    following = uvloop.run(main())
+    return None if stopping else following  # A signal may have arrived while the node was closing.
 
 
 def _corruption_behind(error: BaseException | None) -> str:

@@ -120,7 +120,7 @@ class RepairFiles:
             return
         self.close()
         # RocksDB deletes unknown files under its path when its last iterator is freed, which can be after
-        # `close`. So the directories are renamed by the next start, when nothing of this node is left.
+        # `close`. So the directories are renamed by the next start, when nothing of this process is left.
         self._write(msgspec.structs.replace(self._stored, is_filled=True))
 
     def _switch_engines(self) -> None:
