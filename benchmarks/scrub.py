@@ -92,8 +92,8 @@ def main() -> int:
     )
     parser.add_argument("--keys", type=int, default=100_000, help="the number of idle keys")
     parser.add_argument("--clients", type=int, default=32)
-    parser.add_argument("--rounds", type=int, default=4)
-    parser.add_argument("--seconds", type=float, default=2.0, help="the length of a run")
+    parser.add_argument("--rounds", type=int, default=6)
+    parser.add_argument("--seconds", type=float, default=4.0, help="the length of a run")
     parser.add_argument("--base-port", type=int, default=17000)
     options = parser.parse_args()
     if options.rounds < 1:

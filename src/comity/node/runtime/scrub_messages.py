@@ -44,6 +44,8 @@ class DigestQuery(msgspec.Struct, frozen=True, array_like=True):
     marker: int
     index: int
     """The log index of the marker entry, or 0 until the sender has applied it."""
+    has_clients: bool
+    """Whether the sender has traffic, so that idle replicas throttle their scrub too."""
 
 
 class DigestReport(msgspec.Struct, frozen=True, array_like=True):

@@ -64,9 +64,9 @@ class Comparison:
         own = self._reports.get(self._context.node)
         return 0 if own is None else own[0].index
 
-    def query(self) -> DigestQuery:
+    def query(self, has_clients: bool) -> DigestQuery:
         """Return the message to send to the replicas now and then."""
-        return DigestQuery(self._marker, self._index)
+        return DigestQuery(self._marker, self._index, has_clients)
 
     def on_report(self, peer: int, report: DigestReport) -> None:
         """Record how far a replica is."""

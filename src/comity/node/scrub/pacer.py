@@ -16,13 +16,11 @@ from comity.replica import NEVER
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 JOB_KIND = "scrub"
-PAUSE_FACTOR, OVERDUE_PAUSE_FACTOR, IDLE_PAUSE_FACTOR = 40, 8, 1
+PAUSE_FACTOR, OVERDUE_PAUSE_FACTOR, IDLE_PAUSE_FACTOR = 150, 8, 1
 """The pause after a slice, as a multiple of the time that the slice took."""
-MAX_PAUSE_NS = 1000 * MILLISECOND_NS
-IDLE_FRAMES_PER_SECOND, FRAME_SAMPLE_NS = 200, 100 * MILLISECOND_NS
-"""Heartbeats stay below this rate of frames from peers. A follower that receives more is confirming the
-leader's reads, and so would delay clients although it has none.
-"""
+MAX_PAUSE_NS = 2 * SECOND_NS
+BUSY_PEER_NS = 750 * MILLISECOND_NS
+"""How long a peer counts as having clients after it has said so."""
 
 
 @dataclass(eq=False)
@@ -46,8 +44,7 @@ class Pacer:
         self._tasks: deque[Task] = deque()
         self._is_active = False
         """Whether a slice or the pause after it is in progress."""
-        self._sampled_ns = self._sampled_frames = 0
-        self._are_peers_busy = False
+        self._busy_until_ns = 0
         self.is_overdue = False
         """Whether the scrub has exceeded its period, and so takes a larger share of the time."""
 
@@ -56,6 +53,14 @@ class Pacer:
         self._tasks.append(task)
         if not self._is_active:
             self._start_slice()
+
+    def has_clients(self) -> bool:
+        """Return whether this node has traffic that the scrub could delay."""
+        return not self._idle_detector.is_idle()
+
+    def on_busy_peer(self) -> None:
+        """Slow down for a peer's clients. This node may have to confirm their reads, or share its machine."""
+        self._busy_until_ns = self._context.now_ns + BUSY_PEER_NS
 
     def _start_slice(self) -> None:
         self._timer.set(NEVER)
@@ -87,11 +92,6 @@ class Pacer:
         self._jobs.add(JOB_KIND, run, then)
 
     def _pause_factor(self) -> int:
-        now_ns, frames = self._context.now_ns, self._context.metrics.peer_frames
-        if (elapsed_ns := now_ns - self._sampled_ns) >= FRAME_SAMPLE_NS:
-            rate = (frames - self._sampled_frames) * SECOND_NS / elapsed_ns
-            self._are_peers_busy = rate > IDLE_FRAMES_PER_SECOND
-            self._sampled_ns, self._sampled_frames = now_ns, frames
-        if self._idle_detector.is_idle() and not self._are_peers_busy:
+        if not self.has_clients() and self._context.now_ns >= self._busy_until_ns:
             return IDLE_PAUSE_FACTOR
         return OVERDUE_PAUSE_FACTOR if self.is_overdue else PAUSE_FACTOR

@@ -263,7 +263,7 @@ class Scrubber:
     def _send_queries(self, replicas: dict[int, LogReplicaBase]) -> None:
         node = self._context.node
         if (comparison := self._comparison) is not None:
-            group, query = comparison.replica.number, comparison.query()
+            group, query = comparison.replica.number, comparison.query(self._pacer.has_clients())
             for peer in comparison.members.everyone():
                 self._send(peer, group, messages.KIND_DIGEST_QUERY, query)
             self._on_query(node, group, query)
@@ -322,6 +322,8 @@ class Scrubber:
     def _on_query(self, peer: int, group: int, query: DigestQuery) -> None:
         # A node with a stalled disk stays silent, so that the others go on without it.
         if (replica := self._compared(group)) is not None and not self._context.withdrawn:
+            if query.has_clients:
+                self._pacer.on_busy_peer()
             self._digests.on_query(peer, replica, query)
             self._timer.advance(self._context.now_ns + ACTIVE_TICK_NS)
 
