@@ -16,7 +16,7 @@ from comity.replica import NEVER
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 JOB_KIND = "scrub"
-PAUSE_FACTOR, OVERDUE_PAUSE_FACTOR, IDLE_PAUSE_FACTOR = 150, 8, 1
+PAUSE_FACTOR, OVERDUE_PAUSE_FACTOR, IDLE_PAUSE_FACTOR = 80, 8, 1
 """The pause after a slice, as a multiple of the time that the slice took."""
 MAX_PAUSE_NS = 2 * SECOND_NS
 BUSY_PEER_NS = 750 * MILLISECOND_NS
