@@ -41,7 +41,9 @@ class FakeHost:
         self.incarnation = 1
         self.metrics = Metrics()
         self.deadline_ns = FAR_NS
-        self.context = SimpleNamespace(now_ns=0, on_fast_path=False, allow_long_turns=lambda *_: None)
+        self.context = SimpleNamespace(
+            now_ns=0, on_fast_path=False, allow_long_turns=lambda *_: None, note_corruption=lambda _: None
+        )
         self.fast_path = self
         self.fatal: str | None = None
         self.stopped = False
