@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.backed_up_events import KEYS, backed_up, before, contents, fill
 from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_client import OK, Client
 from tests.support.recording_cluster import started
@@ -10,32 +11,6 @@ from tests.support.recording_cluster import started
 from comity.backup.before_event import replay_before
 from comity.node.runtime.backup_messages import ResumeWrites
 from comity.store.engines.memory import MemoryEngine
-
-KEYS = [f"k{number}" for number in range(6)]
-
-
-def backed_up(*setup, nodes=1):
-    backup = BackupHarness(started(nodes))
-    client = Client(backup.cluster, nodes)
-    for each in setup:
-        assert client(each) == OK
-    backup.moment()
-    return backup, client
-
-
-def before(backup, event=-1):
-    backup.moment()
-    archive, event = backup.archive, backup.cluster.events()[event]
-    return replay_before(archive, archive.list_packs(), event, MemoryEngine())
-
-
-def contents(found, keyspace):
-    return {key.decode(): cell[0].decode() for _, key, cell in found.image.cells(keyspace)}
-
-
-def fill(client, value, *databases):
-    for database in databases:
-        assert client.pipeline(f"SELECT {database}", *(f"SET {key} {value}" for key in KEYS)) == [OK] * 7
 
 
 @pytest.mark.parametrize("nodes", [1, pytest.param(3, marks=pytest.mark.slow)])

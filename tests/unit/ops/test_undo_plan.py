@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.backed_up_events import backed_up, before, fill
 from tests.support.memory_client import OK, Client
 from tests.support.recording_cluster import started
-from tests.unit.backup.test_before_event import backed_up, before, fill
 
 from comity.backup.before_event import replay_before
 from comity.formats.versions import Formats

@@ -219,4 +219,5 @@ def test_every_mutant_has_a_fault_run_or_is_exempt() -> None:
         "paxos-skips-prepare",
         "primary-backup-loses-without-bound",
         "quorum-rounds",
+        "repair-forgets-promises",  # The repair is part of the node, not of the protocol.
     }

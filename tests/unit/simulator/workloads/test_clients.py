@@ -20,7 +20,9 @@ def answered(kind: str, *answers: bytes) -> list[Outcome]:
     numbers = iter(range(100))
     node = SimpleNamespace(
         listening=True,
-        host=SimpleNamespace(client_input=SimpleNamespace(on_connect=None)),
+        host=SimpleNamespace(
+            client_input=SimpleNamespace(on_connect=None), config=SimpleNamespace(is_stopped_for_repair=False)
+        ),
         generation=1,
         deliver=lambda *_: None,
     )
