@@ -62,7 +62,7 @@ def load(nodes: Nodes, values: dict[str, bytes]) -> Iterator[None]:
         until("the load has begun", lambda: len(written) > 20)
         yield
         count = len(written)
-        until("the load goes on", lambda: len(written) > count + 20)
+        until("the load continues", lambda: len(written) > count + 20)
     finally:
         done.set()
         thread.join()

@@ -5,7 +5,7 @@ replica does not run meanwhile, so to its protocol a repair is a crash, after wh
 of the log's start. Recovery handles that case already.
 
 - `coordinator.py` decides when to repair, and takes turns with the other nodes.
-- `restorer.py` carries out a `RepairOrder`, one group after the other.
+- `restorer.py` executes a `RepairOrder`, one group at a time.
 - `groups.py` lists the node's groups, and checks a snapshot against a group's WAL records.
 - `donor.py` supplies snapshots to other nodes.
 - `hooks.py` is what a repair needs from the I/O driver.

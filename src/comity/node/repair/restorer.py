@@ -1,4 +1,4 @@
-"""Carries out a `RepairOrder`: fills a new storage engine, or replaces single groups in the present one.
+"""Executes a `RepairOrder`: fills a new storage engine, or replaces single groups in the current one.
 
 A new engine takes each group from the old one if that is readable, and otherwise from a peer. The old engine
 is not changed. A single group is staged as another generation, like any snapshot. A crash at any point leaves

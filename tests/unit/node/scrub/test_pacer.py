@@ -12,7 +12,7 @@ def test_follower_without_clients_is_throttled_while_the_leader_has_some(reads, 
     cluster = settled_cluster(ScrubbingCluster(3))
     leader = cluster.hosts[1].default.core.leader
     connection, follower = cluster.connect(leader), cluster.hosts[leader % 3 + 1].scrubber._pacer
-    follower._is_active = True  # It starts no slice, so the comparison goes on.
+    follower._is_active = True  # It starts no slice, so the comparison never ends.
     cluster.call(leader, ("COMITY.SCRUB", "START"))
     for _ in range(200):
         cluster.send(leader, connection, *[("GET", "key")] * reads)
