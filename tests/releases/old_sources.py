@@ -16,9 +16,9 @@ _INDENTED = re.compile(r"(?<=\n\n)    (?:from comity\S* import|import comity).*\
 
 
 @functools.cache
-def files_of(release):
-    """The README, docs and examples of a release: path -> bytes."""
-    command = ["git", "archive", release, "README.md", "docs", "examples"]
+def files_of(release, paths=("README.md", "docs", "examples")):
+    """The files of a release under `paths`: path -> bytes."""
+    command = ["git", "archive", release, *paths]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, check=False)
     assert done.returncode == 0, f"these tests need the full git history: {done.stderr.decode()}"
     with tarfile.open(fileobj=io.BytesIO(done.stdout)) as archive:

@@ -19,7 +19,13 @@ import redis
 from comity.client.retry import REPEAT_AFTER_S
 from comity.system.elapsed import elapsed_s
 
-ACQUIRE = """
+_CLOCK_ERROR_MS = 7 * 86_400_000
+"""The allowed error of the cluster's clock, and so the time by which a token counter outlives its value.
+
+`comity fix-clock` sets the replicated clock back. If by less than this, the clock is still past the value of
+every expired counter. It also shifts short TTLs, so this must be far above its `--short-ttl`.
+"""
+ACQUIRE = f"""
 local free, left = nil, 1e9
 for at = 2, #KEYS do
   local held = redis.call('GET', KEYS[at])
@@ -27,20 +33,27 @@ for at = 2, #KEYS do
     free = free or KEYS[at]
   elseif string.sub(held, 1, #ARGV[1]) == ARGV[1] then
     redis.call('PEXPIRE', KEYS[at], ARGV[2])
-    return {tonumber(string.match(held, '%d+$')), 0}
+    return {{tonumber(string.match(held, '%d+$')), 0}}
   else
     left = math.min(left, redis.call('PTTL', KEYS[at]))
   end
 end
-if not free then return {0, left} end
-local number = math.max((redis.call('GET', KEYS[1]) or 0) + 1, redis.call('TIME')[1] * 1e6)
+if not free then return {{0, left}} end
+local last, margin = redis.call('GET', KEYS[1]) or 0, {_CLOCK_ERROR_MS}
+redis.call('SET', KEYS[1], last, 'PX', margin)
+local replicated_ms = redis.call('PEXPIRETIME', KEYS[1]) - margin
+local number = math.max(last + 1, replicated_ms * 1000, redis.call('TIME')[1] * 1e6)
 local digits = string.format('%.0f', number)
-redis.call('SET', KEYS[1], digits)
+redis.call('SET', KEYS[1], digits, 'PXAT', string.format('%.0f', number / 1000 + margin))
 redis.call('SET', free, ARGV[1] .. ' ' .. digits, 'PX', ARGV[2])
-return {number, 0}
+return {{number, 0}}
 """
 """The Lua script that acquires a lease, idempotently. KEYS[1] is the token counter; the other keys are holder
-slots. Tokens keep up with the clock, so that they do not go back in a restored cluster.
+slots.
+
+A token is at least the time in microseconds, so it does not go back when its counter has expired or was
+restored from a backup. Expiry follows the replicated clock, which can be far ahead of TIME after a clock
+step. No command returns that clock, so the script sets a TTL and reads back the expiry time.
 """
 KEEP = """
 for at = 1, #KEYS do

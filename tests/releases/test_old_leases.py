@@ -1,0 +1,76 @@
+"""Clients of the last release share leases with current clients."""
+
+import sys
+from types import ModuleType
+
+import pytest
+from tests.releases.old_sources import THIRD, files_of
+from tests.support.lease_cluster import COUNTER, DAY_MS, WEEK_MS, YEAR_MS, LeaseCluster, assert_increasing
+
+from comity.client import leases
+from comity.system import elapsed
+
+pytestmark = pytest.mark.slow
+
+PATH = "src/comity/client/leases.py"
+
+
+@pytest.fixture
+def old(monkeypatch):
+    """The release's module `comity.client.leases`."""
+    monkeypatch.setitem(sys.modules, "comity.elapsed", elapsed)
+    module = ModuleType("old_leases")
+    exec(files_of(THIRD, (PATH,))[PATH], vars(module))
+    return module
+
+
+@pytest.fixture(params=["old first", "new first"])
+def modules(request, old):
+    return (old, leases) if request.param == "old first" else (leases, old)
+
+
+def test_old_and_new_clients_exclude_and_fence_each_other(modules):
+    node = LeaseCluster()
+    first, second = (each.Lease(node, "job", lease_s=600, holder=each.__name__) for each in modules)
+    with first:
+        assert not second.acquire(timeout_s=0)
+        assert second.holders() == [modules[0].__name__]
+        stale = first.number
+    with second:
+        assert modules[1].write(node, "report", "fresh", second.number)
+        assert not modules[0].write(node, "report", "stale", stale)
+
+
+def test_tokens_grow_when_old_and_new_clients_alternate(modules):
+    node, tokens = LeaseCluster(), []
+
+    def alternate():
+        tokens.extend(node.next_token(each.Lease) for each in modules * 2)
+
+    alternate()
+    for step_ms in (2 * WEEK_MS, -DAY_MS, DAY_MS, YEAR_MS, -YEAR_MS):
+        node.step_clock(step_ms)
+        alternate()
+    node.fix_clock()
+    for step_ms in (0, 2 * WEEK_MS, 2 * YEAR_MS):
+        node.step_clock(step_ms)
+        alternate()
+    assert_increasing(tokens)
+
+
+def test_old_client_gets_a_higher_token_from_a_slow_clock_after_the_counter_has_expired(old):
+    node = LeaseCluster()
+    token = node.next_token(leases.Lease)
+    node.step_clock(WEEK_MS)
+    assert not node.has_counter()
+    node.step_clock(2000 - WEEK_MS)
+    assert node.next_token(old.Lease) > token
+
+
+def test_permanent_counter_of_an_old_client_expires_once_a_new_client_has_used_it(old):
+    node = LeaseCluster()
+    node.next_token(old.Lease)
+    assert node.call(f"TTL {COUNTER}") == -1
+    node.next_token(leases.Lease)
+    node.step_clock(WEEK_MS)
+    assert not node.has_counter()
