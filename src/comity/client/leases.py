@@ -7,15 +7,21 @@ token it has seen and rejects lower ones. `read` and `write` do this for a value
 
 from __future__ import annotations
 
+import abc
+import asyncio
 import random
 import secrets
 import threading
 import time
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext, suppress
 from types import TracebackType
-from typing import Any
+from typing import Any, Generic, Self, TypeVar
 
 import redis
+import redis.asyncio
 
+from comity.client.blocking import run_blocking
 from comity.client.retry import REPEAT_AFTER_S
 from comity.system.elapsed import elapsed_s
 
@@ -89,25 +95,22 @@ DRIFT = 0.01
 """The tolerated rate difference between the holder's clock and the cluster's, as a fraction."""
 PAUSE_S = 0.02, 0.25
 """The minimum and maximum pause between two attempts to acquire a lease."""
+_Client = TypeVar("_Client", bound=redis.Redis | redis.asyncio.Redis)
 
 
 class NotHeldError(Exception):
     """`release` was called on a lease that has expired, was already released, or was never acquired."""
 
 
-class Lease:
-    """A lease that a background thread renews until it is released. Usable as a context manager.
-
-    `client` is a synchronous client, and `name` is the prefix of the lease's keys. `count` is the maximum
-    number of holders: 1 gives a lock or a leader election, and more gives a semaphore. The lease expires
-    `lease_s` seconds after its last renewal. `holder` is a label for `holders` to report.
-    """
+class _BaseLease(abc.ABC, Generic[_Client]):
+    """The logic of a lease, as coroutines. For `Lease` they block and never suspend."""
 
     def __init__(
-        self, client: redis.Redis, name: str, *, count: int = 1, lease_s: float = 10.0, holder: str = ""
+        self, client: _Client, name: str, *, count: int = 1, lease_s: float = 10.0, holder: str = ""
     ) -> None:
         if count < 1 or lease_s <= 0 or not name:
             raise ValueError("a lease requires a non-empty name, count >= 1 and lease_s > 0")
+        self._check_client(client)
         prefix, colon, rest = name.rpartition(":")
         tagged = name if "{" in name else f"{prefix}{colon}{{{rest}}}"
         self.client = client
@@ -122,7 +125,8 @@ class Lease:
         self._owner = ""
         """The ID that marks this acquisition in a holder's key, or "" if the lease is not acquired."""
         self._valid_until_s = 0.0
-        self._released = threading.Event()
+        self._is_acquiring = False
+        self._stop_renewal: Callable[[], object] = lambda: None
 
     @property
     def held(self) -> bool:
@@ -132,15 +136,44 @@ class Lease:
         """
         return bool(self.number) and elapsed_s() < self._valid_until_s
 
-    def acquire(self, timeout_s: float | None = None) -> bool:
-        """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
+    # -- what threads and asyncio do differently
+
+    @abc.abstractmethod
+    def _check_client(self, client: object) -> None:
+        """Raise `TypeError` if the client belongs to the other form of lease."""
+
+    @abc.abstractmethod
+    async def _reply(self, returned: Any) -> Any:
+        """Return the reply to a command, given what the client's method has returned."""
+
+    @abc.abstractmethod
+    async def _sleep(self, seconds: float) -> None: ...
+
+    @abc.abstractmethod
+    def _start_renewal(self, owner: str) -> Callable[[], object]:
+        """Run `_renew` in the background, and return a function that interrupts its sleep."""
+
+    # -- operations
+
+    async def _acquire(self, timeout_s: float | None) -> bool:
         if self._owner:
             raise RuntimeError(f"lease {self.name!r} is already acquired by this object; release it first")
+        if self._is_acquiring:
+            raise RuntimeError(
+                f"this object already waits for lease {self.name!r}; use one object per holder"
+            )
+        self._is_acquiring = True
+        try:
+            return await self._poll(timeout_s)
+        finally:
+            self._is_acquiring = False
+
+    async def _poll(self, timeout_s: float | None) -> bool:
         began_s = elapsed_s()
         owner = f"{secrets.token_hex(8)} {self._label}".rstrip()
         while True:
             sent_s = elapsed_s()
-            number, left_ms = self._run(
+            number, left_ms = await self._run(
                 ACQUIRE, [self._token_counter_key, *self._permit_keys], owner, self._lease_ms
             )
             if number:
@@ -149,43 +182,27 @@ class Lease:
             rest_s = min(rest_s, max(left_ms / 1000, PAUSE_S[0]))
             if timeout_s is not None and elapsed_s() + rest_s > began_s + timeout_s:
                 return False
-            time.sleep(rest_s)
+            await self._sleep(rest_s)
         self._owner, self.number = owner, number
         self._extend_validity_from(sent_s)
-        self._released = threading.Event()
-        threading.Thread(target=self._renew, args=(self._released, owner), daemon=True).start()
+        self._stop_renewal = self._start_renewal(owner)
         return True
 
-    def release(self) -> None:
-        """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
+    async def _release(self) -> None:
         owner, self._owner, self.number = self._owner, "", 0
-        self._released.set()
+        self._stop_renewal()
         # A retried release finds its slot already free, although the lease had not expired.
         if not owner or not (
-            self._run(KEEP, self._permit_keys, owner, 0) or elapsed_s() < self._valid_until_s
+            await self._run(KEEP, self._permit_keys, owner, 0) or elapsed_s() < self._valid_until_s
         ):
             raise NotHeldError(
                 f"lease {self.name!r} is not held: it expired, was released, or was never acquired"
             )
 
-    def holders(self) -> list[str]:
-        """Return the `holder` labels of the current holders."""
-        found = [value for value in self.client.mget(self._permit_keys) if value]
+    async def _holders(self) -> list[str]:
+        found = [value for value in await self._reply(self.client.mget(self._permit_keys)) if value]
         parts = [value.decode() if isinstance(value, bytes) else str(value) for value in found]
         return [" ".join(word.split(" ")[1:-1]) for word in parts]
-
-    def __enter__(self) -> Lease:
-        self.acquire()
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        try:
-            self.release()
-        except NotHeldError:
-            if error is None:
-                raise
 
     # -- renewal
 
@@ -196,17 +213,21 @@ class Lease:
     def _extend_validity_from(self, sent_s: float) -> None:
         self._valid_until_s = sent_s + self.lease_s * (1 - DRIFT)
 
-    def _renew(self, released: threading.Event, owner: str) -> None:
+    async def _renew(self, owner: str, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Renew the acquisition `owner` until it is released or lost."""
         interval_s = pause_s = self.lease_s / RENEWALS
-        while not released.wait(pause_s):
+        while True:
+            await sleep(pause_s)
+            if self._owner != owner:
+                return
             sent_s = elapsed_s()
             try:
-                kept = self._run(KEEP, self._permit_keys, owner, self._lease_ms)
+                kept = await self._run(KEEP, self._permit_keys, owner, self._lease_ms)
             except redis.RedisError:
                 # Until the lease expires, another attempt can still save it.
                 pause_s = min(interval_s, PAUSE_S[1]) if self.held else interval_s
                 continue
-            if released.is_set():
+            if self._owner != owner:
                 return
             if not kept:
                 self._valid_until_s = 0.0
@@ -214,17 +235,108 @@ class Lease:
             self._extend_validity_from(sent_s)
             pause_s = sent_s + interval_s - elapsed_s()  # A slow renewal has used up part of its period.
 
-    def _run(self, script: str, keys: list[str], *args: Any) -> Any:
+    async def _run(self, script: str, keys: list[str], *args: Any) -> Any:
         """Run an idempotent script, retrying connection errors for up to one lease period."""
         until_s = elapsed_s() + self.lease_s
+        words = ("EVAL", script, len(keys), *keys, *args)
         options = {REPEAT_AFTER_S: max(_MIN_ATTEMPT_S, self.lease_s / _ATTEMPTS)}
         while True:
             try:
-                return self.client.execute_command("EVAL", script, len(keys), *keys, *args, **options)  # type: ignore[no-untyped-call]
+                return await self._reply(self.client.execute_command(*words, **options))  # type: ignore[no-untyped-call]
             except (redis.ConnectionError, redis.TimeoutError):
                 if elapsed_s() > until_s:
                     raise
-                time.sleep(PAUSE_S[0])
+                await self._sleep(PAUSE_S[0])
+
+
+class Lease(_BaseLease[redis.Redis]):
+    """A lease that a background thread renews until it is released. Usable as a context manager.
+
+    `client` is a synchronous client, and `name` is the prefix of the lease's keys. `count` is the maximum
+    number of holders: 1 gives a lock or a leader election, and more gives a semaphore. The lease expires
+    `lease_s` seconds after its last renewal. `holder` is a label for `holders` to report.
+    """
+
+    def acquire(self, timeout_s: float | None = None) -> bool:
+        """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
+        return run_blocking(self._acquire(timeout_s))
+
+    def release(self) -> None:
+        """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
+        run_blocking(self._release())
+
+    def holders(self) -> list[str]:
+        """Return the `holder` labels of the current holders."""
+        return run_blocking(self._holders())
+
+    def __enter__(self) -> Self:
+        self.acquire()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with _preserving(error):
+            self.release()
+
+    def _check_client(self, client: object) -> None:
+        _require_synchronous(client, "AsyncLease")
+
+    async def _reply(self, returned: Any) -> Any:
+        return returned
+
+    async def _sleep(self, seconds: float) -> None:
+        time.sleep(seconds)
+
+    def _start_renewal(self, owner: str) -> Callable[[], object]:
+        released = threading.Event()
+
+        async def sleep(seconds: float) -> None:
+            released.wait(seconds)
+
+        threading.Thread(target=lambda: run_blocking(self._renew(owner, sleep)), daemon=True).start()
+        return released.set
+
+
+class AsyncLease(_BaseLease[redis.asyncio.Redis]):
+    """A `Lease` for an asyncio client, renewed by a task. Usable as an asynchronous context manager.
+
+    If `acquire` or `release` is cancelled during a request, the lease may stay taken until it expires.
+    """
+
+    async def acquire(self, timeout_s: float | None = None) -> bool:
+        """Wait for the lease. Return True, or False after `timeout_s` seconds (None: wait forever)."""
+        return await self._acquire(timeout_s)
+
+    async def release(self) -> None:
+        """Release the lease. Raises `NotHeldError` if it had expired or was not acquired."""
+        await self._release()
+
+    async def holders(self) -> list[str]:
+        """Return the `holder` labels of the current holders."""
+        return await self._holders()
+
+    async def __aenter__(self) -> Self:
+        await self.acquire()
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        with _preserving(error):
+            await self.release()
+
+    def _check_client(self, client: object) -> None:
+        _require_asyncio(client, "Lease")
+
+    async def _reply(self, returned: Any) -> Any:
+        return await returned
+
+    async def _sleep(self, seconds: float) -> None:
+        await asyncio.sleep(seconds)
+
+    def _start_renewal(self, owner: str) -> Callable[[], object]:
+        return asyncio.create_task(self._renew(owner, asyncio.sleep)).cancel
 
 
 def read(client: redis.Redis, key: str, number: int) -> Any:
@@ -237,4 +349,32 @@ def write(client: redis.Redis, key: str, value: str | bytes, number: int) -> boo
 
     Return False, and write nothing, if `number` is 0 or a higher token has been used on the key.
     """
+    _require_synchronous(client, "async_write")
     return number > 0 and bool(client.eval(WRITE, 1, key, number, value))
+
+
+async def async_read(client: redis.asyncio.Redis, key: str, number: int) -> Any:
+    """`read` for an asyncio client."""
+    _require_asyncio(client, "read")
+    return await client.eval(READ, 1, key, number)
+
+
+async def async_write(client: redis.asyncio.Redis, key: str, value: str | bytes, number: int) -> bool:
+    """`write` for an asyncio client."""
+    _require_asyncio(client, "write")
+    return number > 0 and bool(await client.eval(WRITE, 1, key, number, value))
+
+
+def _preserving(error: BaseException | None) -> AbstractContextManager[None]:
+    """Suppress `NotHeldError` if it would replace the error that has ended a `with` block."""
+    return nullcontext() if error is None else suppress(NotHeldError)
+
+
+def _require_synchronous(client: object, instead: str) -> None:
+    if isinstance(client, redis.asyncio.Redis):
+        raise TypeError(f"the client is an asyncio client; use `{instead}`")
+
+
+def _require_asyncio(client: object, instead: str) -> None:
+    if isinstance(client, redis.Redis):
+        raise TypeError(f"the client is synchronous; use `{instead}`")

@@ -66,6 +66,8 @@ def test_open_and_the_lease_functions_are_listed():
     assert f"`{signature('comity.open', comity.open)}`" in SECTIONS["Embedded"]
     assert missing(inspect.signature(comity.Embedded).parameters, "Embedded") == []
     functions = (leases.Lease, leases.read, leases.write)
+    functions += (leases.AsyncLease, leases.async_read, leases.async_write)
+    assert members(leases.AsyncLease) == members(leases.Lease)
     assert missing([signature(each.__name__, each) for each in functions], "Leases") == []
 
 
