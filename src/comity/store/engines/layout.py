@@ -10,6 +10,7 @@ fields   ... | expires_ms u64 | key               -> (empty), the earliest field
 rows     ... | value u64 | row u32                -> msgpack, see values/rows.py
 order    ...                                      -> msgpack, see ordered_index.py
 deletions .. | slot u8                            -> msgpack, see state/deletions.py
+feed     ... | [log index u64]                    -> a header, or an entry's events, see feed/log.py
 Generation 0 holds the meta record of the group, generations 1 and up its data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
 """
@@ -47,6 +48,8 @@ FAMILY_ORDER = 8
 """The root of the index of keys in byte order."""
 FAMILY_DELETIONS = 9
 """The hashes of recently deleted keys, for WATCH."""
+FAMILY_FEED = 10
+"""The header and the records of the change feed."""
 
 GENERATION_META = 0
 GENERATION_FIRST = 1

@@ -40,6 +40,9 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
     for client, record in context.clients.records():
         state.update(encode((client, record)))
     state.update(encode(context.clients.expired.periods()))
+    state.update(context.feed.header())
+    for record in context.feed.records_after(context.feed.trimmed_through):
+        state.update(encode(record))
     return state.digest()
 
 

@@ -38,7 +38,7 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
         context.save(key, value)
     for expires_ms, key in keys:
         context.put(key, (context.dirty.get(key) or context.load(key))[0], expires_ms - by_ms)
-    context.changes.current_command_changes.clear()  # No value or TTL changed: publish nothing.
+    context.changes.on_rewind()
 
 
 def _entries_expiring_by(index: ExpiryIndex, until_ms: int) -> list[Entry]:

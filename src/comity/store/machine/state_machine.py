@@ -29,6 +29,8 @@ from comity.store.execution import (
     keys_in,
     read_all,
 )
+from comity.store.feed.log import FeedLog
+from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import OriginRow
@@ -36,6 +38,7 @@ from comity.store.machine.digest import digest_of
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
 from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.machine.recorder import Recorder
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
 from comity.store.payloads.batches import (
@@ -144,7 +147,10 @@ class StateMachine:
         context.flush_all = self._flush_all
         context.rows.on_progress = self._report_progress
         context.blocked_keys = self.blocked_keys
-        context.changes = self.changes
+        context.configure_feed = self._configure_feed
+        self._attach_recorder(
+            context, Recorder(context, self.changes) if context.feed.settings.epoch else None
+        )
         context.ready_keys = dict.fromkeys(self.blocked_keys)
         self._last_batch_cache_misses = 0
         self.applied = self.flushed = self.durable = meta.applied
@@ -167,7 +173,22 @@ class StateMachine:
 
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""
-        self.changes = self._context.changes = changes
+        self.changes = changes
+        self._attach_recorder(self._context, self._recorder)
+
+    def _attach_recorder(self, context: CommandContext, recorder: Recorder | None) -> None:
+        """Have commands report their changes to `recorder` if the feed is on, and otherwise to the node."""
+        settings = context.feed.settings
+        self._recorder = recorder if settings.epoch else None
+        if self._recorder is not None:
+            self._recorder.local = self.changes
+        context.changes = self._recorder or self.changes
+        is_held = settings.epoch and settings.state is not FeedState.RECORDING
+        self._reclaimed_per_entry = 0 if is_held else self._replicated_limits.reclaimed_per_entry
+
+    def _configure_feed(self, settings: FeedSettings) -> None:
+        self._recorder = self._recorder or Recorder(self._context, self.changes)
+        self._recorder.configure(settings)
 
     # -- the log
 
@@ -231,16 +252,19 @@ class StateMachine:
         if stamp_ms > context.now_ms:
             self.stamp_ms = context.now_ms = stamp_ms
         if context.expiry.count:
-            context.reclaim_expired_keys(self._replicated_limits.reclaimed_per_entry)
+            context.reclaim_expired_keys(self._reclaimed_per_entry)
         if context.field_expiry.count:
-            context.reclaim_expired_fields(self._replicated_limits.reclaimed_per_entry)
-        if self.changes.enabled:
-            self.changes.end_command(EXPIRED)
+            context.reclaim_expired_fields(self._reclaimed_per_entry)
+        if context.changes.enabled:
+            context.changes.end_command(EXPIRED)
         answers = []
         for batch in batches:
             answer = self._apply_batch(context, batch, index)
             if answer is not None:
                 answers.append(answer)
+        if self._recorder:
+            self._recorder.end_entry()
+            self._attach_recorder(context, self._recorder)
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return answers
@@ -275,8 +299,8 @@ class StateMachine:
             count = len(commands) + len(keys)
             self.last_entry_command_count += count
             self.newest_batch_version = max(self.newest_batch_version, batch.version)
-            if self.changes.enabled:
-                self.changes.entry_command_count += count
+            if context.changes.enabled:
+                context.changes.begin_batch(batch.version, count)
             if self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES:
                 context.prefetch(keys or [args[1] for args in commands if len(args) > 1])
             replies = []
@@ -356,8 +380,7 @@ class StateMachine:
         """Delete all keys. Reads bypass the engine until the next flush has deleted the stored keys."""
         self.invalidate_migrations()
         self._storage.on_emptied()
-        self.changes.all_keys_changed = self.changes.enabled
-        self.changes.flushes += 1
+        self._context.changes.on_flush()
         self._context.record_flush()
         self._context.restart(MemoryEngine())
         self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
@@ -391,6 +414,11 @@ class StateMachine:
     def catalogue(self) -> tuple[int, bytes]:
         """The (version, encoded content) of the keyspace catalogue. Only the metadata group has one."""
         return self._context.catalogue_version, self._context.catalogue
+
+    @property
+    def feed(self) -> FeedLog:
+        """The group's replicated change feed. Installing a snapshot replaces the object."""
+        return self._context.feed
 
     @property
     def frozen_version(self) -> int:
@@ -495,15 +523,17 @@ class StateMachine:
         return found, 0
 
     def next_expiry_ms(self) -> int | None:
-        """Return the earliest expiry time of any unreclaimed key or hash field, or None."""
+        """Return the earliest expiry time of any unreclaimed key, hash field or event, or None."""
         context = self._context
-        if not (context.expiry.count or context.field_expiry.count):
+        if not (context.expiry.count or context.field_expiry.count or self._recorder):
             return None
         first = context.expiry.first() if context.expiry.count else None
         field = context.field_expiry.first() if context.field_expiry.count else None
-        if first is None:
-            return None if field is None else field[0]
-        return first[0] if field is None else min(first[0], field[0])
+        if first is None or (field is not None and field < first):
+            first = field
+        if self._recorder:
+            return self._recorder.next_expiry_ms(None if first is None else first[0])
+        return None if first is None else first[0]
 
     # -- flushing
 
@@ -515,7 +545,7 @@ class StateMachine:
             return 0
         context = self._context
         rows = len(self._origins.changed_origins) + len(context.clients.changed_clients)
-        return 1 + context.bytes_to_flush() + rows * KEY_OVERHEAD_BYTES
+        return 1 + context.bytes_to_flush() + context.feed.unflushed_bytes + rows * KEY_OVERHEAD_BYTES
 
     def begin_flush(self, version: int = SUPPORTED.newest) -> FlushJob | None:
         """Return a job that flushes in format `version` or later. A job that fails may be run again.

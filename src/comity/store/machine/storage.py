@@ -6,9 +6,10 @@ from collections.abc import Callable, Iterator
 
 import msgspec
 
-from comity.formats.versions import FIRST, WITH_ENGINES, WITH_SHARDS, WITH_TRANSACTIONS
+from comity.formats.versions import FIRST, WITH_CHANGE_FEED, WITH_ENGINES, WITH_SHARDS, WITH_TRANSACTIONS
 from comity.store.engines import Engine, layout
 from comity.store.errors import StateError
+from comity.store.feed.log import FeedLog
 from comity.store.limits import StoreLimits
 from comity.store.machine.batch_dedup import BatchDedupTable
 from comity.store.persistence.flush import FlushJob
@@ -73,6 +74,7 @@ class StateStorage:
         context.weight = meta.weight if meta.weight >= 0 else context.estimate_total_weight(meta.keys)
         context.frozen_version = meta.sealed
         context.txns = TxnTable(meta.ledger)
+        context.feed = FeedLog(self.engine, prefix, meta.version >= WITH_CHANGE_FEED)
         self.generation = meta.generation
         self._version = meta.version
         self._has_stored_state = data is not None
@@ -106,7 +108,8 @@ class StateStorage:
         self._version = max(self._version, position.version, context.rows.format, self._needed_format())
         added, removed = context.expiry.begin_flush()
         traces, over = context.clients.expired.begin_flush()
-        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over], []
+        feed_writes, discarded = context.feed.begin_flush()
+        clears, self._ranges_to_clear = [*self._ranges_to_clear, *over, *discarded], []
         prefix = layout.generation_prefix(self.group, self.generation)
         rows = layout.family_prefix(prefix, layout.FAMILY_ROWS)
         if self._must_clear_stored_keys:
@@ -133,6 +136,7 @@ class StateStorage:
             origins=self._origins.begin_flush(self._version == FIRST and may_use_format_1),
             traces=traces,
             deletions=context.deletions.begin_flush(),
+            feed_writes=feed_writes,
             meta_key=layout.meta_key(self.group),
             meta=encode_meta(self._meta(position)),
             clears=clears,
@@ -177,6 +181,7 @@ class StateStorage:
             raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
         self.flush_job = None
         self._context.clients.expired.end_flush()
+        self._context.feed.end_flush()
         if not self._emptied_since_flush_began:
             self._context.complete_flush(self.engine)
 

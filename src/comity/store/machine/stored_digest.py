@@ -171,6 +171,7 @@ CONTENT_BY_FAMILY: dict[int, Callable[[StoredDigest, Records], Iterator[Any]]] =
     layout.FAMILY_FIELDS: StoredDigest.read_verbatim,
     layout.FAMILY_ORDER: StoredDigest.read_ordered_index,
     layout.FAMILY_DELETIONS: StoredDigest.read_verbatim,
+    layout.FAMILY_FEED: StoredDigest.read_verbatim,
 }
 """For each family, the function that yields its content as tuples. An integer instead only counts as that
 many bytes of work. A change here needs a new cluster format, because replicas of two releases must agree.

@@ -27,6 +27,7 @@ class FlushJob:
         "cells",
         "clients",
         "deletions",
+        "feed_writes",
         "field_expiry_changes",
         "index",
         "meta",
@@ -66,6 +67,7 @@ class FlushJob:
         fields: tuple[dict[Entry, None], dict[Entry, None]] = ({}, {}),
         order: bytes | None = None,
         deletions: Iterable[tuple[bytes, bytes]] = (),
+        feed_writes: Iterable[tuple[bytes, bytes | None]] = (),
     ) -> None:
         self._engine = engine
         self.index = index
@@ -89,6 +91,7 @@ class FlushJob:
         self.session_tombstone_keys = traces
         self.deletions = deletions
         """The changed blocks of deleted keys; see `Deletions.rows`."""
+        self.feed_writes = feed_writes
         self.meta_key = meta_key
         self.meta = meta
         self.ranges_to_clear = clears
@@ -137,4 +140,5 @@ class FlushJob:
         yield zip(self.session_tombstone_keys, repeat(b""))
         family = layout.family_prefix(self.prefix, layout.FAMILY_DELETIONS)
         yield [(family + slot, block) for slot, block in self.deletions]
+        yield self.feed_writes
         yield [(self.meta_key, self.meta)]

@@ -5,7 +5,7 @@ The feed is not replicated state. Each node collects it while applying entries, 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from comity.store.engines.layout import Cell
@@ -13,6 +13,9 @@ from comity.store.state.probe_keys import is_probe_key
 
 Touched = dict[bytes, tuple[Cell, Cell]]
 """Maps each written key to its old and new (value, log index, expiry time) record."""
+
+Put = Callable[[bytes, bytes, int], None]
+"""Stores a string under a key, with an expiry time."""
 
 EXPIRED = [b"COMITY.EXPIRED"]
 """The pseudo-command reported for deletions caused by expiry."""
@@ -97,6 +100,10 @@ class ChangeFeed:
         if not self.enabled:  # The last one may also leave before it, and a later one must not see the entry.
             self.changes_by_command, self.locked_keys, self.entry_command_count = [], [], 0
 
+    def begin_batch(self, version: int, command_count: int) -> None:
+        """Note that a batch that was routed by the catalogue `version` is about to run."""
+        self.entry_command_count += command_count
+
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
         """Record a write to `key`: its new record, and the one it had before the command's first
         write to it.
@@ -111,6 +118,23 @@ class ChangeFeed:
         if self.current_command_changes:
             self.changes_by_command.append((args, self.current_command_changes))
             self.current_command_changes = {}
+
+    def put_all(
+        self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
+    ) -> None:
+        """Store each key with `put`, as a SET of its own."""
+        for key, data, expires_ms in zip(keys, values, expiry_times, strict=False):
+            put(key, data, expires_ms)
+            self.end_command([b"SET", key, data])
+
+    def on_flush(self) -> None:
+        """Note that all keys of a group are being deleted."""
+        self.all_keys_changed = self.enabled
+        self.flushes += 1
+
+    def on_rewind(self) -> None:
+        """Discard the writes that moved expiry times back with the clock. They changed no value or TTL."""
+        self.current_command_changes.clear()
 
     def publish(self, group: int = 0) -> None:
         """Notify listeners of the changes by the current entry of `group`, and reset. Call after the entry's

@@ -21,6 +21,8 @@ from comity.store.compat import replies
 from comity.store.engines import Engine
 from comity.store.engines.layout import ABSENT, FAMILY_FIELDS, HASH_BYTES, Cell
 from comity.store.errors import CommandError, LimitError
+from comity.store.feed.log import FeedLog
+from comity.store.feed.records import FeedSettings
 from comity.store.limits import (
     ELEMENTS_SETTING,
     ENCODING_LIMITS,
@@ -101,12 +103,14 @@ class CommandContext(WriteBackCache):
         "catalogue",
         "catalogue_version",
         "clients",
+        "configure_feed",
         "deletions",
         "encoding_limits",
         "evicted_key_count",
         "execute",
         "expired_key_count",
         "expiry",
+        "feed",
         "field_expiry",
         "flush_all",
         "format",
@@ -196,6 +200,8 @@ class CommandContext(WriteBackCache):
         """Returns the keys of a command."""
         self.unpredictable_commands: frozenset[bytes]
         self.flush_all: Callable[[], None]
+        self.feed: FeedLog
+        self.configure_feed: Callable[[FeedSettings], None]
         self.before_transaction: Callable[[Sequence[list[bytes] | bytes]], None] | None = None
         """Lets a restore see the commands of a transaction, or a script's writes, before they run."""
         self.validations: list[tuple[list[tuple[bytes, int, int]], bool]] = []
@@ -406,11 +412,12 @@ class CommandContext(WriteBackCache):
         self, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int] = _NEVER
     ) -> None:
         """Execute a SET for each key, with its value and its expiry time (0 for never), in order."""
-        put, is_watched = self.put, self.changes.enabled
+        put = self.put
+        if self.changes.enabled:
+            self.changes.put_all(put, keys, values, expiry_times)
+            return
         for key, data, expires_ms in zip(keys, values, expiry_times, strict=False):
             put(key, data, expires_ms)
-            if is_watched:
-                self.changes.end_command([b"SET", key, data])
 
     def for_update(self, key: bytes, kind: Kind) -> Value:
         """Return a mutable version of the collection at a key, or a new empty one. Call `save` after changing

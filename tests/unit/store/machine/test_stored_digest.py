@@ -7,6 +7,7 @@ from comity.security.ciphers import Cipher
 from comity.store.engines import layout
 from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.memory import MemoryEngine
+from comity.store.feed.records import FeedSettings, configure_command
 from comity.store.machine.state_machine import StateMachine
 from comity.store.machine.stored_digest import CONTENT_BY_FAMILY, COVERED_INDIRECTLY, StoredDigest
 
@@ -21,6 +22,7 @@ COMMANDS = [
 
 def stored(engine, inline_entries=128, flushes_often=False):
     log = Log()
+    log.commands(configure_command(FeedSettings(1, 1, 1000, 1 << 20)))
     for command in COMMANDS:
         log.commands(words(command))
     machine = StateMachine(7, engine, ordered=True)
@@ -28,7 +30,7 @@ def stored(engine, inline_entries=128, flushes_often=False):
     for index, entry in enumerate(log.entries, 1):
         (answer,) = machine.apply(index, 1, entry[-1])
         assert not answer.replies[0].startswith(b"-")
-        if flushes_often or index == len(COMMANDS):
+        if flushes_often or index == len(log.entries):
             job = machine.begin_flush()
             job.run()
             machine.end_flush(job)

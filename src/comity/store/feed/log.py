@@ -1,0 +1,215 @@
+"""The retained events of one group: a record for each log entry that changed keys, and a header.
+
+The engine has the records up to the last flush, and memory has the later ones. What is retained depends only
+on the log, because records are trimmed while entries are applied, by replicated time and by their sizes.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections import deque
+from collections.abc import Iterator
+from itertools import islice
+from struct import Struct
+
+import msgspec
+
+from comity.store.engines import Engine, layout
+from comity.store.feed.records import NEWEST, OLDEST, Entry, Event, FeedSettings, Page, StoredEvent
+
+RECORD_OVERHEAD_BYTES = 64
+"""What a record counts for beyond its length."""
+STEP_BYTES = 1 << 20
+STEP_RECORDS = 1000
+"""One read or trim stops after `STEP_BYTES` or this many records, so that it cannot stall the node."""
+IDLE_TRIM_DELAY_MS = 1000
+"""An idle group trims this much late, so that it logs at most one entry for that in such a period."""
+
+Writes = list[tuple[bytes, bytes | None]]
+
+_NUMBER = Struct(">Q")
+_encode = msgspec.msgpack.Encoder().encode
+_decode_events = msgspec.msgpack.Decoder(list[StoredEvent]).decode
+
+
+class _Header(msgspec.Struct, array_like=True):
+    settings: FeedSettings = FeedSettings()
+    trimmed_through: int = 0
+    last_index: int = 0
+    retained_bytes: int = 0
+    rewind: tuple[int, int] = (0, 0)
+
+
+_decode_header = msgspec.msgpack.Decoder(_Header).decode
+
+
+class FeedLog:
+    """A group's events after the position `trimmed_through`, up to the position `last_index`."""
+
+    def __init__(self, engine: Engine, prefix: bytes, may_be_stored: bool) -> None:
+        self._engine = engine
+        self._family = layout.family_prefix(prefix, layout.FAMILY_FEED)
+        data = engine.get(self._family) if may_be_stored else None
+        header = _Header() if data is None else _decode_header(data)
+        self.settings = header.settings
+        self.trimmed_through = header.trimmed_through
+        self.last_index = header.last_index
+        self.retained_bytes = header.retained_bytes
+        self._rewind = header.rewind
+        """The log index at which the clock was last moved back, and the time to which."""
+        self.unflushed_bytes = 0
+        self._stored_through = self._flushing_through = header.last_index
+        self._indexes: list[int] = []
+        self._records: list[bytes] = []
+        """With `_indexes`, the records after `_stored_through`."""
+        self._oldest: deque[tuple[int, int, int]] = deque()
+        """The (index, time, size) of the first few retained records."""
+        self._trimmed_indexes: list[int] = []
+        """The records that were trimmed since the last flush began."""
+        self._must_clear = False
+
+    # -- applying entries
+
+    def configure(self, settings: FeedSettings, index: int) -> None:
+        """Adopt settings at the end of the log entry `index`."""
+        if settings.epoch != self.settings.epoch:
+            self.trimmed_through = self.last_index = index
+            self.retained_bytes = self.unflushed_bytes = 0
+            self._indexes, self._records, self._trimmed_indexes = [], [], []
+            self._oldest.clear()
+            self._must_clear = bool(self._must_clear or self.settings.epoch)
+        self.settings = settings
+
+    def append(self, index: int, time_ms: int, events: list[StoredEvent]) -> int:
+        """Add the record of a log entry, and return its size."""
+        record = _NUMBER.pack(time_ms) + _encode(events)
+        self._indexes.append(index)
+        self._records.append(record)
+        self.last_index = index
+        size = len(record) + RECORD_OVERHEAD_BYTES
+        self.retained_bytes += size
+        self.unflushed_bytes += size
+        return size
+
+    def on_rewind(self, index: int, to_ms: int) -> None:
+        """Count the age of earlier records from `to_ms` at the latest, since their times may be far ahead."""
+        self._rewind = index, to_ms
+        self._oldest.clear()
+
+    def trim(self, now_ms: int, added_bytes: int) -> None:
+        """Drop a bounded number of records that are too old or exceed the size limit. The newest record may
+        exceed it, so that a reader who keeps up loses nothing.
+        """
+        until_ms, room = now_ms - self.settings.retention_ms, STEP_BYTES + added_bytes
+        for _ in range(STEP_RECORDS + added_bytes // RECORD_OVERHEAD_BYTES):
+            if not self.retained_bytes or room <= 0:
+                return
+            index, time_ms, size = self._first()
+            if time_ms > until_ms and not self._is_too_large(index):
+                return
+            self._oldest.popleft()
+            self._trimmed_indexes.append(index)
+            self.trimmed_through = index
+            self.retained_bytes -= size
+            room -= size
+
+    def _is_too_large(self, first_index: int) -> bool:
+        return self.retained_bytes > self.settings.max_bytes and first_index < self.last_index
+
+    def _first(self) -> tuple[int, int, int]:
+        """Return the (index, time, size) of the oldest record, which must exist."""
+        if not self._oldest:
+            rewound_at, rewound_ms = self._rewind
+            for index, record in self._step_after(self.trimmed_through):
+                (time_ms,) = _NUMBER.unpack_from(record)
+                if index < rewound_at:
+                    time_ms = min(time_ms, rewound_ms)
+                self._oldest.append((index, time_ms, len(record) + RECORD_OVERHEAD_BYTES))
+        return self._oldest[0]
+
+    # -- reading
+
+    def oldest_ms(self) -> int | None:
+        """Return the replicated time of the oldest retained event, or None."""
+        return self._first()[1] if self.retained_bytes else None
+
+    def next_trim_ms(self) -> int | None:
+        """Return the time at which an idle group needs a log entry in order to trim, or None."""
+        if not self.retained_bytes:
+            return None
+        index, time_ms, _ = self._first()
+        return time_ms + (0 if self._is_too_large(index) else self.settings.retention_ms + IDLE_TRIM_DELAY_MS)
+
+    def read(self, after: int, prefix: bytes, count: int) -> tuple[Page, int]:
+        """Return a page of the events after a position, and the number of events examined. The page ends with
+        the entry that brings it to `count` events.
+        """
+        epoch = self.settings.epoch
+        position = {OLDEST: self.trimmed_through, NEWEST: self.last_index}.get(after, after)
+        if not self.trimmed_through <= position <= self.last_index:
+            return Page(epoch, True, position, False, []), 0
+        entries, examined = [], 0
+        for index, record in self._step_after(position):
+            position = index
+            stored = _decode_events(memoryview(record)[_NUMBER.size :])
+            examined += len(stored)
+            events = [
+                Event(ordinal, *event)
+                for ordinal, event in enumerate(stored)
+                if event[1] is None or event[1].startswith(prefix)
+            ]
+            if events:
+                entries.append(Entry(index, _NUMBER.unpack_from(record)[0], events))
+                if (count := count - len(events)) <= 0:
+                    break
+        return Page(epoch, False, position, position == self.last_index, entries), examined
+
+    def _step_after(self, position: int) -> Iterator[tuple[int, bytes]]:
+        room = STEP_BYTES
+        for index, record in islice(self.records_after(position), STEP_RECORDS):
+            yield index, record
+            if (room := room - len(record)) <= 0:
+                return
+
+    def records_after(self, position: int) -> Iterator[tuple[int, bytes]]:
+        """Yield the (index, record) pairs after a position, which must be at least `trimmed_through`."""
+        if position < self._stored_through:
+            skip = len(self._family)
+            for key, record in self._engine.scan(
+                self._key(position + 1), self._key(self._stored_through + 1)
+            ):
+                yield int.from_bytes(key[skip:]), record
+        for at in range(bisect_right(self._indexes, position), len(self._indexes)):
+            yield self._indexes[at], self._records[at]
+
+    def _key(self, index: int) -> bytes:
+        return self._family + _NUMBER.pack(index)
+
+    # -- flushing
+
+    def header(self) -> bytes:
+        """Return the encoded header, or b"" if the group has never had a feed."""
+        header = _Header(
+            self.settings, self.trimmed_through, self.last_index, self.retained_bytes, self._rewind
+        )
+        return b"" if header == _Header() else _encode(header)
+
+    def begin_flush(self) -> tuple[Writes, list[tuple[bytes, bytes]]]:
+        """Return the engine writes of a flush, and the ranges that it must clear first."""
+        if not (header := self.header()):
+            return [], []
+        stored = self._trimmed_indexes[: bisect_right(self._trimmed_indexes, self._stored_through)]
+        first = bisect_right(self._indexes, self.trimmed_through)
+        writes: Writes = [(self._family, header)]
+        writes += [(self._key(index), None) for index in stored]
+        writes += zip(map(self._key, self._indexes[first:]), self._records[first:], strict=True)
+        clears = [(self._key(0), self._key(self.trimmed_through + 1))] if self._must_clear else []
+        self._trimmed_indexes, self._must_clear = [], False
+        self._flushing_through, self.unflushed_bytes = self.last_index, 0
+        return writes, clears
+
+    def end_flush(self) -> None:
+        """Release the records that the flush has written."""
+        self._stored_through = self._flushing_through
+        count = bisect_right(self._indexes, self._stored_through)
+        del self._indexes[:count], self._records[:count]

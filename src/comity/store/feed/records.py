@@ -1,0 +1,129 @@
+"""The settings, events and pages of a group's change feed, and the internal commands that carry them.
+
+A position is a log index. A reader at position p has consumed the events of all entries up to p.
+"""
+
+from __future__ import annotations
+
+from enum import IntEnum
+from typing import NamedTuple
+
+import msgspec
+
+from comity.formats.resp import bulk
+
+CONFIGURE = b"COMITY.RECORD"
+READ = b"COMITY.RECORDED"
+
+OLDEST = -1
+"""In place of a position: start before the oldest retained event."""
+NEWEST = -2
+"""In place of a position: start after the newest event."""
+
+READY_KEY = b"\0comity-change-feed"
+"""The name among a state machine's blocked keys that becomes ready when its feed changes."""
+
+FLUSH = b"flush"
+"""The `Event.op` that deletes all keys of the group."""
+NO_TYPE = b"none"
+"""The `Event.type` of a key that does not exist."""
+
+MAX_VALUE_BYTES = 64 << 10
+"""An event omits a longer string."""
+MAX_ENTRY_VALUE_BYTES = 16 << 20
+"""The events of one log entry omit the strings that exceed this total. Short commands such as APPEND could
+otherwise produce a record of any size.
+"""
+
+
+class FeedState(IntEnum):
+    """A group's part in a migration. An expired key must be reclaimed, and so recorded, by only one group."""
+
+    RECORDING = 0
+    SEALED = 1
+    """Records changes, but reclaims no expired keys."""
+    PAUSED = 2
+    """Neither records nor reclaims."""
+
+
+class FeedSettings(msgspec.Struct, array_like=True, frozen=True):
+    """The configuration of a group's feed."""
+
+    version: int = 0
+    """Orders the settings. A group ignores those with a lower version than its own."""
+    epoch: int = 0
+    """Identifies an uninterrupted run of the feed, or is 0 if it is off. A new epoch discards all events."""
+    retention_ms: int = 0
+    max_bytes: int = 0
+    state: FeedState = FeedState.RECORDING
+    resume_version: int = 0
+    """If nonzero, the first batch with at least this `Batch.version` restores `FeedState.RECORDING` before it
+    runs, and this becomes the version of the settings.
+    """
+
+
+class Event(NamedTuple):
+    """What one command did to one key."""
+
+    ordinal: int
+    """The event's position in its log entry."""
+    op: bytes
+    """The name of the keyspace notification, or `FLUSH`."""
+    key: bytes | None
+    """None for a flush."""
+    type: bytes
+    """The key's type afterwards."""
+    expires_ms: int
+    """The key's expiry time afterwards, in Unix milliseconds, or 0 for never."""
+    value: bytes | None
+    """The string afterwards. None for other types, and where it is omitted."""
+
+
+StoredEvent = tuple[bytes, bytes | None, bytes, int, bytes | None]
+"""An `Event` without its ordinal."""
+
+
+class Entry(msgspec.Struct, array_like=True):
+    """The matching events of one log entry, with its index and its replicated time."""
+
+    index: int
+    time_ms: int
+    events: list[Event]
+
+
+class Page(msgspec.Struct, array_like=True):
+    """The reply to a read."""
+
+    epoch: int
+    is_lost: bool
+    """Whether events after the requested position were trimmed, or the feed has not reached it."""
+    position: int
+    """Where the next read continues. It also passes entries without a matching event."""
+    is_at_end: bool
+    """Whether the group has no later events."""
+    entries: list[Entry]
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_page = msgspec.msgpack.Decoder(Page).decode
+decode_settings = msgspec.msgpack.Decoder(FeedSettings).decode
+
+
+def configure_command(settings: FeedSettings) -> list[bytes]:
+    """Return the command that gives a group these settings from the end of its log entry on."""
+    return [CONFIGURE, _encode(settings)]
+
+
+def read_command(after: int, prefix: bytes, count: int) -> list[bytes]:
+    """Return the command that reads about `count` events of the keys with `prefix`, from position `after`."""
+    return [READ, b"%d" % after, prefix, b"%d" % count]
+
+
+def encode_page(page: Page) -> bytes:
+    """Encode the reply to `read_command`."""
+    return bulk(_encode(page))
+
+
+def decode_page(reply: bytes) -> Page:
+    """Decode the reply to `read_command`."""
+    return _decode_page(memoryview(reply)[reply.index(b"\n") + 1 : -2])

@@ -1,0 +1,191 @@
+"""Turns the key changes of each log entry into the events of the group's replicated change feed.
+
+The recorder takes the place of the node's `ChangeFeed` in the context of a group whose feed is on, so other
+groups pay nothing for it. It forwards everything to the node's, whose listeners never affect what is
+recorded.
+
+Events are replicated state, and their names come from `Command.event`. So a change to such a name needs a new
+cluster format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import islice, repeat
+
+import msgspec
+
+from comity.store.command_table import INTERNAL, find
+from comity.store.commands.migration import DELETE_MIGRATED
+from comity.store.engines.layout import ABSENT
+from comity.store.feed.records import (
+    FLUSH,
+    MAX_ENTRY_VALUE_BYTES,
+    MAX_VALUE_BYTES,
+    NO_TYPE,
+    READY_KEY,
+    FeedSettings,
+    FeedState,
+    StoredEvent,
+)
+from comity.store.state.change_feed import EXPIRED, ChangeFeed, KeyChange, Put, Touched
+from comity.store.state.context import CommandContext
+from comity.store.state.probe_keys import SUFFIX
+
+_SET, _STRING = b"set", b"string"
+_REWOUND = [b"COMITY.REWOUND"]
+"""The pseudo-command that moves expiry times back together with the clock."""
+
+
+class Recorder(ChangeFeed):
+    """Records the changes to the keys of `context`, and passes them on to `local`."""
+
+    __slots__ = ("_context", "_events", "_is_paused", "_next_settings", "_value_room", "local")
+
+    def __init__(self, context: CommandContext, local: ChangeFeed) -> None:
+        super().__init__()
+        self.enabled = True
+        self.local = local
+        self._context = context
+        self._events: list[StoredEvent] = []
+        self._value_room = MAX_ENTRY_VALUE_BYTES
+        self._next_settings: FeedSettings | None = None
+        self._is_paused = context.feed.settings.state is FeedState.PAUSED
+
+    def configure(self, settings: FeedSettings) -> None:
+        """Adopt settings at the end of the current entry, unless they are outdated."""
+        if settings.version >= (self._next_settings or self._context.feed.settings).version:
+            self._next_settings = settings
+
+    def begin_batch(self, version: int, command_count: int) -> None:
+        if self.local.enabled:
+            self.local.begin_batch(version, command_count)
+        feed = self._context.feed
+        if 0 < (resume_version := feed.settings.resume_version) <= version:
+            feed.settings = msgspec.structs.replace(
+                feed.settings,
+                version=max(resume_version, feed.settings.version),
+                state=FeedState.RECORDING,
+                resume_version=0,
+            )
+            self._is_paused = False
+
+    def end_command(self, args: list[bytes]) -> None:
+        if touched := self.current_command_changes:
+            self.current_command_changes = {}
+            if self.local.enabled:
+                self.local.changes_by_command.append((args, touched))
+            if args[0] != DELETE_MIGRATED:
+                self._record(args, touched)
+
+    def put_all(
+        self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
+    ) -> None:
+        """Execute the SETs, and record them all at once where each is known to give one plain event."""
+        context = self._context
+        times, sizes = [*islice(expiry_times, len(keys))], [*map(len, values)]
+        size = sum(sizes)
+        first_expiry = context.expiry.first() if context.expiry.count else None
+        if (
+            self.local.enabled
+            or self._is_paused
+            or len(keys) != len(values)
+            or size > self._value_room
+            or (size > MAX_VALUE_BYTES and max(sizes) > MAX_VALUE_BYTES)
+            or (first_expiry is not None and first_expiry[0] <= context.now_ms)
+            or (any(times) and min(times) <= context.now_ms)
+            or SUFFIX in b"".join(keys)
+        ):
+            super().put_all(put, keys, values, times)
+            return
+        self.enabled = False
+        try:
+            for key, data, expires_ms in zip(keys, values, times, strict=True):
+                put(key, data, expires_ms)
+        finally:
+            self.enabled = True
+        self._value_room -= size
+        self._events += zip(repeat(_SET), keys, repeat(_STRING), times, values)
+
+    def on_flush(self) -> None:
+        self.local.on_flush()
+        if not self._is_paused:
+            self._events.append((FLUSH, None, NO_TYPE, 0, None))
+
+    def on_rewind(self) -> None:
+        touched, self.current_command_changes = self.current_command_changes, {}
+        self._record(_REWOUND, touched)
+        self._context.feed.on_rewind(self._context.index, self._context.now_ms)
+
+    def _record(self, args: list[bytes], touched: Touched) -> None:
+        if self._is_paused:
+            return
+        events, now_ms = self._events, self._context.now_ms
+        for key, (before, now) in touched.items():
+            if 0 < before[2] <= now_ms:
+                events.append((b"expired", key, NO_TYPE, 0, None))
+                before = ABSENT  # noqa: PLW2901 - the command found no key
+            data = now[0]
+            if data is None and before[0] is None:
+                continue
+            op = _name_of(KeyChange(args, key, before, now))
+            if data.__class__ is not bytes:
+                events.append((op, key, NO_TYPE if data is None else data.kind.name, now[2], None))
+            elif len(data) > MAX_VALUE_BYTES or len(data) > self._value_room:
+                events.append((op, key, _STRING, now[2], None))
+            else:
+                self._value_room -= len(data)
+                events.append((op, key, _STRING, now[2], data))
+
+    def end_entry(self) -> None:
+        """Store the events of the entry that has been applied, adopt its settings, and trim."""
+        context, feed, added_bytes = self._context, self._context.feed, 0
+        if self._events:
+            added_bytes = feed.append(context.index, context.now_ms, self._events)
+            self._events, self._value_room = [], MAX_ENTRY_VALUE_BYTES
+            context.signal_ready(READY_KEY)
+        if (settings := self._next_settings) is not None:
+            self._next_settings = None
+            if settings.version >= feed.settings.version:  # A batch may have resumed the feed since.
+                feed.configure(settings, context.index)
+                self._is_paused = settings.state is FeedState.PAUSED
+                context.signal_ready(READY_KEY)
+        feed.trim(context.now_ms, added_bytes)
+        if self.expired_keys or self.evicted_keys or self.locked_keys or self.all_keys_changed:
+            self._forward_totals()
+
+    def next_expiry_ms(self, keys_due_ms: int | None) -> int | None:
+        """Return when the group needs its next log entry, given the first expiry time of a key or field."""
+        context = self._context
+        if keys_due_ms is not None and context.feed.settings.state is not FeedState.RECORDING:
+            # No entry would reclaim the key. Reads still need the clock to advance, for the later ones.
+            keys_due_ms = max(keys_due_ms, context.now_ms + 1)
+        trim_ms = context.feed.next_trim_ms()
+        return trim_ms if keys_due_ms is None else min(keys_due_ms, trim_ms or keys_due_ms)
+
+    def _forward_totals(self) -> None:
+        local = self.local
+        local.expired_keys += self.expired_keys
+        local.evicted_keys += self.evicted_keys
+        if local.enabled:
+            local.locked_keys += self.locked_keys
+            local.all_keys_changed |= self.all_keys_changed
+        self.expired_keys = self.evicted_keys = 0
+        self.locked_keys, self.all_keys_changed = [], False
+
+
+def _name_of(change: KeyChange) -> bytes:
+    """Return the main keyspace notification of a change. A command that has none gives its own name."""
+    args = change.args
+    if args is EXPIRED:
+        return b"hexpired"  # A key that has expired as a whole does not get here.
+    if args is _REWOUND:
+        return b"hexpire" if change.before[2] == change.now[2] else b"expire"
+    entry = find(args[0]) or INTERNAL[args[0].upper()]
+    event = entry.event
+    if isinstance(event, str) and change.now[0] is not None:
+        name = event
+    else:
+        names = change.events(event) if isinstance(event, str) else event(change)
+        name = next((each for each in names if each and each != "new"), "")
+    return name.encode("latin-1") or (b"restore" if "internal" in entry.flags else entry.name.lower())

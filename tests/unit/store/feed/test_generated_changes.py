@@ -1,0 +1,169 @@
+"""Generated commands: the events explain every change of the keys, and all replicas record the same bytes."""
+
+import msgspec
+import pytest
+from tests.support.state_machines import Log, Replica
+
+from comity.replica import SeededRng
+from comity.simulator.generated.features import Features
+from comity.simulator.generated.forms import KEY_LETTERS
+from comity.simulator.generated.generator import Generator
+from comity.simulator.generated.steps import wire
+from comity.store.commands.transactions import encode_exec
+from comity.store.commands.two_phase import encode_decide, encode_prepare
+from comity.store.engines import layout
+from comity.store.feed.records import FLUSH, NO_TYPE, OLDEST, FeedSettings, configure_command
+from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.store.payloads.batches import encode_rewind
+from comity.store.scripts.effects import encode_effects
+from comity.store.state.change_feed import ChangeFeed
+
+REPLICATED = ReplicatedLimits(reclaimed_per_entry=1, node_entries=4)
+
+
+class Workload:
+    """Appends generated entries to the log of a replica."""
+
+    def __init__(self, random, replica):
+        self.random, self.replica, self.log = random, replica, replica.log
+        types = ("string", *random.shuffled(list(KEY_LETTERS))[:3])
+        self.features = Features(types=types, ttls=True, flushes=True, invalid=True, large=True)
+        self.generator = Generator(random, self.features)
+        self.prepared = None
+
+    def key(self):
+        return self.random.pick(self.features.keys(self.random.pick(self.features.types))).encode()
+
+    def command(self):
+        random = self.random
+        ttl = b"%d" % random.between(1, 30)
+        if random.chance(0.1):
+            return [b"PEXPIRE", self.key(), ttl]
+        if random.chance(0.05):
+            return [b"HPEXPIRE", self.key(), ttl, b"FIELDS", b"2", b"a", b"b"]
+        return wire(self.generator.step())[0]
+
+    def batch(self):
+        random, context = self.random, self.replica.machine.context
+        commands = [self.command() for _ in range(random.between(1, 4))]
+        kind = random.below(12)
+        if self.prepared and kind < 6:
+            name, self.prepared = self.prepared, None
+            return [encode_decide(name, [7, 8], random.chance(0.8), 0)]
+        if kind == 0:
+            self.prepared = (1, 1, len(self.log.entries))
+            return [encode_prepare(self.prepared, [7, 8], 0, [], commands)]
+        if kind == 1:
+            effects = context.speculate(context, commands, context.now_ms, context.index).effects
+            return [encode_effects([], effects, context.now_ms)]
+        if kind == 2:
+            option = random.pick(((), (b"PX", b"7"), (b"PXAT", b"1")))
+            return [[b"SET", self.key(), b"%d" % number, *option] for number in range(3)]
+        if kind == 3:
+            return [[b"COMITY.EVICT", (key := self.key()), b"%d" % context.version(key)[0]]]
+        return [encode_exec([], commands)] if kind == 4 else commands
+
+    def append(self):
+        log, random = self.log, self.random
+        log.now_ms += random.below(8)
+        if random.chance(0.02):
+            log.now_ms -= 50
+            log.entries.append(("command", encode_rewind(log.now_ms, 20, log.format)))
+        elif random.chance(0.05):
+            log.noop()
+        else:
+            batch = msgspec.msgpack.decode(log.batch(self.batch()))
+            refusals = self.replica.machine.rejected_batch_count(1)
+            batch[7:] = [*(batch[7:9] or ((), ())), refusals]
+            log.propose(msgspec.msgpack.encode(batch))
+
+
+def contents(replica):
+    """Return each stored key's (type, expiry time, string, elements), also if it awaits reclaiming."""
+    return {
+        place[layout.HASH_BYTES :]: (b"string", expires_ms, value, b"")
+        if value.__class__ is bytes
+        else (value.kind.name, expires_ms, None, msgspec.msgpack.encode(list(value.content())))
+        for place, (value, _, expires_ms) in replica.machine.context.walk()
+    }
+
+
+def stored_feed(replica):
+    replica.flush()
+    rows = replica.engine.scan(*layout.ALL_GROUPS)
+    rows = ((key[layout.PREFIX_BYTES :], value) for key, value in rows)
+    return [row for row in rows if row[0][0] == layout.FAMILY_FEED]
+
+
+def disturb(random, replica, source, job):
+    """Flush, restart or replace a replica's state at random. Return the flush that is in progress, if any."""
+    machine = replica.machine
+    if job is not None and not job.written:
+        job.run()
+    elif job is not None:
+        machine.end_flush(job)
+        return None
+    elif random.chance(0.2):
+        return machine.begin_flush()
+    elif random.chance(0.1):
+        replica.sync()
+    elif random.chance(0.05):
+        replica.crash()
+        replica.catch_up()
+    elif random.chance(0.05):
+        source.log.noop()
+        source.catch_up()
+        source.flush()
+        replica.copy_from(source, 200)
+    return job
+
+
+def check(seed, entry_count):
+    random, log = SeededRng(seed, "feed"), Log()
+    plain = Replica(log, limits=StoreLimits(replicated=REPLICATED))
+    other = Replica(log, limits=StoreLimits(cache_bytes=300, replicated=REPLICATED))
+    local = ChangeFeed()
+    local.listen(lambda: None, wanted=True)
+    plain.run(configure_command(FeedSettings(1, 1, random.pick((20, 200)), random.pick((600, 1 << 20)))))
+    workload, model, before, position, job, event_count = Workload(random, plain), {}, {}, 1, None, 0
+    for _ in range(entry_count):
+        workload.append()
+        other.machine.watch(local)
+        plain.catch_up()
+        other.catch_up()
+        local.publish()
+        page, _ = plain.machine.feed.read(position, b"", 1000)
+        assert page.is_at_end
+        position, named = page.position, set()
+        for event in (event for entry in page.entries for event in entry.events):
+            event_count += 1
+            if event.op == FLUSH:
+                named |= model.keys()
+                model.clear()
+            elif event.type == NO_TYPE:
+                del model[event.key]
+            else:
+                model[event.key] = event[3:]
+            named.add(event.key)
+        now = contents(plain)
+        assert model == {key: content[:3] for key, content in now.items()}
+        assert {key for key in now if now[key] != before.get(key)} <= named
+        before = now
+        job = disturb(random, other, plain, job)
+        assert other.machine.feed.read(OLDEST, b"", 1000) == plain.machine.feed.read(OLDEST, b"", 1000)
+    assert event_count > entry_count // 4
+    if job is not None:
+        job.run()
+        other.machine.end_flush(job)
+    log.noop()
+    for replica in (plain, other):
+        replica.catch_up()
+    assert stored_feed(other) == stored_feed(plain)
+    assert other.machine.digest() == plain.machine.digest()
+
+
+@pytest.mark.parametrize(
+    "seed", [*range(4), *(pytest.param(n, marks=pytest.mark.slow) for n in range(4, 60))]
+)
+def test_events_replay_to_the_state_and_are_the_same_on_all_replicas(seed):
+    check(seed, 200)
