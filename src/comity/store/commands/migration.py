@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import wraps
 from itertools import chain, groupby
 from operator import itemgetter
 from typing import Any
@@ -11,7 +12,7 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST
-from comity.store.command import command
+from comity.store.command import Apply, command
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
 from comity.store.engines.layout import Cell
@@ -133,6 +134,25 @@ def _joined_runs(part: Part) -> Iterator[tuple[int, list[bytes], list[Any]]]:
         yield number, [*chain.from_iterable(keys)], [*chain.from_iterable(values)]
 
 
+def stores_copy(apply: Apply) -> Apply:
+    """Decorate a handler that stores a copy, so that nothing counts as expired in it if the group
+    `keeps_expired_copies`.
+    """
+
+    @wraps(apply)
+    def without_expiry(ctx: CommandContext, args: list[bytes]) -> bytes:
+        if not ctx.keeps_expired_copies:
+            return apply(ctx, args)
+        now_ms, ctx.now_ms = ctx.now_ms, 0
+        try:
+            return apply(ctx, args)
+        finally:
+            ctx.now_ms = now_ms
+
+    return without_expiry
+
+
+@stores_copy
 def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.TAKE key expires part: store the first or next part of a collection copied from
     another group.

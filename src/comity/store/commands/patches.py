@@ -14,7 +14,7 @@ import msgspec
 from comity.formats.resp import OK
 from comity.formats.versions import FIRST
 from comity.store.command import command
-from comity.store.commands.migration import MALFORMED, PART_BYTES, copy_events
+from comity.store.commands.migration import MALFORMED, PART_BYTES, copy_events, stores_copy
 from comity.store.compat.arguments import integer
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
@@ -237,6 +237,7 @@ def _patch_applies(ctx: CommandContext, key: bytes, patch: Patch) -> bool:
     return value is not None
 
 
+@stores_copy
 def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.PATCH key expires patch: apply edits to a collection and set its expiry time (0 for none)."""
     try:

@@ -15,7 +15,7 @@ from struct import Struct
 import msgspec
 
 from comity.store.engines import Engine, layout
-from comity.store.feed.records import NEWEST, OLDEST, Entry, Event, FeedSettings, Page, StoredEvent
+from comity.store.feed.records import FIRST, NEWEST, OLDEST, Entry, Event, FeedSettings, Page, StoredEvent
 
 RECORD_OVERHEAD_BYTES = 64
 """What a record counts for beyond its length."""
@@ -34,6 +34,7 @@ _decode_events = msgspec.msgpack.Decoder(list[StoredEvent]).decode
 
 class _Header(msgspec.Struct, array_like=True):
     settings: FeedSettings = FeedSettings()
+    start_index: int = 0
     trimmed_through: int = 0
     last_index: int = 0
     retained_bytes: int = 0
@@ -52,6 +53,7 @@ class FeedLog:
         data = engine.get(self._family) if may_be_stored else None
         header = _Header() if data is None else _decode_header(data)
         self.settings = header.settings
+        self._start_index = header.start_index
         self.trimmed_through = header.trimmed_through
         self.last_index = header.last_index
         self.retained_bytes = header.retained_bytes
@@ -73,7 +75,7 @@ class FeedLog:
     def configure(self, settings: FeedSettings, index: int) -> None:
         """Adopt settings at the end of the log entry `index`."""
         if settings.epoch != self.settings.epoch:
-            self.trimmed_through = self.last_index = index
+            self._start_index = self.trimmed_through = self.last_index = index
             self.retained_bytes = self.unflushed_bytes = 0
             self._indexes, self._records, self._trimmed_indexes = [], [], []
             self._oldest.clear()
@@ -145,7 +147,8 @@ class FeedLog:
         the entry that brings it to `count` events.
         """
         epoch = self.settings.epoch
-        position = {OLDEST: self.trimmed_through, NEWEST: self.last_index}.get(after, after)
+        named = {FIRST: self._start_index, OLDEST: self.trimmed_through, NEWEST: self.last_index}
+        position = named.get(after, after)
         if not self.trimmed_through <= position <= self.last_index:
             return Page(epoch, True, position, False, []), 0
         entries, examined = [], 0
@@ -190,7 +193,12 @@ class FeedLog:
     def header(self) -> bytes:
         """Return the encoded header, or b"" if the group has never had a feed."""
         header = _Header(
-            self.settings, self.trimmed_through, self.last_index, self.retained_bytes, self._rewind
+            self.settings,
+            self._start_index,
+            self.trimmed_through,
+            self.last_index,
+            self.retained_bytes,
+            self._rewind,
         )
         return b"" if header == _Header() else _encode(header)
 

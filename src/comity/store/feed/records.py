@@ -19,9 +19,11 @@ OLDEST = -1
 """In place of a position: start before the oldest retained event."""
 NEWEST = -2
 """In place of a position: start after the newest event."""
+FIRST = -3
+"""In place of a position: start where the epoch began. That is lost once any event has been trimmed."""
 
 READY_KEY = b"\0comity-change-feed"
-"""The name among a state machine's blocked keys that becomes ready when its feed changes."""
+"""What a node puts among a state machine's blocked keys while a reader waits for events."""
 
 FLUSH = b"flush"
 """The `Event.op` that deletes all keys of the group."""
@@ -43,7 +45,7 @@ class FeedState(IntEnum):
     SEALED = 1
     """Records changes, but reclaims no expired keys."""
     PAUSED = 2
-    """Neither records nor reclaims."""
+    """Neither records nor reclaims, and stores the copies of keys even if they have expired."""
 
 
 class FeedSettings(msgspec.Struct, array_like=True, frozen=True):
@@ -56,10 +58,6 @@ class FeedSettings(msgspec.Struct, array_like=True, frozen=True):
     retention_ms: int = 0
     max_bytes: int = 0
     state: FeedState = FeedState.RECORDING
-    resume_version: int = 0
-    """If nonzero, the first batch with at least this `Batch.version` restores `FeedState.RECORDING` before it
-    runs, and this becomes the version of the settings.
-    """
 
 
 class Event(NamedTuple):

@@ -62,6 +62,18 @@ class MigrationCursor:
         """Why it is no longer known which keys have changed, or "" if it is known."""
         return OVERFLOWED if self._queued_keys.overflowed else self._lost_reason
 
+    @property
+    def _expired_through_ms(self) -> int:
+        """The expiry time up to which keys count as deleted. With a change feed, only reclaimed keys do,
+        because the group that reclaims a key records its expiry.
+        """
+        return 0 if self.context.feed.settings.epoch else self.context.now_ms
+
+    def cell(self, key: bytes) -> Cell | None:
+        """Return the record to send for a key, or None to delete it at the target."""
+        cell = self.context.dirty.get(key) or self.context.load(key)
+        return None if cell[0] is None or 0 < cell[2] <= self._expired_through_ms else cell
+
     def on_flush(self) -> None:
         """Remember the keys changed since the last flush, so that they are sent again. Call just before a
         flush begins.
@@ -147,7 +159,7 @@ class MigrationCursor:
             keys = self._queued_keys.take(min(len(handed_out) + 1, limit - len(handed_out)))
             if len(keys) > 1:
                 self.context.prefetch(keys)
-            some = [(key, self.context.cell(key)) for key in keys]
+            some = [(key, self.cell(key)) for key in keys]
             size += _size_of(some)
             handed_out += some
         for key, cell in handed_out:
@@ -156,7 +168,7 @@ class MigrationCursor:
 
     def _continue_scan(self, limit: int, room: int) -> KeyCells:
         found: KeyCells = []
-        prefix, now_ms, last = self.prefix, self.context.now_ms, b""
+        prefix, now_ms, last = self.prefix, self._expired_through_ms, b""
         for scanned, (place, cell) in enumerate(self.context.walk(self._position)):
             enough = len(found) >= limit or scanned >= MAX_SCANNED or room <= 0
             if enough and place[:HASH_BYTES] != last[:HASH_BYTES]:

@@ -13,8 +13,6 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 
-import msgspec
-
 from comity.store.command_table import INTERNAL, find
 from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.engines.layout import ABSENT
@@ -23,7 +21,6 @@ from comity.store.feed.records import (
     MAX_ENTRY_VALUE_BYTES,
     MAX_VALUE_BYTES,
     NO_TYPE,
-    READY_KEY,
     FeedSettings,
     FeedState,
     StoredEvent,
@@ -38,9 +35,9 @@ _REWOUND = [b"COMITY.REWOUND"]
 
 
 class Recorder(ChangeFeed):
-    """Records the changes to the keys of `context`, and passes them on to `local`."""
+    """Records the changes in `context` under its current settings, and passes them on to `local`."""
 
-    __slots__ = ("_context", "_events", "_is_paused", "_next_settings", "_value_room", "local")
+    __slots__ = ("_context", "_events", "_is_paused", "_value_room", "local", "next_settings")
 
     def __init__(self, context: CommandContext, local: ChangeFeed) -> None:
         super().__init__()
@@ -49,26 +46,14 @@ class Recorder(ChangeFeed):
         self._context = context
         self._events: list[StoredEvent] = []
         self._value_room = MAX_ENTRY_VALUE_BYTES
-        self._next_settings: FeedSettings | None = None
+        self.next_settings: FeedSettings | None = None
+        """The settings that the current entry has brought. The next entry needs a new recorder."""
         self._is_paused = context.feed.settings.state is FeedState.PAUSED
 
     def configure(self, settings: FeedSettings) -> None:
         """Adopt settings at the end of the current entry, unless they are outdated."""
-        if settings.version >= (self._next_settings or self._context.feed.settings).version:
-            self._next_settings = settings
-
-    def begin_batch(self, version: int, command_count: int) -> None:
-        if self.local.enabled:
-            self.local.begin_batch(version, command_count)
-        feed = self._context.feed
-        if 0 < (resume_version := feed.settings.resume_version) <= version:
-            feed.settings = msgspec.structs.replace(
-                feed.settings,
-                version=max(resume_version, feed.settings.version),
-                state=FeedState.RECORDING,
-                resume_version=0,
-            )
-            self._is_paused = False
+        if settings.version >= (self.next_settings or self._context.feed.settings).version:
+            self.next_settings = settings
 
     def end_command(self, args: list[bytes]) -> None:
         if touched := self.current_command_changes:
@@ -85,14 +70,13 @@ class Recorder(ChangeFeed):
         context = self._context
         times, sizes = [*islice(expiry_times, len(keys))], [*map(len, values)]
         size = sum(sizes)
-        first_expiry = context.expiry.first() if context.expiry.count else None
         if (
             self.local.enabled
             or self._is_paused
             or len(keys) != len(values)
             or size > self._value_room
             or (size > MAX_VALUE_BYTES and max(sizes) > MAX_VALUE_BYTES)
-            or (first_expiry is not None and first_expiry[0] <= context.now_ms)
+            or context.has_expired_data()
             or (any(times) and min(times) <= context.now_ms)
             or SUFFIX in b"".join(keys)
         ):
@@ -137,22 +121,23 @@ class Recorder(ChangeFeed):
                 self._value_room -= len(data)
                 events.append((op, key, _STRING, now[2], data))
 
-    def end_entry(self) -> None:
-        """Store the events of the entry that has been applied, adopt its settings, and trim."""
+    def end_entry(self) -> bool:
+        """Store the events of the entry that has been applied, adopt its settings, and trim. Return whether
+        there were events or settings.
+        """
         context, feed, added_bytes = self._context, self._context.feed, 0
         if self._events:
             added_bytes = feed.append(context.index, context.now_ms, self._events)
             self._events, self._value_room = [], MAX_ENTRY_VALUE_BYTES
-            context.signal_ready(READY_KEY)
-        if (settings := self._next_settings) is not None:
-            self._next_settings = None
-            if settings.version >= feed.settings.version:  # A batch may have resumed the feed since.
-                feed.configure(settings, context.index)
-                self._is_paused = settings.state is FeedState.PAUSED
-                context.signal_ready(READY_KEY)
+        if (settings := self.next_settings) is not None:
+            feed.configure(settings, context.index)
         feed.trim(context.now_ms, added_bytes)
+        if self.local.enabled:
+            self.local.entry_command_count += self.entry_command_count
+        self.entry_command_count = 0
         if self.expired_keys or self.evicted_keys or self.locked_keys or self.all_keys_changed:
             self._forward_totals()
+        return added_bytes > 0 or settings is not None
 
     def next_expiry_ms(self, keys_due_ms: int | None) -> int | None:
         """Return when the group needs its next log entry, given the first expiry time of a key or field."""

@@ -134,6 +134,8 @@ class StateMachine:
         """Receives the origin and the reads of each COMITY.EFFECTS, and whether they were current."""
         self.on_marker: Callable[[int], None] | None = None
         """Receives the `Proposal.marker` of an entry that has just been applied."""
+        self.on_feed_change: Callable[[], None] | None = None
+        """Called at the end of an entry that has recorded events or configured the feed."""
         self._load()
         self._storage.delete_unused_generations()
 
@@ -148,9 +150,7 @@ class StateMachine:
         context.rows.on_progress = self._report_progress
         context.blocked_keys = self.blocked_keys
         context.configure_feed = self._configure_feed
-        self._attach_recorder(
-            context, Recorder(context, self.changes) if context.feed.settings.epoch else None
-        )
+        self._adopt_feed_settings(context)
         context.ready_keys = dict.fromkeys(self.blocked_keys)
         self._last_batch_cache_misses = 0
         self.applied = self.flushed = self.durable = meta.applied
@@ -174,17 +174,21 @@ class StateMachine:
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""
         self.changes = changes
-        self._attach_recorder(self._context, self._recorder)
+        if self._recorder is None:
+            self._context.changes = changes
+        else:
+            self._recorder.local = changes
 
-    def _attach_recorder(self, context: CommandContext, recorder: Recorder | None) -> None:
-        """Have commands report their changes to `recorder` if the feed is on, and otherwise to the node."""
+    def _adopt_feed_settings(self, context: CommandContext) -> None:
+        """Have commands report their changes to a recorder if the feed is on, and otherwise to the node."""
         settings = context.feed.settings
-        self._recorder = recorder if settings.epoch else None
-        if self._recorder is not None:
-            self._recorder.local = self.changes
+        self._recorder = Recorder(context, self.changes) if settings.epoch else None
         context.changes = self._recorder or self.changes
-        is_held = settings.epoch and settings.state is not FeedState.RECORDING
-        self._reclaimed_per_entry = 0 if is_held else self._replicated_limits.reclaimed_per_entry
+        state = settings.state if settings.epoch else FeedState.RECORDING
+        context.keeps_expired_copies = state is FeedState.PAUSED
+        self._reclaimed_per_entry = (
+            self._replicated_limits.reclaimed_per_entry if state is FeedState.RECORDING else 0
+        )
 
     def _configure_feed(self, settings: FeedSettings) -> None:
         self._recorder = self._recorder or Recorder(self._context, self.changes)
@@ -225,7 +229,9 @@ class StateMachine:
         context = self._context
         context.index = index
         context.rows.last_collection_id = index << VALUE_COUNTER_BITS
-        rewind(context, to_ms, short_ttl_ms)
+        # A rewind reclaims the expired keys, which a migration may have handed to another group's feed.
+        if self._reclaimed_per_entry or not context.has_expired_data():
+            rewind(context, to_ms, short_ttl_ms)
         self.stamp_ms = context.now_ms
 
     def _apply_format_1(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
@@ -262,9 +268,11 @@ class StateMachine:
             answer = self._apply_batch(context, batch, index)
             if answer is not None:
                 answers.append(answer)
-        if self._recorder:
-            self._recorder.end_entry()
-            self._attach_recorder(context, self._recorder)
+        if self._recorder and self._recorder.end_entry():
+            if self._recorder.next_settings is not None:
+                self._adopt_feed_settings(context)
+            if self.on_feed_change is not None:
+                self.on_feed_change()
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return answers
@@ -300,7 +308,7 @@ class StateMachine:
             self.last_entry_command_count += count
             self.newest_batch_version = max(self.newest_batch_version, batch.version)
             if context.changes.enabled:
-                context.changes.begin_batch(batch.version, count)
+                context.changes.entry_command_count += count
             if self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES:
                 context.prefetch(keys or [args[1] for args in commands if len(args) > 1])
             replies = []

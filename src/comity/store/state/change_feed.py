@@ -100,10 +100,6 @@ class ChangeFeed:
         if not self.enabled:  # The last one may also leave before it, and a later one must not see the entry.
             self.changes_by_command, self.locked_keys, self.entry_command_count = [], [], 0
 
-    def begin_batch(self, version: int, command_count: int) -> None:
-        """Note that a batch that was routed by the catalogue `version` is about to run."""
-        self.entry_command_count += command_count
-
     def touch(self, key: bytes, before: Cell, now: Cell) -> None:
         """Record a write to `key`: its new record, and the one it had before the command's first
         write to it.

@@ -121,6 +121,7 @@ class CommandContext(WriteBackCache):
         "inside_client_once",
         "inside_effects",
         "is_budget_spent",
+        "keeps_expired_copies",
         "keys",
         "keys_in",
         "limits",
@@ -184,6 +185,10 @@ class CommandContext(WriteBackCache):
         self.inside_effects = False
         """Whether the commands have already succeeded in a speculative run, possibly in an older format."""
         self.inside_client_once = False
+        self.keeps_expired_copies = False
+        """Whether a migration's copy is stored although it has expired, so that the change feed will record
+        its expiry.
+        """
         self.ordered_index: OrderedIndex | None = None
         """The keys in byte order. Maintained only in range-partitioned keyspaces."""
         self.blocked_keys: set[bytes] = set()
@@ -371,7 +376,7 @@ class CommandContext(WriteBackCache):
         """Store a string or collection that expires at `expires_ms` (0 for never). A past time deletes the
         key.
         """
-        if expires_ms and expires_ms <= self.now_ms:
+        if expires_ms and expires_ms <= self.now_ms and not self.keeps_expired_copies:
             old = self._remove(key)
             if data.__class__ is not bytes and data is not old[0]:
                 self.discard(data)
@@ -542,6 +547,11 @@ class CommandContext(WriteBackCache):
             return False
         self._record_deletion(key, old)
         return not 0 < old[2] <= self.now_ms
+
+    def has_expired_data(self) -> bool:
+        """Return whether a key or hash field has expired and is not reclaimed yet."""
+        firsts = [index.first() for index in (self.expiry, self.field_expiry) if index.count]
+        return any(first is not None and first[0] <= self.now_ms for first in firsts)
 
     def reclaim_expired_keys(self, limit: int) -> int:
         """Delete up to `limit` expired keys, earliest first, stopping at a locked key. Return the number

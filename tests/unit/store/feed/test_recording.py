@@ -4,16 +4,18 @@ import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
 from comity.formats.versions import WITH_CHANGE_FEED
+from comity.store.commands.migration import copy_commands
+from comity.store.commands.patches import PatchSender
 from comity.store.commands.transactions import encode_exec
 from comity.store.commands.two_phase import encode_decide, encode_prepare
 from comity.store.engines import layout
 from comity.store.feed import log as feed_log
 from comity.store.feed.records import (
+    FIRST,
     MAX_ENTRY_VALUE_BYTES,
     MAX_VALUE_BYTES,
     NEWEST,
     OLDEST,
-    READY_KEY,
     FeedSettings,
     FeedState,
     configure_command,
@@ -21,7 +23,8 @@ from comity.store.feed.records import (
     read_command,
 )
 from comity.store.limits import ReplicatedLimits, StoreLimits
-from comity.store.payloads.batches import encode_batch, encode_rewind
+from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.payloads.batches import encode_rewind
 from comity.store.scripts.effects import encode_effects
 from comity.store.state.change_feed import ChangeFeed
 from comity.store.state.probe_keys import make_probe_key
@@ -215,6 +218,7 @@ def test_a_reader_resumes_exactly_at_the_trim_boundary(is_flushed):
     tick(replica, 79)
     assert summary(replica, 2) == "set b; set c"
     assert page(replica, 1).is_lost
+    assert page(replica, FIRST).is_lost
     assert replica.machine.feed.oldest_ms() == START_MS + 10
     tick(replica, 1)
     assert page(replica, 2).is_lost
@@ -266,12 +270,12 @@ def test_nothing_is_stored_before_the_feed_is_turned_on_in_its_format():
     assert stored_records(replica) == []
 
 
-def test_blocked_readers_are_woken_only_by_changes():
-    replica = recording()
-    replica.machine.blocked_keys.add(READY_KEY)
-    for command, is_ready in ((words("SET a 1"), True), (words("DEL b"), False), (configure(2, 0), True)):
+def test_the_node_hears_only_of_entries_that_change_the_feed():
+    replica, heard = recording(), []
+    replica.machine.on_feed_change = lambda: heard.append(replica.machine.applied)
+    for command in (words("SET a 1"), words("DEL b"), configure(2, epoch=0), words("SET a 1")):
         replica.run(command)
-        assert (READY_KEY in replica.machine.drain_ready_keys()) == is_ready
+    assert heard == [2, 4]
 
 
 def test_listeners_get_the_same_with_and_without_the_feed():
@@ -297,15 +301,48 @@ def test_listeners_get_the_same_with_and_without_the_feed():
     assert heard(recording()) == heard(plain)
 
 
-@pytest.mark.parametrize(("state", "before"), [(FeedState.SEALED, "set a; "), (FeedState.PAUSED, "")])
-def test_a_held_group_leaves_expiry_until_a_newer_batch_resumes_it(state, before):
-    held = configure(1, state=state, resume_version=3)
-    replica = Replica(Log())
-    replica.run(held)
+def test_a_sealed_group_records_but_leaves_expiry_until_it_is_reopened():
+    replica = recording(state=FeedState.SEALED)
     run(replica, "SET a 1 PX 5")
     tick(replica, 10)
     assert replica.machine.next_expiry_ms() > replica.machine.stamp_ms
-    replica.log.propose(encode_batch(2, 1, 1, 0, 2, [words("SET b 1")], 3))
-    replica.run(held)
-    run(replica, "SET c 1")
-    assert summary(replica) == f"{before}set b; expired a; set c"
+    replica.log.entries.append(("command", encode_rewind(START_MS, 1000, WITH_CHANGE_FEED)))
+    replica.run(configure(2))
+    assert summary(replica) == "set a"
+    tick(replica, 0)
+    assert summary(replica) == "set a; expired a"
+
+
+@pytest.mark.parametrize("is_scanned_first", [False, True])
+def test_the_target_of_a_migration_records_the_expiry_that_the_source_left(is_scanned_first):
+    source, target = recording(state=FeedState.SEALED), recording(state=FeedState.PAUSED)
+    cursor = MigrationCursor(source.machine.context, b"")
+    if is_scanned_first:
+        assert cursor.next(100) == []
+    source.run([b"RPUSH", b"list", *[bytes(1000)] * 1000], words("PEXPIRE list 6"))
+    run(source, "SET a 1 PX 5; SET b 1; HSET h f 1 g 2; HPEXPIRE h 5 FIELDS 1 f")
+    tick(source, 10)
+    tick(target, 10)
+    if is_scanned_first:
+        cursor.collect_changes()
+    while cells := cursor.next(100):
+        for key, cell in cells:
+            target.run(*copy_commands(key, cell))
+    assert target.machine.stats()["keys"] == 4
+    target.run(configure(2))
+    assert run(target, "EXISTS a list b h") == [b":2\r\n"]
+    assert summary(target, FIRST) == "expired a; expired list; hexpired h"
+
+
+def test_a_paused_group_keeps_its_events_and_takes_patches_of_an_expired_copy():
+    source, target = Replica(Log()), recording()
+    source.run([b"RPUSH", b"list", *[bytes(1000)] * 1000])
+    value = source.machine.context.cell(b"list")[0]
+    sender = PatchSender(value, copied=False)
+    target.run(words("SET a 1"), configure(2, state=FeedState.PAUSED))
+    run(target, "FLUSHALL")
+    while not sender.all_elements_sent:
+        assert {*target.run(*sender.commands(b"list", value, 1))} == {b"+OK\r\n"}
+    target.run(configure(3))
+    tick(target, 0)
+    assert summary(target) == "set a; expired list"
