@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 
-from comity.store.command_table import INTERNAL, find
+from comity.store.command_table import INTERNAL, TABLE, find
 from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.engines.layout import ABSENT
 from comity.store.feed.records import (
@@ -32,6 +32,13 @@ from comity.store.state.probe_keys import SUFFIX
 _SET, _STRING = b"set", b"string"
 _REWOUND = [b"COMITY.REWOUND"]
 """The pseudo-command that moves expiry times back together with the clock."""
+_FIXED_NAMES = {
+    spelling: entry.event.encode()
+    for name, entry in TABLE.items()
+    if isinstance(entry.event, str)
+    for spelling in (name, name.lower())
+}
+"""A shortcut for `_name_of`: the names that depend only on the command, provided that the key exists."""
 
 
 class Recorder(ChangeFeed):
@@ -105,6 +112,7 @@ class Recorder(ChangeFeed):
         if self._is_paused:
             return
         events, now_ms = self._events, self._context.now_ms
+        fixed_name = _FIXED_NAMES.get(args[0])
         for key, (before, now) in touched.items():
             if 0 < before[2] <= now_ms:
                 events.append((b"expired", key, NO_TYPE, 0, None))
@@ -112,7 +120,9 @@ class Recorder(ChangeFeed):
             data = now[0]
             if data is None and before[0] is None:
                 continue
-            op = _name_of(KeyChange(args, key, before, now))
+            op = (
+                fixed_name if fixed_name and data is not None else _name_of(KeyChange(args, key, before, now))
+            )
             if data.__class__ is not bytes:
                 events.append((op, key, NO_TYPE if data is None else data.kind.name, now[2], None))
             elif len(data) > MAX_VALUE_BYTES or len(data) > self._value_room:
@@ -129,6 +139,7 @@ class Recorder(ChangeFeed):
         if self._events:
             added_bytes = feed.append(context.index, context.now_ms, self._events)
             self._events, self._value_room = [], MAX_ENTRY_VALUE_BYTES
+            context.generated_bytes += added_bytes  # The node flushes by it, and a short entry can add much.
         if (settings := self.next_settings) is not None:
             feed.configure(settings, context.index)
         feed.trim(context.now_ms, added_bytes)
@@ -167,10 +178,6 @@ def _name_of(change: KeyChange) -> bytes:
     if args is _REWOUND:
         return b"hexpire" if change.before[2] == change.now[2] else b"expire"
     entry = find(args[0]) or INTERNAL[args[0].upper()]
-    event = entry.event
-    if isinstance(event, str) and change.now[0] is not None:
-        name = event
-    else:
-        names = change.events(event) if isinstance(event, str) else event(change)
-        name = next((each for each in names if each and each != "new"), "")
+    names = change.events(entry.event) if isinstance(entry.event, str) else entry.event(change)
+    name = next((each for each in names if each and each != "new"), "")
     return name.encode("latin-1") or (b"restore" if "internal" in entry.flags else entry.name.lower())

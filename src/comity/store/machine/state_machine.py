@@ -306,7 +306,8 @@ class StateMachine:
             commands, keys, misses = batch.commands, batch.keys, context.misses
             count = len(commands) + len(keys)
             self.last_entry_command_count += count
-            self.newest_batch_version = max(self.newest_batch_version, batch.version)
+            if batch.version > self.newest_batch_version:  # noqa: PLR1730 - cheaper than a call
+                self.newest_batch_version = batch.version
             if context.changes.enabled:
                 context.changes.entry_command_count += count
             if self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES:

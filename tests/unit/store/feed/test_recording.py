@@ -4,11 +4,14 @@ import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
 from comity.formats.versions import WITH_CHANGE_FEED
+from comity.security.ciphers import Cipher
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
 from comity.store.commands.transactions import encode_exec
 from comity.store.commands.two_phase import encode_decide, encode_prepare
 from comity.store.engines import layout
+from comity.store.engines.encrypted import EncryptedEngine
+from comity.store.engines.rocksdb import RocksEngine
 from comity.store.feed import log as feed_log
 from comity.store.feed.records import (
     FIRST,
@@ -90,6 +93,7 @@ def test_an_event_describes_the_key_after_its_command():
     ("commands", "expected"),
     [
         ("MSET a 1 b 2; RENAME a b", "set a; set b; rename_from a; rename_to b"),
+        ("Set a 1 EX 5; sEt a 2; Incr a", "set a; set a; incrby a"),
         ("SET a 1; PEXPIRE a -1", "set a; del a"),
         ("SET a 1; FLUSHALL; SET b 1", "set a; flush *; set b"),
         ("SET a 1; COMITY.EVICT a 2", "set a; evicted a"),
@@ -176,6 +180,9 @@ def test_long_strings_are_omitted():
     fitting = MAX_ENTRY_VALUE_BYTES // MAX_VALUE_BYTES
     replica.run(*[[b"PEXPIRE", b"a", b"%d" % (1000 + number)] for number in range(fitting + 1)])
     assert [event.value for event in events(replica, 2)] == [longest] * fitting + [None]
+    replica.run(words("PERSIST a"))
+    assert replica.machine.generated_bytes > MAX_VALUE_BYTES
+    assert replica.machine.dirty_bytes() > MAX_ENTRY_VALUE_BYTES
 
 
 def test_a_page_ends_between_entries_and_passes_other_prefixes():
@@ -224,6 +231,24 @@ def test_a_reader_resumes_exactly_at_the_trim_boundary(is_flushed):
     assert page(replica, 2).is_lost
     assert summary(replica, 3) == "set c"
     assert len(stored_records(replica)) == 2
+
+
+def test_events_are_encrypted_and_survive_reopening_rocksdb(tmp_path):
+    def opened():
+        return EncryptedEngine(RocksEngine(str(tmp_path)), Cipher({1: bytes(32)}, bytes(64), bytes(8)))
+
+    replica = Replica(Log(), opened())
+    replica.run(configure(retention_ms=15))
+    for key in "abc":
+        replica.log.now_ms += 10
+        run(replica, f"SET {key} confidential; FLUSHALL")
+        replica.flush()
+    replica.sync()
+    replica.engine.close()
+    assert not any(b"confidential" in path.read_bytes() for path in tmp_path.rglob("*") if path.is_file())
+    replica = Replica(replica.log, opened())
+    assert summary(replica) == "set b; flush *; set c; flush *"
+    replica.engine.close()
 
 
 def test_an_idle_group_asks_for_an_entry_until_all_is_trimmed():
