@@ -13,12 +13,14 @@ from comity import _aliases
 from comity.version import __version__
 
 if TYPE_CHECKING:
+    from comity.changes import BadCursorError
     from comity.client import AsyncClient, Client, NotDoneError, UnknownOutcomeError
     from comity.server.embedded import Embedded, open  # noqa: A004 - `comity.open` is its name
     from comity.server.embedded_txn import ConflictError
 
 __all__ = [
     "AsyncClient",
+    "BadCursorError",
     "Client",
     "ConflictError",
     "Embedded",
@@ -41,4 +43,8 @@ def __getattr__(name: str) -> object:
         from comity import client
 
         return getattr(client, name)
+    if name == "BadCursorError":
+        from comity import changes
+
+        return changes.BadCursorError
     raise AttributeError(f"module 'comity' has no attribute {name!r}")

@@ -54,6 +54,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "keyspace": ("comity.cli.keyspace", "Create, list, describe, alter or drop keyspaces."),
         "shards": ("comity.cli.shards", "List shards, their replicas and running migrations."),
         "explain": ("comity.cli.explain", "Describe the guarantees of a keyspace."),
+        "changes": ("comity.cli.changes", "Print every change to a keyspace as JSON lines."),
         "import": ("comity.cli.import_data", "Import data from a Redis server or its files."),
         "export": ("comity.cli.export", "Export all data as an RDB file for Redis or Valkey."),
         "backup": ("comity.cli.backup", "Run, inspect or verify a continuous backup."),

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Mapping
+from functools import partial
 from typing import Any, Self
 
 import redis.asyncio
@@ -11,8 +12,10 @@ from redis.asyncio.client import Pipeline
 from redis.asyncio.connection import parse_url
 from redis.asyncio.retry import Retry
 
+from comity.changes import AsyncChanges
 from comity.client import adapter
 from comity.client.async_connections import FAILOVER_CLASSES, AsyncConnectionPool
+from comity.client.changes import aexecute, reader_for
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
@@ -84,6 +87,20 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         """
         kind = _Pipeline if self._has_executor else Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+
+    def changes(
+        self,
+        keyspace: str | int | None = None,
+        cursor: str | bytes | None = None,
+        *,
+        start: str = "now",
+        prefix: str | bytes = "",
+        count: int = 1000,
+        block_s: float = 1.0,
+    ) -> AsyncChanges:
+        """Return the pages of a change feed for `async for`. See `comity.Client.changes`."""
+        reader = reader_for(self, keyspace, cursor, block_s, start=start, prefix=prefix, count=count)
+        return AsyncChanges(reader, partial(aexecute, self))
 
     async def execute_command(self, *args: Any, **options: Any) -> Any:
         """Send one command and return its reply, retrying on other nodes for up to `call_s` seconds.

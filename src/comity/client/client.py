@@ -5,14 +5,17 @@ from __future__ import annotations
 import inspect
 import threading
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, Self
 
 import redis
 from redis.connection import parse_url
 from redis.retry import Retry
 
+from comity.changes import Changes
 from comity.client import adapter
 from comity.client.blocking import run_blocking
+from comity.client.changes import execute, reader_for
 from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
@@ -105,6 +108,31 @@ class Client(ExecutorMixin, redis.Redis):
         """
         kind = _Pipeline if self._has_executor else redis.client.Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+
+    def changes(
+        self,
+        keyspace: str | int | None = None,
+        cursor: str | bytes | None = None,
+        *,
+        start: str = "now",
+        prefix: str | bytes = "",
+        count: int = 1000,
+        block_s: float = 1.0,
+    ) -> Changes:
+        """Return an endless iterator over the pages of a change feed. It retries until a node answers.
+
+        keyspace: a keyspace's name or a database's number (default: the client's database).
+        cursor: that of the last page which the application has processed.
+        start: where the first page starts without a cursor: "now", at the "oldest" retained change, or with
+            the "contents", which are a flush and then an `exists` change for every key.
+        prefix: only keys that begin with it.
+        count: the approximate number of changes in a full page.
+        block_s: the longest wait for a change, after which the page is empty.
+
+        The iterator raises `BadCursorError` if it cannot continue without a gap.
+        """
+        reader = reader_for(self, keyspace, cursor, block_s, start=start, prefix=prefix, count=count)
+        return Changes(reader, partial(execute, self))
 
     def execute_command(self, *args: Any, **options: Any) -> Any:
         """Send one command and return its reply, retrying on other nodes for up to `call_s` seconds.

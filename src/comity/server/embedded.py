@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import hiredis
 
+from comity.changes import AsyncChanges, Changes
+from comity.changes.reader import Failure, FeedReader
 from comity.keyspaces.catalogue import ACTIVE
 from comity.observe.log import LEVELS, level_of
 from comity.observe.messages import message_of, shown_fields
@@ -272,6 +274,53 @@ class Embedded:
         """Set a key's TTL. Return False if the key does not exist."""
         return bool(self._shared_session.execute("PEXPIRE", key, milliseconds))
 
+    # -- the change feed
+
+    def changes(
+        self,
+        keyspace: str | int | None = None,
+        cursor: str | bytes | None = None,
+        *,
+        start: str = "now",
+        prefix: str | bytes = "",
+        count: int = 1000,
+        block_s: float = 1.0,
+    ) -> Changes:
+        """Return an endless iterator over the pages of a change feed. See `comity.Client.changes`.
+
+        The iterator raises `ClosedError` once the store is closed.
+        """
+        reader = FeedReader(keyspace, cursor, start=start, prefix=prefix, count=count, block_s=block_s)
+        return Changes(reader, self._execute_for_feed)
+
+    def achanges(
+        self,
+        keyspace: str | int | None = None,
+        cursor: str | bytes | None = None,
+        *,
+        start: str = "now",
+        prefix: str | bytes = "",
+        count: int = 1000,
+        block_s: float = 1.0,
+    ) -> AsyncChanges:
+        """The asyncio version of `changes`."""
+        reader = FeedReader(keyspace, cursor, start=start, prefix=prefix, count=count, block_s=block_s)
+        return AsyncChanges(reader, self._aexecute_for_feed)
+
+    def _execute_for_feed(self, commands: Iterable[Command]) -> list[Any]:
+        with Session(self) as session:  # A wait in the shared session would block every other command.
+            try:
+                return _with_failures(session.submit(commands).result())
+            except IndeterminateError:
+                raise self.over or _closed() from None
+
+    async def _aexecute_for_feed(self, commands: Iterable[Command]) -> list[Any]:
+        with Session(self) as session:
+            try:
+                return _with_failures(await asyncio.wrap_future(session.submit(commands)))
+            except IndeterminateError:
+                raise self.over or _closed() from None
+
     # -- redis-py
 
     def redis(self, **options: Any) -> Redis:
@@ -467,6 +516,10 @@ def _raise_if_error(answer: Any) -> Any:
     if isinstance(answer, CommandError):
         raise answer
     return answer
+
+
+def _with_failures(replies: list[Any]) -> list[Any]:
+    return [Failure(each.prefix, each) if isinstance(each, CommandError) else each for each in replies]
 
 
 def _reject_stateful(command: Command) -> None:
