@@ -6,6 +6,9 @@ from typing import NamedTuple
 
 from comity.placement.slots import slot_of
 
+CONTENTS = "contents"
+"""The start that lists the current contents, and the first word of the cursors in that listing."""
+
 
 class BadCursorError(Exception):
     """The feed cannot continue from this cursor without a gap. `reason` says why."""
@@ -32,7 +35,7 @@ class Change(NamedTuple):
     expires_ms: int = 0
     """The Unix time at which the key expires, or 0 if it has no TTL."""
     value: bytes | None = None
-    """The value of a string of up to 64 KiB, and otherwise None."""
+    """The value of a string of up to 64 KiB, unless its log entry wrote over 16 MiB. Otherwise None."""
     time_ms: int = 0
     """The Unix time of the change, or 0 in the current contents."""
     id: str = ""
@@ -62,3 +65,8 @@ class Page(NamedTuple):
     """Store it after, or together with, the effects of `changes`. It also advances in an empty page."""
     is_idle: bool = False
     """Whether the consumer has caught up, and has waited for further changes in vain."""
+
+    @property
+    def is_listing(self) -> bool:
+        """Whether more of the current contents follow, so that a copy of them is still incomplete."""
+        return self.cursor.startswith(f"{CONTENTS}:")

@@ -17,11 +17,10 @@ import re
 from collections.abc import Generator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
-from comity.changes.pages import BadCursorError, Change, Page
+from comity.changes.pages import CONTENTS, BadCursorError, Change, Page
 from comity.formats.keyspace_names import database_keyspace, key_prefix
 
 NOW, OLDEST = "$", "0"
-CONTENTS = "contents"
 STARTS = ("now", "oldest", CONTENTS)
 """Where a consumer that has no cursor can start."""
 MAX_VALUE_BYTES = 64 << 10

@@ -148,6 +148,11 @@ def test_contents_have_only_the_keys_that_the_feed_covers(keyspace, prefix, patt
     assert {command[3] for command in node.sent if command[0] == "SCAN"} == {pattern}
 
 
+def test_pages_are_listing_until_the_contents_are_complete():
+    pages = ScriptedNode().changes(start="contents")
+    assert [next(pages).is_listing for _ in range(10)] == [True] * 8 + [False] * 2
+
+
 def test_contents_omit_a_long_value_as_events_do():
     node = ScriptedNode()
     node.values = {b"fits": bytes(MAX_VALUE_BYTES), b"long": bytes(MAX_VALUE_BYTES + 1)}
