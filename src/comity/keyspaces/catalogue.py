@@ -192,6 +192,30 @@ class DestructiveLog(msgspec.Struct, frozen=True, array_like=True):
     last_number: int = 0
 
 
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """A past migration of a keyspace with a change feed: the Unix time of its cutover, the shard map before
+    it, and its groups.
+    """
+
+    at_ms: int
+    shards: Shards
+    sources: tuple[int, ...]
+    targets: tuple[int, ...]
+
+
+class Feed(msgspec.Struct, frozen=True, array_like=True):
+    """A keyspace's change feed. See `feeds`."""
+
+    epoch: int
+    """A random number that names an uninterrupted run of the feed."""
+    since: int
+    """The catalogue version at which the epoch began."""
+    handovers: tuple[Handover, ...] = ()
+    """The migrations whose sources still have events, oldest first."""
+    armed_target: int = 0
+    """The first target of the latest migration whose targets were told to record."""
+
+
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's metadata: keyspaces, shard maps, migrations, settings, users and alerts."""
 
@@ -268,6 +292,13 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The names of the most recent swaps, each with whether it succeeded."""
     destructive: DestructiveLog | msgspec.UnsetType = msgspec.field(name="destructive", default=msgspec.UNSET)
     """The most recent flushes, swaps and drops. It is not stored until the first, from format 10 on."""
+    feeds: dict[str, Feed] | msgspec.UnsetType = msgspec.field(name="feeds", default=msgspec.UNSET)
+    """The change feeds, by keyspace. It is not stored until the first, from format 10 on."""
+
+    def retired_groups(self) -> set[int]:
+        """Return the groups that own no keys, and are kept only for the events of a change feed."""
+        handovers = [handover for feed in (self.feeds or {}).values() for handover in feed.handovers]
+        return {source for handover in handovers for source in handover.sources}
 
     def refers_to_group(self, number: int) -> bool:
         """Return True if a group definition, shard map or migration refers to this group ID."""

@@ -349,7 +349,8 @@ def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
 def finish(catalogue: Catalogue, name: str) -> Catalogue:
     """Remove a completed migration, and its source groups except those that are retained for other data."""
     move = catalogue.migrations[name]
-    catalogue = without_groups(catalogue, set(move.sources) - set(move.retained_sources))
+    unused = set(move.sources) - set(move.retained_sources) - catalogue.retired_groups()
+    catalogue = without_groups(catalogue, unused)
     return replace(catalogue, migrations=_without(catalogue.migrations, name))
 
 

@@ -76,6 +76,7 @@ from comity.node.dispatch.local import Commands, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.tracking import TrackingTable
+from comity.node.feed.readers import FeedReaders
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.local import Replica
@@ -194,7 +195,9 @@ class Components:
         self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
         self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
         self.reclaimer = SpaceReclaimer(self.jobs, upcalls.is_receiving_migration)
-        self.metadata_group = MetadataGroup(context, router, config.users, upcalls.refresh_catalogue)
+        self.metadata_group = MetadataGroup(
+            context, router, config.users, upcalls.refresh_catalogue, self.protocols
+        )
         join_tokens = JoinTokens(self.metadata_group)
         self.peers = Peers(
             context, config, router, self.jobs, self.scheduler, join_tokens.rejection_reason, upcalls
@@ -363,7 +366,10 @@ class Components:
             self.context, self.clients, self.admission, self.access, control, not self.config.is_dormant
         )
         self.waits = WaitCommands(*common, peers, control)
-        self.client_commands = ClientCommands(*common, self.blocked_clients, self.waits, peers)
+        self.feed_readers = readers = FeedReaders(
+            *common, control, self.catalogue_lease, self.reconciler.feeds, self.database_creator.create
+        )
+        self.client_commands = ClientCommands(*common, self.blocked_clients, self.waits, readers, peers)
         users = UserCommands(*common, updates, self.authenticator)
         statistics = Statistics(*common, self.traffic)
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
@@ -386,6 +392,7 @@ class Components:
             DestructiveCommands(*common, control),
             ClockCommands(*common, self.clock),
             ScrubCommands(*common, self.scrubber),
+            readers,
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,
             self.scripts,
@@ -406,6 +413,7 @@ class Components:
                 self.disk,
                 self.blocked_clients,
                 self.waits,
+                readers,
                 self.tracking,
                 self.pubsub,
                 self.health,
@@ -449,8 +457,9 @@ class Components:
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
         gate = FirstFormatGate(self.admission, self.router, is_negotiated)
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
+        blocked = self.blocked_clients.waiters, self.feed_readers.readers
         self.client_input = ClientInput(
-            self.context, self.clients, self.access, dispatcher, self.traffic, self.blocked_clients.waiters
+            self.context, self.clients, self.access, dispatcher, self.traffic, blocked
         )
         proxy_server = ProxyServer(*self._common_arguments, self.client_input.dispatch)
         self.peer_input = PeerInput(self.context, self.router, self.peers, self._peer_handlers(proxy_server))

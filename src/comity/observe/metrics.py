@@ -67,6 +67,7 @@ class _Collector:
         yield from self._request_metrics()
         yield from self._wal_metrics()
         yield from self._replica_metrics()
+        yield from self._feed_metrics()
         yield from self._node_metrics()
         yield from self._integrity_metrics()
 
@@ -214,6 +215,19 @@ class _Collector:
                 for what, value in _numeric_fields(statuses[name]):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics
+
+    def _feed_metrics(self) -> Iterable[Metric]:
+        text = "Size of the events that a shard's change feed retains."
+        size = GaugeMetricFamily("comity_changes_retained_bytes", text, labels=["keyspace"])
+        text = "Age of the oldest retained event; 0 if there is none."
+        age = GaugeMetricFamily("comity_changes_oldest_seconds", text, labels=["keyspace"])
+        for replica in self.host.router.log_replicas():
+            feed, wall_ms = replica.machine.feed, self.host.context.wall_ms
+            if feed.settings.epoch and not replica.installing_snapshot:
+                size.add_metric([replica.name], feed.retained_bytes)
+                age.add_metric([replica.name], max(0, wall_ms - (feed.oldest_ms() or wall_ms)) / 1000)
+        yield size
+        yield age
 
     def _integrity_metrics(self) -> Iterable[Metric]:
         status: IntegrityStatus = self.host.cluster_status.integrity.status()

@@ -34,4 +34,9 @@ def denied_database(
 def _index_arguments(command: Command, args: list[bytes]) -> list[bytes]:
     if command.name == b"COPY":
         return [args[at + 1] for at in range(3, len(args) - 1) if args[at].upper() == b"DB"]
+    if command.name == b"COMITY.CHANGES":
+        # A named keyspace is in database 0. For the others, the command itself checks again with the number.
+        return [
+            word if word.isdigit() else b"0" for word in args[1:2] if word != b"default" and word[:1] != b":"
+        ]
     return args[_INDEX_ARGUMENTS.get(command.name, slice(0))]

@@ -108,6 +108,13 @@ class _CompiledSelector:
         if name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP":
             dropped = b"*" if is_database_keyspace(args[2].decode("latin-1")) else args[2] + b":*"
             return None if self._covers_pattern(dropped, WRITES) else Denial(KEY, dropped)
+        if name == b"COMITY.CHANGES" and not self._covers_pattern(_feed_pattern(args), READS):
+            return Denial(
+                KEY,
+                _feed_pattern(args),
+                "NOPERM this feed could show keys that your ACL key patterns do not let you read; use a "
+                "narrower PREFIX",
+            )
         if name in _KEY_LISTING_COMMANDS and not self._covers_pattern(_pattern_of(args)):
             return Denial(
                 KEY,
@@ -320,10 +327,21 @@ def _range_pattern(start: bytes, end: bytes) -> bytes:
         size = min(len(start), len(end), _MAX_COMPARED_BYTES)
     elif size + 1 == len(end) and start[size] + 1 == end[size]:
         size += 1  # As from `orders:` to `orders;`.
-    return (
-        b"".join([b"\\%c" % byte if byte in _GLOB_CHARACTERS else b"%c" % byte for byte in start[:size]])
-        + b"*"
-    )
+    return _prefix_pattern(start[:size])
+
+
+def _feed_pattern(args: list[bytes]) -> bytes:
+    """Return a glob pattern that matches every key that COMITY.CHANGES could show."""
+    keyspace = args[1] if len(args) > 1 else b"0"
+    own = b"" if keyspace.isdigit() or keyspace == b"default" or keyspace[:1] == b":" else keyspace + b":"
+    pairs = zip(args[3::2], args[4::2], strict=False)
+    prefix = next((value for option, value in reversed([*pairs]) if option.upper() == b"PREFIX"), b"")
+    return _prefix_pattern((prefix if prefix.startswith(own) else own)[:_MAX_COMPARED_BYTES])
+
+
+def _prefix_pattern(prefix: bytes) -> bytes:
+    """Return the glob pattern of the keys that begin with `prefix`."""
+    return b"".join([b"\\%c" % byte if byte in _GLOB_CHARACTERS else b"%c" % byte for byte in prefix]) + b"*"
 
 
 def _literal_prefix(pattern: bytes) -> bytes:

@@ -81,7 +81,7 @@ class CommandInfo:
         """Whether the command operates on a range of keys."""
         self.single_key = command.first_key > 0 and alone and not self.is_range_command
         """Whether the command's only key is the argument at `first_key`."""
-        self.may_block = "blocking" in command.flags
+        self.may_block = "blocking" in command.flags and "connection" not in command.flags
         self.may_name_database = command.name in (b"MOVE", b"COPY", b"CLIENT")
         """Whether the command, or the one that it wraps, may name another database. See `names_database`."""
         self.runs_script = "script" in command.flags

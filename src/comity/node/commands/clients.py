@@ -19,6 +19,7 @@ from comity.node.dispatch.local import (
     NodeCommand,
     subcommand,
 )
+from comity.node.feed.readers import FeedReaders
 from comity.node.groups.peers import Peers
 from comity.store.command import NONDETERMINISTIC_TIP
 from comity.store.compat.arguments import integer, syntax_error
@@ -39,6 +40,7 @@ class ClientCommands(Commands):
 
     blocked_clients: BlockedClients
     waits: WaitCommands
+    feed_readers: FeedReaders
     peers: Peers
 
     def __post_init__(self) -> None:
@@ -81,6 +83,7 @@ class ClientCommands(Commands):
             "P": bool(channels),
             "x": connection.multi_commands is not None,
             "b": connection.number in self.blocked_clients.waiters
+            or connection.number in self.feed_readers.readers
             or connection.number in self.waits.request_by_connection,
             "t": tracking is not None,
             "R": tracking is not None and tracking.redirect_broken,
@@ -209,7 +212,9 @@ class ClientCommands(Commands):
         self.clients.close(connection)
 
     def _unblock(self, number: int, reply: bytes) -> bool:
-        return self.blocked_clients.unblock(number, reply) or self.waits.unblock(number, reply)
+        return any(
+            each.unblock(number, reply) for each in (self.blocked_clients, self.waits, self.feed_readers)
+        )
 
     # -- pausing
 

@@ -13,8 +13,8 @@ import msgspec
 from comity.formats import resp
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_SETTINGS_HISTORY
-from comity.keyspaces import databases
-from comity.keyspaces.catalogue import KeyspaceError, Revision
+from comity.keyspaces import databases, feeds
+from comity.keyspaces.catalogue import DEFAULT, KeyspaceError, Revision
 from comity.keyspaces.config_history import (
     ALL_NODES,
     differing_settings,
@@ -257,6 +257,8 @@ class ConfigCommands(Commands):
         ):
             stored_in = databases.keyspace_of(catalogue, last)
             raise SettingError(f"database {last} exists; first run KEYSPACE DROP {stored_in} DELETE")
+        if text is not None and name.startswith(f"{DEFAULT}:{feeds.SWITCH}"):
+            raise SettingError("for the keyspace 'default', leave out the prefix")
         if colon and not known and name not in catalogue.settings:
             hint = f"; did you mean ':{name}'?" if re.fullmatch("db[1-9][0-9]{0,2}", keyspace) else ""
             raise SettingError(f"there is no keyspace {keyspace[:64]!r}{hint}")

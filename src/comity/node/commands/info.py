@@ -18,6 +18,7 @@ from comity.node.commands.wait import WaitCommands
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.local import Commands, NodeCommand
 from comity.node.dispatch.tracking import TrackingTable
+from comity.node.feed.readers import FeedReaders
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.process_info import ProcessInfo
@@ -47,6 +48,7 @@ class InfoCommand(Commands):
     disk: DiskHealth
     blocked: BlockedClients
     waits: WaitCommands
+    feed_readers: FeedReaders
     tracking: TrackingTable
     pubsub: PubSub
     health: Callable[[], tuple[bool, str]]
@@ -121,7 +123,9 @@ class InfoCommand(Commands):
             "connected_clients": len(connections),
             "cluster_connections": len(self.peers.up),
             "maxclients": self.context.bounds.connections,
-            "blocked_clients": len(self.blocked.waiters) + len(self.waits.waits),
+            "blocked_clients": len(self.blocked.waiters)
+            + len(self.waits.waits)
+            + len(self.feed_readers.readers),
             "tracking_clients": len(self.tracking.tracking_connections),
             "pubsub_clients": sum([bool(each.subscriptions) for each in connections]),
             "watching_clients": sum([bool(each.watches) for each in connections]),

@@ -28,6 +28,7 @@ from comity.keyspaces.options import (
     one_replica_suffices,
 )
 from comity.node.control.acl_lease import LEASE_EXPIRY_WAIT_NS
+from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.node.control.migration.external_source import NamespaceCleaner
@@ -86,6 +87,7 @@ class Controller:
     router: KeyRouter
     peers: Peers
     seed: int
+    feeds: FeedActivation
     deadline_ns: int = NEVER
     reports: dict[int, NodeReport] = field(default_factory=dict)
     """The latest report of each node."""
@@ -121,9 +123,7 @@ class Controller:
 
     def __post_init__(self) -> None:
         self.rebalancer = Rebalancer(self.context, SplitMergePolicy(self.context, self.candidate_nodes))
-        self.swaps = SwapCoordinator(
-            self.context, self.metadata, self.router, lambda: self._set_deadline(self.context.now_ns)
-        )
+        self.swaps = SwapCoordinator(self.context, self.metadata, self.router, self._run_now)
         self.namespace_cleaner = NamespaceCleaner(self.context)
         self.migrations = MigrationCoordinator(
             self.context,
@@ -134,11 +134,15 @@ class Controller:
             self._protocol,
             self.router.unsupported,
             self._report_age_ns,
+            lambda targets: self.feeds.confirm(targets, self._run_now),
         )
 
     def on_catalogue_changed(self) -> None:
         """Schedule the controller to run at once, because the new catalogue may require further changes."""
         self._proposal_deadline_ns = 0
+        self._set_deadline(self.context.now_ns)
+
+    def _run_now(self) -> None:
         self._set_deadline(self.context.now_ns)
 
     def _set_deadline(self, deadline_ns: int) -> None:

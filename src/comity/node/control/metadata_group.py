@@ -6,14 +6,15 @@ change is a compare-and-swap of the whole catalogue: it succeeds only if the ver
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces import catalogue
+from comity.keyspaces import catalogue, feeds
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
+from comity.keyspaces.options import AnyProtocol
 from comity.node.control.library_changes import LibraryChanges
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.router import KeyRouter
@@ -85,7 +86,9 @@ class MetadataGroup:
         router: KeyRouter,
         initial_users: dict[bytes, bytes],
         refresh: Callable[[], None],
+        protocols: Mapping[str, AnyProtocol] = {},
     ) -> None:
+        self.protocols = protocols
         self.refresh_catalogue = refresh
         """Brings `catalogue` up to date with the applied log. Called before a conflicting change is
         retried.
@@ -150,10 +153,19 @@ class MetadataGroup:
         """Propose replacing the current catalogue with `after`, and pass the metadata group's reply to
         `on_reply`.
         """
-        after = catalogue.with_backend_namespaces(after, self.context.random_bytes)
+        after = catalogue.with_backend_namespaces(self.with_feeds_updated(after), self.context.random_bytes)
         after = msgspec.structs.replace(after, version=self.catalogue.version + 1)
         command = [NAME, b"%d" % self.version, catalogue.encode(after)]
         submit(self.router.default, [command], on_reply)
+
+    def with_feeds_updated(self, after: Catalogue) -> Catalogue:
+        """Return the successor `after` of the current catalogue with the change feeds that follow from it."""
+        context = self.context
+
+        def new_epoch() -> int:
+            return int.from_bytes(context.random_bytes(8), "big") >> 1 or 1
+
+        return feeds.with_feeds_updated(self.catalogue, after, context.wall_ms, new_epoch)
 
     def change(
         self,
@@ -201,6 +213,7 @@ class MetadataGroup:
         change.attempts += 1
         try:
             after = change.edit(self.catalogue)
+            feeds.check_feeds(after, self.protocols)
         except KeyspaceError as error:
             self._finish(change, resp.error(f"ERR {error}"))
             return

@@ -23,6 +23,7 @@ from comity.node.control.cluster_key import ClusterKey
 from comity.node.control.cluster_version import ClusterVersion
 from comity.node.control.confirmations import Confirmations
 from comity.node.control.controller import Controller
+from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
 from comity.node.control.memory_limits import MemoryLimits
@@ -84,12 +85,13 @@ class CatalogueReconciler:
     def __post_init__(self) -> None:
         context, metadata = self.context, self.metadata
         self.router = router = self.factory.router
-        self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed)
+        self.feeds = feeds = FeedActivation(context, router, metadata)
+        self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.dirty_key_feeds = DirtyKeyFeeds(context, router)
         self.memory_limits = MemoryLimits(context, router)
         self.migration_workers = MigrationWorkers(
-            context, router, self._schedule_report, self.dirty_key_feeds
+            context, router, self._schedule_report, self.dirty_key_feeds, feeds
         )
         settings = {spec.name: spec for spec in self.config.wanted}
         self.static_keyspaces = StaticKeyspaces(
@@ -339,6 +341,7 @@ class CatalogueReconciler:
             self._reroute_writes()
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
+        self.feeds.on_catalogue_changed(catalogue)
         self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:

@@ -34,8 +34,8 @@ class ClientInput:
     access: AccessControl
     dispatcher: Dispatcher
     traffic: TrafficMeter
-    blocked: Container[int]
-    """The numbers of the connections that a command such as BLPOP has blocked."""
+    blocked: tuple[Container[int], ...]
+    """The numbers of the connections that a command such as BLPOP has blocked, for each executor."""
 
     def __post_init__(self) -> None:
         self.direct = DirectDispatch(self.dispatcher.admission, self.dispatcher.router)
@@ -132,7 +132,8 @@ class ClientInput:
         A client that has disconnected looks the same, so a blocked or paused one is not served any further.
         """
         connection = self.clients.connections.get(number)
-        if connection is None or number in self.blocked or number in self.clients.pause.paused_connections:
+        is_blocked = any(number in numbers for numbers in self.blocked)
+        if connection is None or is_blocked or number in self.clients.pause.paused_connections:
             return False
         connection.half_closed = True
         return bool(has_backlog or connection.outstanding or connection.queue) and not connection.closing

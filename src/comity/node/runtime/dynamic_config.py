@@ -14,6 +14,7 @@ from urllib.parse import urlsplit
 
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import (
+    WITH_CHANGE_FEED,
     WITH_COLLECTIONS,
     WITH_DATABASES,
     WITH_EXPORTS,
@@ -23,6 +24,7 @@ from comity.formats.versions import (
     WITH_REPLICA_COMPARISON,
     WITH_SETTINGS_HISTORY,
 )
+from comity.keyspaces import feeds
 from comity.node.runtime.alert_rules import RULES, parse_silences
 from comity.parsing.fields import parse_field
 from comity.parsing.scalars import InvalidValueError, parse_boolean, parse_size
@@ -231,6 +233,28 @@ SETTINGS = {
         one_of(*EVICTION_POLICIES),
         "Eviction policy when `maxmemory` is reached.",
         per_keyspace=True,
+    ),
+    feeds.SWITCH: Setting(
+        "no",
+        parse_yes_or_no,
+        "Whether a keyspace records a change feed for COMITY.CHANGES. Without a keyspace prefix, it applies "
+        "only to `default`.",
+        per_keyspace=True,
+        since=WITH_CHANGE_FEED,
+    ),
+    feeds.RETENTION: Setting(
+        str(feeds.DEFAULT_LIMITS[feeds.RETENTION]),
+        quantity_parser("s", 1, 366 * 86400),
+        "Seconds for which a change feed keeps its events.",
+        per_keyspace=True,
+        since=WITH_CHANGE_FEED,
+    ),
+    feeds.MAX_BYTES: Setting(
+        str(feeds.DEFAULT_LIMITS[feeds.MAX_BYTES]),
+        quantity_parser("bytes", 1),
+        "Size above which a shard discards the oldest events of its change feed.",
+        per_keyspace=True,
+        since=WITH_CHANGE_FEED,
     ),
     "databases": Setting(
         "16",

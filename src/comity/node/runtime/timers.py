@@ -54,6 +54,8 @@ class TimerId(IntEnum):
     ACCESS_REPORTS = auto()
     SCRUB = auto()
     SCRUB_PAUSE = auto()
+    FEED_ACTIVATION = auto()
+    FEED_READERS = auto()
 
 
 class Timer:

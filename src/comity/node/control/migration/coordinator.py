@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.keyspaces import migrations
+from comity.keyspaces import feeds, migrations
 from comity.keyspaces.catalogue import Catalogue, DesiredState, KeyspaceError, Migration, with_decision
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import AnyProtocol, is_log_replicated, majority_settles
@@ -87,6 +87,8 @@ class MigrationCoordinator:
     """The groups whose protocol is not installed on this node, see `KeyRouter.unsupported`."""
     report_age_ns: Callable[[int], int] = lambda _: 0
     """Returns the time since a node last reported."""
+    are_recording: Callable[[tuple[int, ...]], bool] = lambda _: True
+    """Returns whether the targets of an armed change feed have confirmed that they record."""
     _states: dict[str, MigrationState] = field(default_factory=dict)
 
     def reset(self) -> None:
@@ -179,6 +181,12 @@ class MigrationCoordinator:
                 done = True
             if done and migration.after is None and not self._fence_backends(catalogue, migration, state):
                 return None
+            if feeds.followed_migration(catalogue, name):
+                if not feeds.is_armed(catalogue, name):
+                    if done:
+                        return feeds.arm(catalogue, name)
+                elif not (self.are_recording(migration.targets) and done):
+                    return self._restart_if_overdue(catalogue, name, state)
             if done:
                 if awaited:
                     nodes = ", ".join(map(str, awaited))
@@ -207,6 +215,17 @@ class MigrationCoordinator:
                 self._log_event(name, "is over")
                 return migrations.finish(catalogue, name)
         return None
+
+    def _restart_if_overdue(self, catalogue: Catalogue, name: str, state: MigrationState) -> Catalogue | None:
+        """End the freeze of a migration whose change feed is armed, if it has lasted too long. The targets
+        would record further copies as changes, so they are replaced.
+        """
+        if self.context.now_ns - state.stage_started_ns <= MAX_FREEZE_TIMEOUT_NS:
+            return None
+        self._log_event(name, "begins anew", reason="the new shards have not started their change feed")
+        return self._apply_or_abort(
+            catalogue, name, lambda name: migrations.restart(catalogue, name, self.candidate_nodes)
+        )
 
     def _fence_backends(self, catalogue: Catalogue, migration: Migration, state: MigrationState) -> bool:
         """Fence a dropped keyspace's external backends, and return whether the drop may proceed.

@@ -22,6 +22,7 @@ from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
 from comity.node.clients.connection import Connection
 from comity.node.clients.wording import reworded
+from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.migration.batch_size import MIN_BATCH
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.control.migration.external_source import ExternalSource
@@ -92,7 +93,9 @@ class MigrationWorker:
         migration: Migration,
         open_source: SourceFactory,
         spaces: dict[int, str],
+        change_feeds: FeedActivation,
     ) -> None:
+        self.change_feeds = change_feeds
         self.context = router.default.context
         self.deadline_ns = 0
         source = open_source(self.schedule)  # The source may call back at once, which needs the fields above.
@@ -209,12 +212,17 @@ class MigrationWorker:
             return
         if self.stage_done and stage == FROZEN:
             return  # The cutover may have happened, so the targets must not be overwritten.
-        if stage == CLEARING:
-            self._clean_up()
-            return
         if stage == FROZEN and not self.source.frozen:
             self.source.freeze(self.migration.since, self.migration.absent)
-        if not self.migration.targets:  # The keyspace is being dropped, so there is nothing to copy.
+        # Neither the copies nor the cleanup may appear in a change feed, and only one group may expire a key.
+        is_dropped = self.migration.desired.drop
+        if not (
+            is_dropped or self.change_feeds.confirm((group.number, *self.migration.targets), self.schedule)
+        ):
+            return
+        if stage == CLEARING:
+            self._clean_up()
+        elif not self.migration.targets:  # The keyspace is being dropped, so there is nothing to copy.
             self.stage_done = stage == COPYING or self.source.frozen
         elif len(self.ready_targets) == len(self.migration.targets):
             self._copy()
@@ -408,12 +416,15 @@ class MigrationWorker:
 
     def _clean_up(self) -> None:
         """Delete the migrated keys from a source group that stays in use. If the source group will be removed
-        instead, only wait for its cross-shard transactions to finish.
+        instead, only wait for its cross-shard transactions to finish. One that is kept for a feed needs
+        both.
         """
         source = self.source.group.number
-        if source not in self.migration.retained_sources:
+        is_retained = source in self.migration.retained_sources
+        is_retired = source in self.change_feeds.metadata.catalogue.retired_groups()
+        if not (is_retained or (is_retired and self.source.txns_finished)):
             self.stage_done = self.source.txns_finished
-        elif self.keyspace_name == DEFAULT:
+        elif is_retired or self.keyspace_name == DEFAULT:
             if not self.inflight_commands and not self.stage_done:
                 self._send(source, [[b"FLUSHALL"]], on_done=self._on_flushed)
         elif self.source.error:
@@ -531,6 +542,7 @@ class MigrationWorkers:
     on_state_changed: Callable[[], None]
     """Called when a worker's state has changed and should be reported to the controller at once."""
     feeds: DirtyKeyFeeds
+    change_feeds: FeedActivation
     workers: dict[int, MigrationWorker] = field(default_factory=dict)
     """The workers, by the ID of their source group."""
 
@@ -564,8 +576,9 @@ class MigrationWorkers:
                     for each in groups
                     if each.space and each.number in migration.targets
                 }
+                open_source = partial(self._open_source, name, migration, group)
                 self.workers[source] = MigrationWorker(
-                    self.router, name, migration, partial(self._open_source, name, migration, group), spaces
+                    self.router, name, migration, open_source, spaces, self.change_feeds
                 )
             elif worker is not None and group is not None:
                 begins = migration.stage == CLEARING and worker.migration.stage != CLEARING

@@ -1,0 +1,360 @@
+"""Executes COMITY.CHANGES, and keeps the clients that wait for events.
+
+A command makes attempts until it has a reply. A quick attempt takes what the local replicas have applied,
+which is committed but may be old. That is good enough to deliver events or to keep waiting. Every other
+outcome needs an exact attempt, which reads the catalogue and then the groups linearizably. So an empty reply
+means that no acknowledged change is missing, and a node that lags never rejects a valid cursor.
+
+Local replicas wake the waiting clients. The groups on other nodes are polled.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.formats import resp
+from comity.formats.keyspace_names import key_prefix
+from comity.formats.versions import WITH_CHANGE_FEED
+from comity.keyspaces import database_swaps, databases, feeds
+from comity.node.auth.acl import AWAITS_LEASE
+from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.control.feed_activation import FeedActivation
+from comity.node.control.metadata_group import MetadataGroup
+from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.dispatch.local import Commands, NodeCommand
+from comity.node.feed.cursors import Cursor, oldest_groups
+from comity.node.feed.query import NAME, NOW, FeedView, Query, bad_cursor, find_feed, parse_query
+from comity.node.feed.replies import merge_pages
+from comity.node.groups.internal_requests import submit_or_fail
+from comity.node.groups.local import LogReplicaBase
+from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
+from comity.node.runtime.interruptions import Interruption
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.store.compat import replies
+from comity.store.errors import CommandError
+from comity.store.feed.records import FIRST, NEWEST, OLDEST, READY_KEY, Page, decode_page, read_command
+from comity.units import MILLISECOND_NS
+
+RETRY_NS = 10 * MILLISECOND_NS
+POLL_MIN_NS, POLL_MAX_NS = 10 * MILLISECOND_NS, 250 * MILLISECOND_NS
+"""The interval between two reads of a group on other nodes doubles within this range."""
+FULL_PAGES = 8
+"""One attempt reads at most this many times COUNT events, from all groups together."""
+
+
+@dataclass(eq=False, slots=True)
+class Reader:
+    """One COMITY.CHANGES in progress. The cursor of its query advances past the events that do not match."""
+
+    request: ClientRequest
+    query: Query
+    deadline_ns: int
+    """The time from which the command no longer waits for events."""
+    give_up_ns: int
+    """The time from which it is no longer retried, unless it has waited for events meanwhile."""
+    is_exact: bool
+    """Whether the current or next attempt is an exact one."""
+    wake_ns: int = NEVER
+    """The time of the next attempt. It is `NEVER` during one."""
+    is_waiting: bool = False
+    """Whether it has found nothing, and a change should wake it."""
+    poll_ns: int = POLL_MIN_NS
+    skips_retired: bool = False
+    """Whether the cursor 0 begins with the current shards."""
+    unblock_reply: bytes = b""
+
+
+@dataclass(eq=False)
+class FeedReaders(Commands):
+    """The handler of COMITY.CHANGES."""
+
+    metadata: MetadataGroup
+    lease: CatalogueLease
+    activation: FeedActivation
+    create_database: Callable[[int, Callable[[bytes], None]], None]
+    readers: dict[int, Reader] = field(default_factory=dict)
+    """The commands in progress, by connection number."""
+    _watched: dict[int, LogReplicaBase] = field(default_factory=dict)
+    """The local replicas that report their changes, by group ID."""
+    _changed: set[int] = field(default_factory=set)
+    """The groups whose waiting readers are about to be woken."""
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.FEED_READERS, self._on_timer)
+        self.activation.listeners.append(lambda: self._wake(self.awaited_groups()))
+        self.declare(
+            NodeCommand("COMITY.CHANGES keyspace cursor [PREFIX prefix] [COUNT count] [BLOCK milliseconds]",
+                -3, "readonly blocking noscript", self._changes, "comity", "7.0.0",
+                "Return the next cursor and the changes of a keyspace since a cursor, `$` (now) or `0`",
+                complexity="O(N) in the number of events", min_format=WITH_CHANGE_FEED),
+        )  # fmt: skip
+
+    def _changes(self, connection: Connection, args: list[bytes]) -> None:
+        query, now_ns = parse_query(args), self.context.now_ns
+        wait_ns = NEVER if query.block_ms == 0 else (query.block_ms or 0) * MILLISECOND_NS
+        request = self.clients.reply_later(connection, args)
+        deadline_ns, give_up_ns = min(now_ns + wait_ns, NEVER), now_ns + self.context.request_timeout_ns
+        reader = Reader(request, query, deadline_ns, give_up_ns, is_exact=query.cursor is None)
+        self.readers[connection.number] = reader
+        connection.close_callbacks.add(self._on_close)
+        self._attempt(reader)
+
+    # -- attempts
+
+    def _attempt(self, reader: Reader) -> None:
+        if reader.is_waiting:
+            reader.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
+            reader.is_exact = self.context.now_ns >= reader.deadline_ns
+            reader.request.arrived_ns = self.context.now_ns  # Waiting does not make a command slow.
+        reader.wake_ns, reader.is_waiting = NEVER, False
+        if reader.is_exact:
+            self.lease.read(lambda error: self._fail(reader, error) if error else self._read(reader))
+        else:
+            self._read(reader)
+
+    def _fail(self, reader: Reader, error: bytes) -> None:
+        """End an attempt that has met an error. It may be transient, or due to old local state."""
+        if error in (HELD, MOVED):
+            if self.context.now_ns >= reader.give_up_ns:
+                self._finish(reader, PARK_TIMEOUT)
+            else:
+                self._schedule(reader, self.context.now_ns + RETRY_NS)
+        elif reader.is_exact or error == NO_QUORUM:
+            self._finish(reader, error)
+        else:
+            reader.is_exact = True
+            self._attempt(reader)
+
+    def _view(self, reader: Reader) -> FeedView | None:
+        """Return the reader's feed if it may read that now. Otherwise end the attempt and return None."""
+        catalogue, request, query = self.metadata.catalogue, reader.request, reader.query
+        connection, access = request.connection, self.admission.access
+        if self.readers.get(connection.number) is not reader:
+            return None
+        name = query.keyspace_name(catalogue)
+        database = databases.database_of(catalogue, name)
+        if connection.needs_acl_check:
+            # Only the catalogue knows which database a keyspace stores, and permissions may have changed.
+            args = [NAME, query.keyspace if key_prefix(name) else b"%d" % database, *request.commands[0][2:]]
+            if denied := access.denial(connection, request.info, args):
+                if denied is AWAITS_LEASE:
+                    self._fail(reader, HELD)
+                else:
+                    self._finish(reader, access.reject(connection, request.info, args, denied, "toplevel"))
+                return None
+        try:
+            view = find_feed(catalogue, name, query)
+        except CommandError as error:
+            self._fail(reader, replies.error(error.text))
+            return None
+        if view is None and feeds.shards_of(catalogue, name) is None:
+            self.create_database(
+                database, lambda reply: self._fail(reader, HELD if reply == resp.OK else reply)
+            )
+        elif view is None or database in database_swaps.held_databases(catalogue):
+            self._fail(reader, HELD)
+        else:
+            return view
+        return None
+
+    def _read(self, reader: Reader) -> None:
+        """Read a page from each group that the reader is in."""
+        if (view := self._view(reader)) is None:
+            return
+        query, version = reader.query, self.metadata.version
+        positions = query.cursor.positions if query.cursor else _first_positions(view, reader)
+        count = max(1, min(query.count, query.count * FULL_PAGES // len(positions))) if query.cursor else 1
+        results: dict[int, Page | bytes] = {}
+
+        def on_result(number: int, result: Page | bytes) -> None:
+            results[number] = result
+            if len(results) < len(positions):
+                return
+            current = view if version == self.metadata.version else self._view(reader)
+            if current == view:
+                self._on_pages(reader, view, results)
+            elif current is not None:
+                self._schedule(reader, self.context.now_ns)
+
+        for number, position in positions.items():
+            may_be_old = not (reader.is_exact or view.is_retired(number))
+            command = read_command(position, query.prefix, count)
+            self._read_group(number, command, may_be_old, partial(on_result, number))
+
+    def _read_group(
+        self, number: int, command: list[bytes], may_be_old: bool, done: Callable[[Page | bytes], None]
+    ) -> None:
+        """Pass a group's page, or an error reply, to `done`."""
+
+        def on_replies(found: list[bytes]) -> None:
+            done(decode_page(found[0]) if found[0][:1] == b"$" else found[0])
+
+        group = self.router.serving_handle(number)
+        if (error := self.admission.rejection(group, write=False)) is not None:
+            done(error)
+        elif may_be_old and isinstance(group, LogReplicaBase) and not group.installing_snapshot:
+            on_replies(group.machine.read([command], 2))
+        else:
+            submit_or_fail(group, [command], on_replies)
+
+    def _on_pages(self, reader: Reader, view: FeedView, results: dict[int, Page | bytes]) -> None:
+        """Conclude an attempt. A group that has failed does not hold back the events of the others."""
+        query, epoch = reader.query, view.feed.epoch
+        pages = {number: page for number, page in results.items() if isinstance(page, Page)}
+        errors = [error for error in results.values() if isinstance(error, bytes)]
+        if inactive := [number for number, page in pages.items() if page.epoch != epoch]:
+            self.activation.confirm(inactive)
+            reader.is_exact = True
+            self._fail(reader, HELD)
+        elif query.cursor is None and errors:
+            self._fail(reader, errors[0])
+        elif query.cursor is None:
+            self._begin(reader, view, pages)
+        elif any(page.is_lost for page in pages.values()):
+            error = bad_cursor("the cursor is too old: changes after it are no longer retained")
+            self._fail(reader, replies.error(error.text))
+        else:
+            self._advance(reader, view, query.cursor, pages, errors)
+
+    def _begin(self, reader: Reader, view: FeedView, pages: dict[int, Page]) -> None:
+        """Give a reader its first cursor, from the pages at `_first_positions`."""
+        query, feed = reader.query, view.feed
+        if any(page.is_lost for page in pages.values()):
+            reader.skips_retired = True  # Their events are cut off from the later ones.
+            self._read(reader)
+            return
+        positions = {
+            number: page.entries[0].index - 1 if page.entries else page.position
+            for number, page in pages.items()
+        }
+        if query.start != NOW and not reader.skips_retired:
+            positions = {number: positions[number] for number in oldest_groups(feed, view.shards)}
+        query.cursor = Cursor(feed.epoch, positions)
+        if query.start == NOW and query.block_ms is None:
+            self._reply(reader, query.cursor, [])
+        else:
+            self._read(reader)
+
+    def _advance(
+        self, reader: Reader, view: FeedView, cursor: Cursor, pages: dict[int, Page], errors: list[bytes]
+    ) -> None:
+        """Move the cursor past the pages. Then reply, read on, or wait."""
+        query, connection, now_ns = reader.query, reader.request.connection, self.context.now_ns
+        events, reached = merge_pages(pages, view, query, connection.protocol)
+        at_end = {
+            number for number, page in pages.items() if page.is_at_end and reached[number] == page.position
+        }
+        moved = Cursor(cursor.epoch, cursor.positions | reached)
+        query.cursor = moved.past_handovers(view.feed, set(filter(view.is_retired, at_end)))
+        has_more = not at_end.issuperset(query.cursor.positions)
+        if events:
+            self._reply(reader, query.cursor, events)
+        elif errors:
+            self._fail(reader, errors[0])
+        elif has_more and now_ns < reader.give_up_ns:
+            self._schedule(reader, now_ns)
+        elif has_more:
+            self._reply(reader, query.cursor, [])  # The cursor keeps the progress of a long search.
+        elif now_ns < reader.deadline_ns and not connection.half_closed:
+            self._wait(reader, query.cursor)
+        elif reader.is_exact:
+            self._reply(reader, query.cursor, [])
+        else:
+            reader.is_exact = True
+            self._attempt(reader)
+
+    def _reply(self, reader: Reader, cursor: Cursor, events: list[bytes]) -> None:
+        reply = resp.array([resp.bulk(cursor.encode()), resp.array(events)])
+        self._finish(reader, reply if events else reader.unblock_reply or reply)
+
+    def _finish(self, reader: Reader, reply: bytes) -> None:
+        number = reader.request.connection.number
+        if self.readers.get(number) is reader:
+            del self.readers[number]
+            self.clients.deliver([reader.request], [reply])
+
+    def _on_close(self, connection: Connection) -> None:
+        if reader := self.readers.get(connection.number):
+            self._finish(reader, NO_QUORUM)
+
+    # -- waiting
+
+    def _wait(self, reader: Reader, cursor: Cursor) -> None:
+        """Let a reader that has consumed all events wait for a change or its deadline."""
+        now_ns, wake_ns = self.context.now_ns, reader.deadline_ns
+        for number, position in cursor.positions.items():
+            group = self.router.serving_handle(number)
+            if not isinstance(group, LogReplicaBase):
+                wake_ns = min(wake_ns, now_ns + reader.poll_ns)
+                continue
+            if group.machine.feed.last_index > position:  # It has changed while other groups were read.
+                wake_ns = now_ns
+            if self._watched.get(number) is not group:
+                self._watched[number] = group
+                group.machine.on_feed_change = partial(self._wake, (number,))
+                group.machine.blocked_keys.add(READY_KEY)  # A follower then applies entries at once.
+        reader.is_waiting, reader.poll_ns = True, min(2 * reader.poll_ns, POLL_MAX_NS)
+        self.context.interruptions.listen(self)
+        self._schedule(reader, wake_ns)
+
+    def _schedule(self, reader: Reader, at_ns: int) -> None:
+        reader.wake_ns = at_ns
+        self._timer.advance(at_ns)
+
+    def _wake(self, numbers: Iterable[int]) -> None:
+        self._changed.update(numbers)
+        if self._changed:
+            self._timer.advance(self.context.now_ns)
+
+    def _on_timer(self) -> None:
+        changed, self._changed, now_ns = self._changed, set(), self.context.now_ns
+        for number in self._watched.keys() - self.awaited_groups():
+            machine = self._watched.pop(number).machine
+            machine.on_feed_change = None
+            machine.blocked_keys.discard(READY_KEY)
+        self._timer.set(NEVER)
+        for reader in list(self.readers.values()):
+            if reader.wake_ns <= now_ns or not changed.isdisjoint(_awaited_by(reader)):
+                self._attempt(reader)
+            else:
+                self._timer.advance(reader.wake_ns)
+
+    def awaited_groups(self) -> set[int]:
+        """Return the groups whose changes readers are waiting for."""
+        return {number for reader in self.readers.values() for number in _awaited_by(reader)}
+
+    def on_interruption(self, group: int, cause: Interruption) -> None:
+        """Fail the readers that a replica cannot wake. Skipped entries only make them read again."""
+        if cause is not Interruption.UNAVAILABLE:
+            self._wake((group,))
+            return
+        for reader in [reader for reader in self.readers.values() if group in _awaited_by(reader)]:
+            self._finish(reader, NO_QUORUM)
+
+    def unblock(self, number: int, reply: bytes) -> bool:
+        """End a connection's wait with `reply`, or as if it timed out if that is empty. Return whether the
+        connection was waiting.
+        """
+        reader = self.readers.get(number)
+        if reader is None or reader.deadline_ns <= self.context.now_ns:
+            return False
+        reader.deadline_ns, reader.unblock_reply = 0, reply
+        self._wake(_awaited_by(reader))
+        return True
+
+
+def _awaited_by(reader: Reader) -> Iterable[int]:
+    return reader.query.cursor.positions if reader.is_waiting and reader.query.cursor else ()
+
+
+def _first_positions(view: FeedView, reader: Reader) -> dict[int, int]:
+    """Return where to look for the start of a reader without a cursor. The cursor 0 also checks that the
+    targets of migrations still have their first events.
+    """
+    if reader.query.start == NOW or reader.skips_retired:
+        return dict.fromkeys(view.shards.groups, NEWEST if reader.query.start == NOW else OLDEST)
+    targets = [number for handover in view.feed.handovers for number in handover.targets]
+    return dict.fromkeys(oldest_groups(view.feed, view.shards), OLDEST) | dict.fromkeys(targets, FIRST)
