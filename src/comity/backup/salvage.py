@@ -25,6 +25,7 @@ from comity.server.config import ServerConfig
 from comity.server.node import Node
 from comity.store.commands.migration import EXPORT_KEY, decode_give_reply
 from comity.store.engines import Engine
+from comity.store.feed.records import FeedState
 from comity.store.leaderless.keyed_store import CLIENT
 from comity.store.machine.state_machine import StateMachine
 
@@ -139,7 +140,8 @@ def _may_have_deleted_migrated_keys(image: Image, machine: StateMachine) -> bool
     frozen = any(move.stage == FROZEN and machine.group in move.retained_sources for move in moves)
     ahead = machine.frozen_version > image.catalogue.version
     unprefixed = image.shard_maps.get(image.unprefixed_keyspace)
-    return frozen or (ahead and unprefixed is not None and machine.group in unprefixed.groups)
+    is_retired = machine.feed.settings.state is FeedState.PAUSED and machine.frozen_version > 0
+    return frozen or is_retired or (ahead and unprefixed is not None and machine.group in unprefixed.groups)
 
 
 def _merge_keyed_replicas(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:

@@ -56,6 +56,7 @@ class FeedActivation:
     metadata: MetadataGroup
     listeners: list[Callable[[], None]] = field(default_factory=list)
     """Called after each change of the catalogue, once the cluster has had a feed."""
+    _version: int = 0
     _wanted: dict[int, FeedSettings] = field(default_factory=dict)
     """By group ID. Each has the catalogue version in which this node first saw it."""
     _confirmed_versions: dict[int, int] = field(default_factory=dict)
@@ -68,12 +69,14 @@ class FeedActivation:
 
     def on_catalogue_changed(self, catalogue: Catalogue) -> None:
         """Work out the settings that the groups should have, and schedule their proposal."""
+        has_skipped, self._version = catalogue.version > self._version + 1, catalogue.version
         if catalogue.feeds is UNSET and not feeds.switched_on(catalogue):
             return
         existing = {0, *(group.number for group in catalogue.keyspaces.values())}
         off = {number: FeedSettings(catalogue.version) for number in self._wanted if number in existing}
         before, self._wanted = self._wanted, off | dict(wanted_settings(catalogue))
-        for number, settings in self._wanted.items():
+        # Another node may have proposed different settings in a version that this one has skipped.
+        for number, settings in () if has_skipped else self._wanted.items():
             if number in before and replace(before[number], version=settings.version) == settings:
                 self._wanted[number] = before[number]
         self._confirmed_versions = {

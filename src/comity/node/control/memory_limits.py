@@ -47,17 +47,15 @@ class MemoryLimits:
         which holds the settings and shard maps.
 
         A migration target gets no limit until it serves its keys, and a frozen source that will be removed
-        has none.
+        has none. Nor has one with a change feed, which would record the eviction of a key that lives on.
         """
         budgets = {} if self._lifted else dict(self._memory_budgets(catalogue))
-        past_copying = [
-            migration for migration in catalogue.migrations.values() if migration.stage != COPYING
-        ]
         frozen = {
             source
-            for migration in past_copying
+            for name, migration in catalogue.migrations.items()
             for source in migration.sources
-            if source not in migration.retained_sources
+            if migration.stage != COPYING
+            and (source not in migration.retained_sources or name in (catalogue.feeds or {}))
         }
         known, self._leaderless_evictions, self._log_shard_evictions = self._leaderless_evictions, {}, []
         for number, replica in self.router.replicas.items():

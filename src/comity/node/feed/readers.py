@@ -151,14 +151,21 @@ class FeedReaders(Commands):
             self._fail(reader, replies.error(error.text))
             return None
         if view is None and feeds.shards_of(catalogue, name) is None:
-            self.create_database(
-                database, lambda reply: self._fail(reader, HELD if reply == resp.OK else reply)
-            )
+            self._create_database(reader, database)
         elif view is None or database in database_swaps.held_databases(catalogue):
             self._fail(reader, HELD)
         else:
             return view
         return None
+
+    def _create_database(self, reader: Reader, database: int) -> None:
+        """Create a database, so that the cursor precedes its first write. Then try again."""
+        if database >= self.context.settings.number("databases"):
+            self._fail(reader, resp.error("ERR DB index is out of range"))
+        else:
+            self.create_database(
+                database, lambda reply: self._fail(reader, HELD if reply == resp.OK else reply)
+            )
 
     def _read(self, reader: Reader) -> None:
         """Read a page from each group that the reader is in."""
@@ -274,11 +281,13 @@ class FeedReaders(Commands):
         number = reader.request.connection.number
         if self.readers.get(number) is reader:
             del self.readers[number]
+            if reader.is_waiting:
+                reader.request.arrived_ns = self.context.now_ns
             self.clients.deliver([reader.request], [reply])
 
     def _on_close(self, connection: Connection) -> None:
         if reader := self.readers.get(connection.number):
-            self._finish(reader, NO_QUORUM)
+            self._finish(reader, resp.null_array(connection.protocol))
 
     # -- waiting
 

@@ -51,7 +51,8 @@ def _nodes_without_replica(
     shards.
     """
     found: dict[str, set[int]] = {}
-    for group in catalogue.keyspaces.values():
+    retired = catalogue.retired_groups()
+    for group in [each for each in catalogue.keyspaces.values() if each.number not in retired]:
         if router.serving_handle(group.number).has_log and (others := set(voters).difference(group.nodes)):
             found.setdefault(group.keyspace, set()).update(others)
     return found

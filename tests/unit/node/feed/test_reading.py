@@ -7,8 +7,10 @@ from tests.support.feed_consumer import Consumer, brief, cluster_with_feed, fini
 from tests.support.memory_client import OK, Client, started
 
 from comity.formats.versions import FIRST, WITH_CHANGE_FEED, Formats
+from comity.node.groups.internal_requests import submit_or_fail
 from comity.observe.metrics import render
 from comity.placement.slots import slot_of
+from comity.store.feed.records import FeedState, configure_command
 
 
 def is_bad_cursor(reply):
@@ -229,6 +231,20 @@ def test_change_without_events_ends_cursors_and_waits(keyspace, commands):
     assert is_bad_cursor(idle.read())
 
 
+def test_settings_of_a_skipped_catalogue_version_are_overwritten():
+    cluster, _ = cluster_with_feed(nodes=1)
+    Consumer(cluster)
+    host = cluster.hosts[1]
+    replica, catalogue = host.router.by_name[b"o"], host.metadata_group.catalogue
+    sealed = replace(replica.machine.feed.settings, version=catalogue.version + 1, state=FeedState.SEALED)
+    submit_or_fail(replica, [configure_command(sealed)], lambda _: None)
+    cluster.turn(1)
+    assert replica.machine.feed.settings == sealed
+    host.reconciler.feeds.on_catalogue_changed(replace(catalogue, version=catalogue.version + 2))
+    cluster.turn(1)
+    run_until(cluster, lambda: replica.machine.feed.settings.state is FeedState.RECORDING, within_ms=100)
+
+
 def test_foreign_and_damaged_cursors_are_rejected():
     cluster, client = cluster_with_feed(nodes=1)
     client("CONFIG SET comity-changes yes")
@@ -255,6 +271,8 @@ def test_feed_that_is_turned_off_frees_its_events_and_says_how_to_turn_it_on():
     assert client("COMITY.CHANGES o $").endswith("turn it on with CONFIG SET o:comity-changes yes")
     assert client("COMITY.CHANGES 3 0").endswith("CONFIG SET :db3:comity-changes yes")
     assert client("COMITY.CHANGES none $").startswith("ERR there is no keyspace 'none'")
+    assert client("CONFIG SET :db99:comity-changes yes") == OK
+    assert client("COMITY.CHANGES 99 $") == "ERR DB index is out of range"
     for options in ("COUNT 0", "COUNT x", "BLOCK -1", "BLOCK", "LIMIT 1"):
         assert client(f"COMITY.CHANGES default $ {options}").startswith("ERR")
     assert client([b"COMITY.CHANGES", b"\xff\r\n", b"$"]).startswith("ERR there is no keyspace")
