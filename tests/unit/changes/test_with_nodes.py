@@ -1,0 +1,198 @@
+"""`Client.changes` and `examples/sqlite_mirror.py`, against the nodes of the in-memory cluster."""
+
+from __future__ import annotations
+
+import itertools
+import json
+import runpy
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+
+import hiredis
+import pytest
+import redis
+from tests.support.feed_consumer import cluster_with_feed, finish_migrations, run_until
+from tests.support.memory_client import OK, Client
+
+import comity
+from comity.changes import Change, iterators
+
+EXAMPLE = Path(__file__).parents[3] / "examples" / "sqlite_mirror.py"
+BINARY = bytes(range(256))
+EXPIRES_MS = 4_000_000_000_000
+
+
+def connect(cluster, **options):
+    """Return a client whose connections go to the first node that is up."""
+
+    class Connection(redis.Connection):
+        client = None
+
+        def connect(self):
+            if self.client is None:
+                self.client, self.replies = Client(cluster, min(cluster.hosts), self.db), hiredis.Reader()
+                if self.protocol == 3:
+                    self.client("HELLO 3")
+
+        def disconnect(self, *args, **options):
+            self.client = None
+
+        def can_read(self, timeout=0):
+            return False
+
+        def pack_commands(self, commands):
+            return commands
+
+        def send_packed_command(self, commands, check_health=True):
+            self.connect()
+            if self.client.node not in cluster.hosts:
+                raise redis.ConnectionError("the node is down")
+            self.client.send(*commands)
+
+        def send_command(self, *command, **options):
+            self.send_packed_command([command])
+
+        def read_response(self, disable_decoding=False, **options):
+            assert disable_decoding or not self.encoder.decode_responses
+            while (reply := self.replies.gets()) is False:
+                cluster.run(2)
+                self.replies.feed(cluster.received(self.client.node, self.client.connection))
+            if isinstance(reply, hiredis.ReplyError):
+                raise self._parser.parse_error(str(reply))
+            return reply
+
+    return comity.Client(connection_pool=redis.ConnectionPool(connection_class=Connection, **options))
+
+
+def until_idle(pages):
+    return [
+        change
+        for page in itertools.takewhile(lambda page: not page.is_idle, pages)
+        for change in page.changes
+    ]
+
+
+@pytest.fixture(scope="module")
+def cluster():
+    cluster, client = cluster_with_feed("SHARDS 2", nodes=1)
+    assert client("KEYSPACE CREATE weak CONSISTENCY eventual") == OK
+    assert client("KEYSPACE CREATE carts REPLICATION gossip") == OK
+    assert client("KEYSPACE CREATE :db1 SHARDS 3") == OK
+    for prefix in ("", "weak:", ":db1:"):
+        assert client(f"CONFIG SET {prefix}comity-changes yes") == OK
+    return cluster
+
+
+@pytest.mark.parametrize(
+    ("keyspace", "prefix", "options"),
+    [
+        ("o", b"o:*", {"protocol": 2}),
+        ("weak", b"weak:[", {"protocol": 3, "decode_responses": True}),
+        (None, b"\\", {}),
+        (1, b"o:", {}),
+        (":db1", b"?", {"db": 1}),
+    ],
+)
+def test_contents_equal_the_events_and_the_feed_continues(cluster, keyspace, prefix, options):
+    client, writer = connect(cluster, **options), Client(cluster, database=int(keyspace in (1, ":db1")))
+    live = client.changes(keyspace, prefix=prefix, block_s=0.02)
+    next(live)
+    writer.pipeline(
+        ["SET", prefix + BINARY, BINARY, "PXAT", EXPIRES_MS],
+        ["SET", prefix + b"empty", b""],
+        ["SET", prefix + b"fits", bytes(65536)],
+        ["SET", prefix + b"long", bytes(65537)],
+        ["HSET", prefix + b"hash", "field", 1],
+        ["SET", prefix[:-1] + b"other", 1],
+    )
+    pages = client.changes(keyspace, start="contents", prefix=prefix, count=2, block_s=0.02)
+    events, (flush, *listed) = until_idle(live), until_idle(pages)
+    assert flush == Change("flush", None)
+    assert len(events) == len(listed) == 5
+    assert {each._replace(op="exists", time_ms=0, id="") for each in events} == set(listed)
+    assert Change("exists", prefix + BINARY, "string", EXPIRES_MS, BINARY) in listed
+    writer(["DEL", prefix + b"hash"])
+    assert [change[:3] for change in until_idle(pages)] == [("del", prefix + b"hash", "none")]
+
+
+def test_contents_of_default_leave_out_named_keyspaces(cluster):
+    Client(cluster).pipeline("SET o:listed 1", "SET carts:listed 1", "SET listed 1")
+    keys = {change.key for change in until_idle(connect(cluster).changes(start="contents", block_s=0.02))}
+    assert keys & {b"o:listed", b"carts:listed", b"listed"} == {b"listed"}
+
+
+def test_flushes_of_several_shards_cover_each_key_once(cluster):
+    pages = connect(cluster, db=1).changes(block_s=0.02)
+    next(pages)
+    Client(cluster, database=1)("FLUSHDB")
+    flushes = until_idle(pages)
+    assert len(flushes) == 3
+    assert {sum(flush.covers(b"%d" % key) for flush in flushes) for key in range(100)} == {1}
+
+
+def test_errors_are_raised_instead_of_retried(cluster):
+    with pytest.raises(comity.BadCursorError, match=r"^[^;]+; start again without a cursor"):
+        next(connect(cluster).changes(cursor="nonsense"))
+    with pytest.raises(redis.ResponseError):
+        next(connect(cluster).changes("carts"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["SHARDS 3", "REPLICATION chain", "PARTITION range"])
+def test_listing_misses_no_key_when_the_keyspace_migrates(options):
+    cluster, writer = cluster_with_feed()
+    keys = {b"o:%d" % number for number in range(300)}
+    writer.pipeline(*(["SET", key, 1] for key in sorted(keys)))
+    pages = connect(cluster).changes("o", start="contents", count=10, block_s=0.02)
+    first = [next(pages) for _ in range(3)]
+    assert first[-1].is_listing
+    assert writer(f"KEYSPACE ALTER o {options}") == OK
+    changes = [change for page in first for change in page.changes] + next(pages).changes
+    finish_migrations(cluster)
+    assert {change.key for change in changes + until_idle(pages)} == keys | {None}
+
+
+@pytest.mark.slow
+def test_sqlite_mirror_survives_a_failover_a_split_and_a_rejected_cursor(monkeypatch, capsys):
+    example = runpy.run_path(str(EXAMPLE))
+    cluster, writer = cluster_with_feed("SHARDS 2")
+    monkeypatch.setattr(iterators.time, "sleep", lambda seconds: cluster.run(int(1000 * seconds)))
+    client, expected = connect(cluster), {}
+
+    def until_caught_up(*args, **options):
+        for page in comity.Client.changes(client, *args, **options, block_s=0.02):
+            yield page
+            if page.is_idle:
+                raise InterruptedError
+
+    def write_and_compare(value):
+        writer = connect(cluster)
+        writer.delete(gone := min(expected, default=b"o:none"))
+        expected.pop(gone, None)
+        added = {b"o:%d-%d" % (len(expected), number): value for number in range(6)}
+        writer.mset(added)
+        expected.update(added)
+        with suppress(InterruptedError):
+            example["mirror"](client, "o", database)
+        assert dict(database.execute("SELECT key, value FROM keys")) == expected
+
+    client.changes = until_caught_up
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.executescript(example["SCHEMA"])
+        write_and_compare(BINARY)
+        assert writer("KEYSPACE LEAD o 1") == OK
+        write_and_compare(bytes(70_000))
+        cluster.kill(1)
+        cluster.run(3000)
+        write_and_compare(b"after the failover")
+        cluster.start(1)
+        cluster.run(1000)
+        writer = Client(cluster, 2)
+        assert writer("KEYSPACE ALTER o SHARDS 3") == OK
+        run_until(cluster, lambda: len(json.loads(writer("KEYSPACE INFO o"))["shards"]) == 3)
+        write_and_compare(b"after the split")
+        assert not capsys.readouterr().err
+        assert writer.pipeline(*(f"CONFIG SET o:comity-changes {word}" for word in ("no", "yes"))) == [OK, OK]
+        write_and_compare(b"after the gap")
+        assert "copying all keys again" in capsys.readouterr().err
