@@ -28,6 +28,7 @@ nav:
       - Installation: getting-started/installation.md
       - Quick start: getting-started/quick-start.md
       - Migrating from Redis: getting-started/migrating-from-redis.md
+      - Migrating from etcd: getting-started/migrating-from-etcd.md
       - Importing data: getting-started/importing-data.md
   - Concepts:
       - Guarantees: concepts/guarantees.md

@@ -9,11 +9,11 @@ import sqlite3
 from contextlib import closing, suppress
 from pathlib import Path
 
-import hiredis
 import pytest
 import redis
 from tests.support.feed_consumer import cluster_with_feed, finish_migrations, run_until
 from tests.support.memory_client import OK, Client
+from tests.support.memory_redis import connect
 
 import comity
 from comity.changes import Change, iterators
@@ -21,48 +21,6 @@ from comity.changes import Change, iterators
 EXAMPLE = Path(__file__).parents[3] / "examples" / "sqlite_mirror.py"
 BINARY = bytes(range(256))
 EXPIRES_MS = 4_000_000_000_000
-
-
-def connect(cluster, **options):
-    """Return a client whose connections go to the first node that is up."""
-
-    class Connection(redis.Connection):
-        client = None
-
-        def connect(self):
-            if self.client is None:
-                self.client, self.replies = Client(cluster, min(cluster.hosts), self.db), hiredis.Reader()
-                if self.protocol == 3:
-                    self.client("HELLO 3")
-
-        def disconnect(self, *args, **options):
-            self.client = None
-
-        def can_read(self, timeout=0):
-            return False
-
-        def pack_commands(self, commands):
-            return commands
-
-        def send_packed_command(self, commands, check_health=True):
-            self.connect()
-            if self.client.node not in cluster.hosts:
-                raise redis.ConnectionError("the node is down")
-            self.client.send(*commands)
-
-        def send_command(self, *command, **options):
-            self.send_packed_command([command])
-
-        def read_response(self, disable_decoding=False, **options):
-            assert disable_decoding or not self.encoder.decode_responses
-            while (reply := self.replies.gets()) is False:
-                cluster.run(2)
-                self.replies.feed(cluster.received(self.client.node, self.client.connection))
-            if isinstance(reply, hiredis.ReplyError):
-                raise self._parser.parse_error(str(reply))
-            return reply
-
-    return comity.Client(connection_pool=redis.ConnectionPool(connection_class=Connection, **options))
 
 
 def until_idle(pages):
