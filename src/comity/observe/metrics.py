@@ -24,9 +24,9 @@ LEADER_ROLES = frozenset({"leader", "primary", "head"})
 """The role names that protocols give to the replica that accepts writes."""
 # fmt: off
 ERROR_CODES = (
-    "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "FAILED", "INDETERMINATE",
-    "INVALIDOBJ", "LOADING", "MISCONF", "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO", "NOQUORUM",
-    "NOSCRIPT", "NOTBUSY", "OOM", "TRYAGAIN", "UNBLOCKED", "WRONGPASS", "WRONGTYPE",
+    "BADCURSOR", "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "FAILED",
+    "INDETERMINATE", "INVALIDOBJ", "LOADING", "MISCONF", "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO",
+    "NOQUORUM", "NOSCRIPT", "NOTBUSY", "OOM", "TRYAGAIN", "UNBLOCKED", "WRONGPASS", "WRONGTYPE",
 )
 # fmt: on
 """The error codes whose counters start at 0. `rate` misses the events that create a series."""

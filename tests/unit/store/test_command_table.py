@@ -55,7 +55,8 @@ def test_entries_are_consistent(entry: Command) -> None:
     assert entry.summary
     assert not entry.summary.endswith(".")
     data = not entry.flags & {"connection", "internal", "script"}
-    on_node = "script" in entry.flags or entry.name == b"SWAPDB"  # They change data without being logged.
+    # These access data, although the node executes them.
+    on_node = "script" in entry.flags or entry.name in (b"SWAPDB", b"COMITY.CHANGES")
     assert data == bool(entry.flags & {"write", "readonly"}) or on_node
     assert not {"write", "readonly"} <= entry.flags
     assert bool(entry.first_key) == bool(entry.key_access)
@@ -108,7 +109,7 @@ def test_error_messages_match_redis() -> None:
 
 @pytest.mark.parametrize(
     "entry",
-    [entry for entry in TABLE.values() if entry.flags & {"readonly", "script"} == {"readonly"}],
+    [entry for entry in TABLE.values() if entry.flags & {"readonly", "script", "connection"} == {"readonly"}],
     ids=lambda e: e.title,
 )
 def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(entry: Command) -> None:
