@@ -5,10 +5,12 @@ from collections import Counter, defaultdict
 from unittest import mock
 
 import pytest
+from msgspec.structs import replace
 from tests.support.feed_consumer import Consumer, brief, cluster_with_feed, finish_migrations, run_until
 from tests.support.memory_client import OK, Client, started
 
-from comity.keyspaces import feeds
+from comity.keyspaces import feeds, migrations
+from comity.keyspaces.catalogue import ShardRange
 from comity.node.control.feed_activation import FeedActivation
 
 pytestmark = pytest.mark.slow
@@ -59,6 +61,32 @@ def test_retired_groups_are_removed_when_their_events_are_no_longer_kept(setting
     client(f"CONFIG SET {setting}")
     run_until(cluster, lambda: len(catalogue_of(cluster).keyspaces) == 2)
     assert consumer.read().startswith("BADCURSOR")
+
+
+def test_merge_of_an_old_shard_with_a_new_one_waits_for_the_earlier_split():
+    cluster, client = cluster_with_feed("SHARDS 2", nodes=1)
+    consumer, metadata = Consumer(cluster), cluster.hosts[1].metadata_group
+
+    def write(value):
+        for key in range(12):
+            client(f"SET o:{key} {value}")
+
+    def reshape(part, count):
+        wanted = replace(migrations.current_spec(metadata.catalogue, "o", 1), part=part, shards=count)
+        metadata.propose(migrations.with_desired_state(metadata.catalogue, "o", wanted), lambda _: None)
+        cluster.turn(1)
+        finish_migrations(cluster)
+
+    write(0)
+    shards = metadata.catalogue.shards["o"]
+    reshape(ShardRange(shards.groups[:1], (shards.middle_slot_of(shards.groups[0]),)), 3)
+    write(1)
+    reshape(ShardRange(metadata.catalogue.shards["o"].groups[1:]), 2)
+    write(2)
+    assert len(metadata.catalogue.feeds["o"].handovers) == 2
+    events = brief(consumer.drain("COUNT 1"))
+    for key in range(12):
+        assert [value for _, name, value in events if name == b"o:%d" % key] == [b"0", b"1", b"2"]
 
 
 def test_target_that_has_trimmed_its_first_events_is_not_entered():

@@ -1,10 +1,14 @@
 """COMITY.CHANGES and its settings, on the in-memory cluster."""
 
+from functools import partial
+from unittest import mock
+
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 from tests.support.feed_consumer import Consumer, brief, cluster_with_feed, finish_migrations, run_until
 from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import FIRST, WITH_CHANGE_FEED, Formats
 from comity.node.groups.internal_requests import submit_or_fail
@@ -252,6 +256,15 @@ def test_foreign_and_damaged_cursors_are_rejected():
     changed = [cursor[:at] + bytes([cursor[at] ^ 1]) + cursor[at + 1 :] for at in range(len(cursor) - 1)]
     for text in [Consumer(cluster, "default").cursor, b"1", b"c", b"\xff", cursor[:-2], *changed]:
         assert is_bad_cursor(Consumer(cluster, cursor=text).read()), text
+
+
+def test_cursor_of_another_cluster_with_the_same_history_is_rejected():
+    consumers = []
+    for entropy in (b"one", b"two"):
+        with mock.patch.object(Cluster, "configured", side_effect=partial(replace, entropy=entropy)):
+            consumers.append(Consumer(cluster_with_feed(nodes=1)[0]))
+    consumers[0].cursor = consumers[1].cursor
+    assert is_bad_cursor(consumers[0].read())
 
 
 def test_catalogue_without_its_feeds_as_after_a_restore_starts_them_anew():
