@@ -49,6 +49,7 @@ nav:
       - Blocking commands: developing/blocking-commands.md
       - Bloom filters: developing/bloom-filters.md
       - Pub/Sub: developing/pubsub.md
+      - Change feed: developing/change-feed.md
       - Caching and eviction: developing/caching.md
       - Leases: developing/leases.md
   - Operating:

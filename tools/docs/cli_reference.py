@@ -30,6 +30,7 @@ GUIDES = {
     "encryption-keys": "operating/encryption-at-rest.md#key-rotation",
     "token": "operating/access-control.md#access-tokens",
     "audit": "operating/security.md#audit-log",
+    "changes": "developing/change-feed.md#command-line",
     "import": "getting-started/importing-data.md",
     "export": "operating/exporting-data.md",
     "probe": "operating/monitoring.md#consistency-probe",
