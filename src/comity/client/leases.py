@@ -242,7 +242,7 @@ class _BaseLease(abc.ABC, Generic[_Client]):
         options = {REPEAT_AFTER_S: max(_MIN_ATTEMPT_S, self.lease_s / _ATTEMPTS)}
         while True:
             try:
-                return await self._reply(self.client.execute_command(*words, **options))  # type: ignore[no-untyped-call]
+                return await self._reply(self.client.execute_command(*words, **options))
             except (redis.ConnectionError, redis.TimeoutError):
                 if elapsed_s() > until_s:
                     raise

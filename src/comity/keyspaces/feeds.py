@@ -90,7 +90,10 @@ def _unsupported_reason(catalogue: Catalogue, name: str, protocols: Mapping[str,
         return "together with a keyspace that is dropped with KEEP"
     move, wanted = catalogue.migrations.get(name), catalogue.desired.get(name)
     modes: list[GroupSpec | DesiredState | None] = [*catalogue.groups_of(name)[:1], wanted]
-    for mode in filter(None, [*modes, move.desired if move else None]):
+    modes.append(move.desired if move else None)
+    for mode in modes:
+        if mode is None:
+            continue
         protocol = protocols.get(mode.replication)
         if protocol is not None and not _keeps_one_history(protocol, mode.options, mode.replicas):
             return (

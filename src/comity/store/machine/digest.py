@@ -41,8 +41,8 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
         state.update(encode((client, record)))
     state.update(encode(context.clients.expired.periods()))
     state.update(context.feed.header())
-    for record in context.feed.records_after(context.feed.trimmed_through):
-        state.update(encode(record))
+    for events in context.feed.records_after(context.feed.trimmed_through):
+        state.update(encode(events))
     return state.digest()
 
 
