@@ -366,8 +366,11 @@ async def async_write(client: redis.asyncio.Redis, key: str, value: str | bytes,
 
 
 def _preserving(error: BaseException | None) -> AbstractContextManager[None]:
-    """Suppress `NotHeldError` if it would replace the error that has ended a `with` block."""
-    return nullcontext() if error is None else suppress(NotHeldError)
+    """Keep a failed release from replacing the error, or the cancellation, that has ended a `with` block.
+
+    The lease expires by itself.
+    """
+    return nullcontext() if error is None else suppress(NotHeldError, redis.RedisError)
 
 
 def _require_synchronous(client: object, instead: str) -> None:

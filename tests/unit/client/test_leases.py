@@ -120,6 +120,23 @@ def test_release_ends_the_renewal_at_once(form):
     asyncio.run(run())
 
 
+def test_failed_release_does_not_swallow_a_cancellation(client):
+    async def hold():
+        async with AsyncLease(client, "job", lease_s=600):
+            client.errors.append(redis.ResponseError("CLUSTERDOWN"))
+            await asyncio.Event().wait()
+
+    async def run():
+        task = asyncio.create_task(hold())
+        await until(lambda: client.errors)
+        task.cancel()
+        await asyncio.wait([task])
+        assert task.cancelled()
+        assert not client.errors
+
+    asyncio.run(run())
+
+
 def test_tasks_take_turns_and_fence_their_writes(client):
     async def add_one():
         async with AsyncLease(client, "job") as lease:
