@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import base64
+import io
 import json
 import os
+import select
 import sys
 from collections.abc import Iterable
+from contextlib import suppress
 from enum import StrEnum
 from pathlib import Path
 from typing import Annotated, Any
@@ -66,6 +69,8 @@ def changes(
         try:
             pages = client.changes(keyspace, cursor, start=start.value, prefix=os.fsencode(prefix))
             _print_pages(pages, cursor_file, cursor, follow)
+        except ValueError as error:
+            fail("changes", str(error), 2)
         except BadCursorError as error:
             remove = f"remove {cursor_file} and " if cursor_file else ""
             fail("changes", f"{error.reason}; {remove}start again with --start contents", 1)
@@ -88,8 +93,16 @@ def _print_pages(pages: Iterable[Page], cursor_file: Path | None, saved: str | N
             except OSError as error:
                 fail("changes", f"cannot save the cursor in {cursor_file}: {error.strerror}", 1)
             saved = page.cursor
-        if page.is_idle and not follow:
+        if page.is_idle and (not follow or _is_output_closed()):
             return
+
+
+def _is_output_closed() -> bool:
+    """Return whether the output is a pipe whose reader has gone. An idle feed has no write that fails."""
+    poller = select.poll()
+    with suppress(io.UnsupportedOperation):
+        poller.register(sys.stdout, 0)  # Errors are always reported.
+    return bool(poller.poll(0))
 
 
 def _load_cursor(path: Path) -> str | None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 
 import pytest
 from tests.support.cli_output import run_cli
@@ -51,6 +52,22 @@ def test_cursor_file_is_continued_and_kept_when_rejected(capsys, pages_by_cursor
     code, _, err = run_cli(capsys, "changes", "--cursor-file", str(file))
     assert (code, file.read_text()) == (1, "b\n")
     assert f"too old; remove {file} and start again with --start contents" in err
+
+
+def test_idle_feed_ends_once_the_reader_of_the_pipe_has_gone(pages_by_cursor, tmp_path, monkeypatch):
+    reading, writing = os.pipe()
+
+    def idle_pages():
+        yield Page([], "a", is_idle=True)
+        os.close(reading)
+        yield Page([], "b", is_idle=True)
+        yield Page([], "c", is_idle=True)
+
+    pages_by_cursor[None] = idle_pages()
+    with open(writing, "w") as pipe, monkeypatch.context() as patch:
+        patch.setattr(changes.sys, "stdout", pipe)
+        changes.changes(cursor_file=tmp_path / "cursor")
+    assert (tmp_path / "cursor").read_text() == "b\n"
 
 
 def test_cursor_is_not_saved_if_the_lines_cannot_be_written(capsys, pages_by_cursor, tmp_path, monkeypatch):
