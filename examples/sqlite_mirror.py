@@ -35,7 +35,7 @@ def apply(client: comity.Client, database: sqlite3.Connection, change: Change) -
     else:
         value = change.value
         if change.type == "string" and value is None:  # It is too long for an event.
-            (value,) = client.mget([change.key])
+            (value,) = client.execute_command("COMITY.AT", "linearizable", "MGET", change.key)
         row = change.key, change.type, change.expires_ms, value
         database.execute("REPLACE INTO keys VALUES (?, ?, ?, ?)", row)
 
