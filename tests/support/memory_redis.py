@@ -16,6 +16,8 @@ def connect(cluster, **options):
         def connect(self):
             if self.client is None:
                 self.client, self.replies = Client(cluster, min(cluster.hosts), self.db), hiredis.Reader()
+                if self.username:
+                    self.client(["AUTH", self.username, self.password])
                 if self.protocol == 3:
                     self.client("HELLO 3")
 

@@ -10,7 +10,6 @@ work on any node, so a consumer that restarts continues the listing.
 
 from __future__ import annotations
 
-import json
 import logging
 import math
 import re
@@ -18,9 +17,8 @@ from collections.abc import Generator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from comity.changes.pages import CONTENTS, BadCursorError, Change, Page
-from comity.formats.keyspace_names import database_keyspace, key_prefix
 
-NOW, OLDEST = "$", "0"
+NOW, OLDEST, SCOPE = "$", "0", "SCOPE"
 STARTS = ("now", "oldest", CONTENTS)
 """Where a consumer that has no cursor can start."""
 MAX_VALUE_BYTES = 64 << 10
@@ -31,7 +29,7 @@ LINEARIZABLE = "linearizable"
 RETRIED_CODES = frozenset({None, "CLUSTERDOWN", "INDETERMINATE", "LOADING", "TRYAGAIN"})
 """The failures that pass. The reader only reads, so it can repeat a command whose outcome is unknown."""
 INITIAL_BACKOFF_S, MAX_BACKOFF_S = 0.05, 2.0
-_CONTENTS_CURSOR = re.compile(rf"{CONTENTS}:([0-9]+):(.+)")
+_CONTENTS_CURSOR = re.compile(rf"{CONTENTS}:([0-9]{{1,20}}):(.+)")
 _GLOB_CHARACTER = re.compile(rb"[*?\[\]\\]")
 _LOG = logging.getLogger("comity")
 
@@ -89,6 +87,8 @@ class FeedReader:
         if not 0 < block_s < math.inf:
             raise ValueError(f"block_s must be a positive number of seconds, not {block_s}")
         self._keyspace = str(database if keyspace is None else keyspace)
+        if not self._keyspace.isprintable():
+            raise ValueError(f"keyspace must be a name or a database number, not {keyspace!r}")
         self._prefix = prefix.encode() if isinstance(prefix, str) else prefix
         self._count, self._block_ms = count, math.ceil(block_s * 1000)
         self._database, self._level = database, level
@@ -121,25 +121,23 @@ class FeedReader:
         return Page([Change("flush", None)], f"{CONTENTS}:0:{page.cursor}")
 
     def _read_feed(self, cursor: str, *options: str | int) -> Steps[Page]:
-        prefix = ("PREFIX", self._prefix) if self._prefix else ()
-        command = ("COMITY.CHANGES", self._keyspace, cursor, *prefix, "COUNT", self._count, *options)
-        ((following, events),) = yield from self._execute([command])
+        ((following, events),) = yield from self._execute([self._command(cursor, self._count, *options)])
         return Page(list(map(_parse_event, events)), following.decode())
+
+    def _command(self, cursor: str, count: int, *options: str | int) -> Command:
+        prefix = ("PREFIX", self._prefix) if self._prefix else ()
+        return ("COMITY.CHANGES", self._keyspace, cursor, *prefix, "COUNT", count, *options)
 
     # -- the current contents
 
     def _list_contents(self, position: int, cursor: str) -> Steps[Page]:
         if self._listing is None:
-            self._listing = yield from self._plan_listing()
+            self._listing = yield from self._plan_listing(cursor)
         listing = self._listing
         pattern = _GLOB_CHARACTER.sub(rb"\\\g<0>", listing.prefix) + b"*"
         scan = ("SCAN", position, "MATCH", pattern, "COUNT", self._count)
         ((following, listed),) = yield from self._read_keys(listing, [scan])
-        keys = [
-            key
-            for key in listed
-            if key.startswith(self._prefix) and not key.startswith(listing.excluded_prefixes)
-        ]
+        keys = [key for key in listed if not key.startswith(listing.excluded_prefixes)]
         commands: list[Command] = [(name, key) for key in keys for name in ("TYPE", "PEXPIRETIME")]
         replies = yield from self._read_keys(listing, commands)
         strings = [key for key, kind in zip(keys, replies[::2], strict=True) if kind == b"string"]
@@ -164,22 +162,12 @@ class FeedReader:
             if value is not None
         }
 
-    def _plan_listing(self) -> Steps[_Listing]:
-        is_number = self._keyspace.isdecimal()
-        name = database_keyspace(int(self._keyspace)) if is_number else self._keyspace
-        described, rows = yield from self._execute([("KEYSPACE", "INFO", name), ("KEYSPACE", "LIST")])
-        info = json.loads(described)
-        database = int(self._keyspace) if is_number else info["database"]
-        # After SWAPDB, another keyspace stores the database, and its level is not known.
-        level = self._level or (info["level"] if info["database"] == database else "")
-        own = key_prefix(name)
-        named = {key_prefix(row[0].decode()) for row in rows} - {b"", own}
-        return _Listing(
-            database,
-            self._prefix if self._prefix.startswith(own) else own,
-            tuple(named) if database == 0 else (),
-            () if level == LINEARIZABLE else ("COMITY.AT", LINEARIZABLE),
-        )
+    def _plan_listing(self, cursor: str) -> Steps[_Listing]:
+        """Also try the cursor, so that a listing which cannot be completed does not continue."""
+        _, scope = yield from self._execute([self._command(cursor, 1), self._command(SCOPE, 1)])
+        database, level, prefix, excluded_prefixes = scope
+        wrapper = () if (self._level or level.decode()) == LINEARIZABLE else ("COMITY.AT", LINEARIZABLE)
+        return _Listing(database, prefix, tuple(excluded_prefixes), wrapper)
 
     def _read_keys(self, listing: _Listing, commands: Sequence[Command]) -> Steps[Sequence[Any]]:
         if not commands:

@@ -34,7 +34,9 @@ def keyspace_of_group(group: str) -> str:
 
 def key_prefix(keyspace: str) -> bytes:
     """Return the text with which all keys of a keyspace begin. Only named keyspaces have one."""
-    return b"" if keyspace == "default" or is_database_keyspace(keyspace) else keyspace.encode() + b":"
+    if keyspace == "default" or is_database_keyspace(keyspace):
+        return b""
+    return keyspace.encode(errors="surrogateescape") + b":"
 
 
 def label_of(keyspace: str, database: int) -> str:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import random
 
 import pytest
@@ -39,14 +38,12 @@ class ScriptedNode:
         match command:
             case ("COMITY.AT", _, *inner):
                 return self.reply(*inner)
+            case ("COMITY.CHANGES", keyspace, "SCOPE", *_):
+                return [int(keyspace == ":db1"), self.level.encode(), b"", []]
             case ("COMITY.CHANGES", _, cursor, *options):
                 first = len(self.events) if cursor == "$" else int(cursor.removeprefix("at"))
                 events = self.events[first : first + options[options.index("COUNT") + 1]]
                 return [b"at%d" % (first + len(events)), events]
-            case ("KEYSPACE", "INFO", name):
-                return json.dumps({"database": 1 if name == ":db1" else 0, "level": self.level})
-            case ("KEYSPACE", "LIST"):
-                return [[b"default"], [b":db1"], [b"orders"]]
             case ("SCAN", position, *_):
                 keys = [key for key in self.values if position <= slot_of(key) < position + 2048]
                 return [b"%d" % ((position + 2048) % 16384), keys]
@@ -127,27 +124,6 @@ def test_first_page_takes_a_cursor_without_waiting():
     ]
 
 
-@pytest.mark.parametrize(
-    ("keyspace", "prefix", "pattern", "expected"),
-    [
-        ("default", "", b"*", {b"a*b", b"axb", b"carts:1"}),
-        ("default", "a*", rb"a\**", {b"a*b"}),
-        (0, "orders:", b"orders:*", set()),
-        ("orders", "orders:2", b"orders:2*", {b"orders:2"}),
-        ("orders", "ord", b"orders:*", {b"orders:1", b"orders:2"}),
-        (1, "orders:1", b"orders:1*", {b"orders:1"}),
-    ],
-)
-def test_contents_have_only_the_keys_that_the_feed_covers(keyspace, prefix, pattern, expected):
-    node = ScriptedNode()
-    for key in (b"a*b", b"axb", b"carts:1", b"orders:1", b"orders:2"):
-        node.write(key, b"")
-    flush, *listed = until_idle(node.changes(keyspace, start="contents", prefix=prefix))
-    assert flush == Change("flush", None)
-    assert {(change.key, change.value) for change in listed} == {(key, b"") for key in expected}
-    assert {command[3] for command in node.sent if command[0] == "SCAN"} == {pattern}
-
-
 def test_pages_are_listing_until_the_contents_are_complete():
     pages = ScriptedNode().changes(start="contents")
     assert [next(pages).is_listing for _ in range(10)] == [True] * 8 + [False] * 2
@@ -165,7 +141,7 @@ def test_contents_are_linearizable_at_a_weaker_level(of_keyspace, of_client):
     node = ScriptedNode(of_keyspace)
     node.write(b"key", b"")
     until_idle(node.changes(start="contents", level=of_client))
-    assert {command[0] for command in node.sent} == {"COMITY.CHANGES", "KEYSPACE", "COMITY.AT"}
+    assert {command[0] for command in node.sent} == {"COMITY.CHANGES", "COMITY.AT"}
 
 
 def test_contents_of_another_database_restore_the_selected_one():
@@ -224,7 +200,9 @@ def test_flush_covers_exactly_its_shard():
     assert [Change("flush", None, range=each).covers(b"key") for each in ranges] == [True, False, False]
 
 
-@pytest.mark.parametrize("options", [{"start": "later"}, {"count": 0}, {"block_s": 0}])
+@pytest.mark.parametrize(
+    "options", [{"start": "later"}, {"count": 0}, {"block_s": 0}, {"keyspace": "\udcff"}]
+)
 def test_invalid_argument_is_rejected_at_once(options):
     with pytest.raises(ValueError, match=next(iter(options))):
         reader(**options)

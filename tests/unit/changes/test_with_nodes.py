@@ -80,6 +80,45 @@ def test_contents_of_default_leave_out_named_keyspaces(cluster):
     assert keys & {b"o:listed", b"carts:listed", b"listed"} == {b"listed"}
 
 
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("default scope", [0, b"linearizable", b"", [b"carts:", b"o:", b"weak:"]]),
+        ("0 SCOPE PREFIX w", [0, b"linearizable", b"w", [b"weak:"]]),
+        ("weak SCOPE PREFIX w", [0, b"eventual", b"weak:", []]),
+        ("o SCOPE PREFIX o:1", [0, b"linearizable", b"o:1", []]),
+        (":db1 SCOPE", [1, b"linearizable", b"", []]),
+    ],
+)
+def test_scope_says_which_keys_to_scan(cluster, arguments, expected):
+    assert Client(cluster)(f"COMITY.CHANGES {arguments}") == expected
+
+
+def test_prefix_inside_another_keyspace_is_rejected(cluster):
+    with pytest.raises(redis.ResponseError, match="in the keyspace 'o'; read its feed"):
+        next(connect(cluster).changes(prefix="o:config"))
+
+
+@pytest.mark.parametrize(("keyspace", "prefix"), [("o", "o:mine"), ("default", "mine"), (1, "mine")])
+def test_read_permission_for_the_prefix_suffices_for_the_contents(cluster, keyspace, prefix):
+    admin = Client(cluster, database=int(keyspace == 1))
+    assert admin(f"ACL SETUSER app reset on >secret %R~{prefix}* +@read +@connection") == OK
+    assert admin(f"SET {prefix} 1") == OK
+    client = connect(cluster, username="app", password="secret")
+    listed = until_idle(client.changes(keyspace, start="contents", prefix=prefix, block_s=0.02))
+    assert [change.key for change in listed] == [None, prefix.encode()]
+    with pytest.raises(redis.exceptions.NoPermissionError):
+        next(client.changes(keyspace, "SCOPE"))
+
+
+def test_listing_does_not_continue_from_a_rejected_cursor(cluster):
+    client = connect(cluster)
+    cursor = next(client.changes("weak", start="contents")).cursor
+    for each in (cursor, cursor.replace(":0:", f":{10**30}:")):
+        with pytest.raises(comity.BadCursorError):
+            next(client.changes("o", each))
+
+
 def test_flushes_of_several_shards_cover_each_key_once(cluster):
     pages = connect(cluster, db=1).changes(block_s=0.02)
     next(pages)

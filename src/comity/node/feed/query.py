@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
-from comity.formats.keyspace_names import is_database_keyspace, key_prefix, label_of
+from comity.formats.keyspace_names import is_database_keyspace, key_prefix, keyspace_of_group, label_of
 from comity.keyspaces import databases, feeds
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Feed
 from comity.node.dispatch.local import printable
@@ -15,6 +16,8 @@ from comity.store.errors import CommandError
 
 NAME = b"COMITY.CHANGES"
 NOW, BEGINNING = b"$", b"0"
+SCOPE = b"SCOPE"
+"""In place of a cursor, asks where the keys are whose changes the feed has."""
 DEFAULT_COUNT, MAX_COUNT = 1000, 100_000
 MAX_DATABASE_DIGITS = 9
 
@@ -36,7 +39,7 @@ class Query:
     """A keyspace's name or a database's number."""
     start: bytes
     cursor: Cursor | None
-    """None if `start` is `NOW` or `BEGINNING`."""
+    """None if `start` is `NOW`, `BEGINNING` or `SCOPE`."""
     prefix: bytes = b""
     count: int = DEFAULT_COUNT
     block_ms: int | None = None
@@ -53,7 +56,7 @@ def parse_query(args: list[bytes]) -> Query:
     """Parse COMITY.CHANGES keyspace cursor [PREFIX prefix] [COUNT n] [BLOCK ms]. Raises `CommandError`."""
     if not len(args) % 2:
         raise syntax_error()
-    query = Query(args[1], args[2], parse_cursor(args[2]))
+    query = Query(args[1], SCOPE if args[2].upper() == SCOPE else args[2], parse_cursor(args[2]))
     for word, value in zip(args[3::2], args[4::2], strict=True):
         option = word.upper()
         if option == b"PREFIX":
@@ -68,7 +71,7 @@ def parse_query(args: list[bytes]) -> Query:
         raise _error("COUNT must be at least 1")
     if (query.block_ms or 0) < 0:
         raise _error("timeout is negative")
-    if query.cursor is None and query.start not in (NOW, BEGINNING):
+    if query.cursor is None and query.start not in (NOW, BEGINNING, SCOPE):
         raise bad_cursor("the cursor is malformed")
     return query
 
@@ -118,3 +121,20 @@ def find_feed(catalogue: Catalogue, name: str, query: Query) -> FeedView | None:
         raise _error(f"PREFIX applies to whole keys, so here it must begin with '{printable(own)}'")
     foreign = feeds.named_keyspaces(catalogue) if name == DEFAULT else ()
     return FeedView(feed, shards, frozenset(map(str.encode, foreign)))
+
+
+def other_prefixes(catalogue: Catalogue, name: str, query: Query, local_groups: Iterable[str]) -> list[bytes]:
+    """Return the prefixes of the named keyspaces that take keys of the query out of the keyspace `name`.
+
+    Raise `CommandError` if they take them all, because the reader would wait for ever.
+    """
+    if key_prefix(name) or databases.database_of(catalogue, name):
+        return []
+    # A group that only the node's configuration defines is not in the catalogue.
+    names = feeds.named_keyspaces(catalogue).union(map(keyspace_of_group, local_groups))
+    prefixes = sorted(filter(None, map(key_prefix, names)))
+    if owner := next(filter(query.prefix.startswith, prefixes), None):
+        raise _error(
+            f"the keys with this PREFIX are in the keyspace '{printable(owner[:-1])}'; read its feed"
+        )
+    return [prefix for prefix in prefixes if prefix.startswith(query.prefix)]

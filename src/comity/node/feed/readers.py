@@ -25,8 +25,18 @@ from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.local import Commands, NodeCommand
 from comity.node.feed.cursors import Cursor, oldest_groups
-from comity.node.feed.query import NAME, NOW, FeedView, Query, bad_cursor, find_feed, parse_query
-from comity.node.feed.replies import merge_pages
+from comity.node.feed.query import (
+    NAME,
+    NOW,
+    SCOPE,
+    FeedView,
+    Query,
+    bad_cursor,
+    find_feed,
+    other_prefixes,
+    parse_query,
+)
+from comity.node.feed.replies import encode_scope, merge_pages
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
@@ -146,6 +156,7 @@ class FeedReaders(Commands):
                     self._finish(reader, access.reject(connection, request.info, args, denied, "toplevel"))
                 return None
         try:
+            others = [] if query.cursor else other_prefixes(catalogue, name, query, self._static_groups())
             view = find_feed(catalogue, name, query)
         except CommandError as error:
             self._fail(reader, replies.error(error.text))
@@ -154,9 +165,16 @@ class FeedReaders(Commands):
             self._create_database(reader, database)
         elif view is None or database in database_swaps.held_databases(catalogue):
             self._fail(reader, HELD)
+        elif query.start == SCOPE:
+            level = self.router.serving_handle(view.shards.groups[0]).level
+            self._finish(reader, encode_scope(database, level, max(query.prefix, key_prefix(name)), others))
         else:
             return view
         return None
+
+    def _static_groups(self) -> list[str]:
+        known = self.metadata.catalogue.keyspaces
+        return [group.name for group in self.router.by_name.values() if group.name not in known]
 
     def _create_database(self, reader: Reader, database: int) -> None:
         """Create a database, so that the cursor precedes its first write. Then try again."""

@@ -1,4 +1,4 @@
-"""Merges the pages of several groups into the events of one reply to COMITY.CHANGES."""
+"""Encodes the replies to COMITY.CHANGES, whose events are merged from the pages of several groups."""
 
 from __future__ import annotations
 
@@ -40,6 +40,12 @@ def merge_pages(
             events += encoded
             size += sum(map(len, encoded))
     return events, {number: page.position for number, page in pages.items()} | stops
+
+
+def encode_scope(database: int, level: str, prefix: bytes, excluded_prefixes: list[bytes]) -> bytes:
+    """Return the reply to SCOPE, which has all that a client needs to scan the feed's keys."""
+    excluded = resp.array([resp.bulk(each) for each in excluded_prefixes])
+    return resp.array([resp.integer(database), resp.bulk(level.encode()), resp.bulk(prefix), excluded])
 
 
 def _encode_entry(number: int, entry: Entry, view: FeedView, prefix: bytes, protocol: int) -> list[bytes]:

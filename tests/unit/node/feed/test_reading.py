@@ -326,6 +326,8 @@ def test_user_must_be_able_to_read_the_whole_prefix():
     for arguments in [*denied, "1 $ PREFIX plain", ":db1 $ PREFIX plain"]:
         assert user(f"COMITY.CHANGES {arguments}").startswith("NOPERM"), arguments
     assert user("COMITY.CHANGES default $ PREFIX plain")[1] == []
+    assert admin(["ACL", "SETUSER", "u", b"~\xff*"]) == OK
+    assert "no keyspace" in user(["COMITY.CHANGES", b"\xff", "$"])
     admin.pipeline("SET o:eu1 1", "SET o:us1 1")
     assert brief(consumer.read("PREFIX o:eu")) == [(b"set", b"o:eu1", b"1")]
     consumer.send("PREFIX o:eu BLOCK 0")
