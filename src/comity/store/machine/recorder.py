@@ -14,7 +14,9 @@ from collections.abc import Iterable, Sequence
 from itertools import islice, repeat
 
 from comity.store.command_table import INTERNAL, TABLE, find
-from comity.store.commands.migration import DELETE_MIGRATED
+from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
+from comity.store.commands.patches import PATCH
+from comity.store.commands.transfers import ARRIVE
 from comity.store.engines.layout import ABSENT
 from comity.store.feed.records import (
     FLUSH,
@@ -32,6 +34,8 @@ from comity.store.state.probe_keys import SUFFIX
 _SET, _STRING = b"set", b"string"
 _REWOUND = [b"COMITY.REWOUND"]
 """The pseudo-command that moves expiry times back together with the clock."""
+_PART_COMMANDS = frozenset({IMPORT_PART, PATCH, ARRIVE})
+"""A transaction that spans shards writes a large value with a series of these."""
 _FIXED_NAMES = {
     spelling: entry.event.encode()
     for name, entry in TABLE.items()
@@ -44,7 +48,7 @@ _FIXED_NAMES = {
 class Recorder(ChangeFeed):
     """Records the changes in `context` under its current settings, and passes them on to `local`."""
 
-    __slots__ = ("_context", "_events", "_is_paused", "_value_room", "local", "next_settings")
+    __slots__ = ("_context", "_events", "_is_paused", "_last_part", "_value_room", "local", "next_settings")
 
     def __init__(self, context: CommandContext, local: ChangeFeed) -> None:
         super().__init__()
@@ -53,6 +57,8 @@ class Recorder(ChangeFeed):
         self._context = context
         self._events: list[StoredEvent] = []
         self._value_room = MAX_ENTRY_VALUE_BYTES
+        self._last_part: tuple[bytes, int] | None = None
+        """The key of the transaction's latest part of a value, and the number of events after it."""
         self.next_settings: FeedSettings | None = None
         """The settings that the current entry has brought. The next entry needs a new recorder."""
         self._is_paused = context.feed.settings.state is FeedState.PAUSED
@@ -67,8 +73,21 @@ class Recorder(ChangeFeed):
             self.current_command_changes = {}
             if self.local.enabled:
                 self.local.changes_by_command.append((args, touched))
-            if args[0] != DELETE_MIGRATED:
+            if args[0] in _PART_COMMANDS:
+                self._record_part(args, touched)
+            elif args[0] != DELETE_MIGRATED:
                 self._record(args, touched)
+        else:
+            self._last_part = None  # This may be the end of the transaction.
+
+    def _record_part(self, args: list[bytes], touched: Touched) -> None:
+        """Record a part of a value in place of the previous part, because together they are one change."""
+        events, count = self._events, len(self._events)
+        self._record(args, touched)
+        if len(events) > count:
+            if self._last_part == (args[1], count):
+                del events[count - 1]
+            self._last_part = args[1], len(events)
 
     def put_all(
         self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
@@ -138,7 +157,7 @@ class Recorder(ChangeFeed):
         context, feed, added_bytes = self._context, self._context.feed, 0
         if self._events:
             added_bytes = feed.append(context.index, context.now_ms, self._events)
-            self._events, self._value_room = [], MAX_ENTRY_VALUE_BYTES
+            self._events, self._value_room, self._last_part = [], MAX_ENTRY_VALUE_BYTES, None
             context.generated_bytes += added_bytes  # The node flushes by it, and a short entry can add much.
         if (settings := self.next_settings) is not None:
             feed.configure(settings, context.index)
