@@ -30,6 +30,7 @@ MAX_SESSION_TOMBSTONES = 1_000_000
 """The maximum number of client sessions that may be evicted during one attempt of a migration."""
 
 REPLACED = "all keys were deleted or replaced during the migration"
+REWOUND = "the clock was set back during the migration"
 OVERFLOWED = "the data changed faster than the migration could copy it"
 
 KeyCells = list[tuple[bytes, Cell | None]]

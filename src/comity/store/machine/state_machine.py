@@ -37,7 +37,7 @@ from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
-from comity.store.machine.migration_cursor import MigrationCursor
+from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCursor
 from comity.store.machine.recorder import Recorder
 from comity.store.machine.rewind import rewind
 from comity.store.machine.storage import StateStorage
@@ -232,6 +232,8 @@ class StateMachine:
         # A rewind reclaims the expired keys, which a migration may have handed to another group's feed.
         if self._reclaimed_per_entry or not context.has_expired_data():
             rewind(context, to_ms, short_ttl_ms)
+        if context.now_ms < self.stamp_ms:
+            self.invalidate_migrations(REWOUND)  # A target that is still ahead would take keys for expired.
         self.stamp_ms = context.now_ms
 
     def _apply_format_1(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> list[Answer]:
@@ -606,10 +608,10 @@ class StateMachine:
             index, term, members, cursor, next_cursor, data, self._storage.generation
         )
 
-    def invalidate_migrations(self) -> None:
+    def invalidate_migrations(self, reason: str = REPLACED) -> None:
         """Notify outgoing migrations that any key may have changed."""
         for cursor in self.migration_cursors:
-            cursor.invalidate()
+            cursor.invalidate(reason)
 
     def install_staged(self, replaces: bool = False) -> None:
         """Durably replace the state with the staged snapshot. May be retried after an `EngineError`.
