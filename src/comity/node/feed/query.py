@@ -13,6 +13,7 @@ from comity.node.feed.cursors import Cursor, parse_cursor
 from comity.placement import Shards
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
+from comity.store.feed.records import Page
 
 NAME = b"COMITY.CHANGES"
 NOW, BEGINNING = b"$", b"0"
@@ -88,6 +89,19 @@ class FeedView:
     def is_retired(self, number: int) -> bool:
         """Return whether a group of the feed has handed its keys over, and records no more."""
         return number not in self.shards.groups
+
+    def is_foreign(self, key: bytes | None) -> bool:
+        """Return whether an event's key belongs to one of `foreign_names`."""
+        return key is not None and b":" in key and key.partition(b":")[0] in self.foreign_names
+
+    def has_foreign_events(self, results: Iterable[Page | bytes]) -> bool:
+        """Return whether any event of these pages is left out. Only a catalogue that is newer than the event
+        can decide that, because the other keyspace may have been dropped before it.
+        """
+        pages = [page for page in results if isinstance(page, Page)]
+        return any(
+            self.is_foreign(event.key) for page in pages for each in page.entries for event in each.events
+        )
 
     def shard_map_of(self, number: int) -> Shards:
         """Return a shard map that has a group of the feed."""

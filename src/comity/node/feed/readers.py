@@ -198,6 +198,12 @@ class FeedReaders(Commands):
             results[number] = result
             if len(results) < len(positions):
                 return
+            if view.foreign_names and view.has_foreign_events(results.values()):
+                self.lease.read(lambda error: self._fail(reader, error) if error else conclude())
+            else:
+                conclude()
+
+        def conclude() -> None:
             current = view if version == self.metadata.version else self._view(reader)
             if current == view:
                 self._on_pages(reader, view, results)

@@ -55,7 +55,7 @@ def _encode_entry(number: int, entry: Entry, view: FeedView, prefix: bytes, prot
         bounds = unbounded
         if key is None:
             bounds = _flush_bounds(view.shard_map_of(number), number, prefix, null)
-        elif view.foreign_names and b":" in key and key.partition(b":")[0] in view.foreign_names:
+        elif view.foreign_names and view.is_foreign(key):
             continue
         name, content = null if key is None else bulk(key), null if value is None else bulk(value)
         event_id = bulk(b"%d-%d-%d" % (number, entry.index, ordinal))
