@@ -71,10 +71,13 @@ def named_keyspaces(catalogue: Catalogue) -> set[str]:
 # -- validation
 
 
-def check_feeds(catalogue: Catalogue, protocols: Mapping[str, AnyProtocol]) -> None:
-    """Raise `KeyspaceError` if a feed is on for a keyspace that cannot have one, now or after a migration."""
-    for name in switched_on(catalogue):
-        if reason := _unsupported_reason(catalogue, name, protocols):
+def check_feeds(before: Catalogue, after: Catalogue, protocols: Mapping[str, AnyProtocol]) -> None:
+    """Raise `KeyspaceError` if an update leaves a feed on for a keyspace that cannot have one, now or after a
+    migration. An objection that this node already had to `before` does not block the update.
+    """
+    known = {name: _unsupported_reason(before, name, protocols) for name in switched_on(before)}
+    for name in switched_on(after):
+        if (reason := _unsupported_reason(after, name, protocols)) and reason != known.get(name):
             raise KeyspaceError(
                 f"keyspace {name!r} cannot have a change feed ({setting_name(name)}) {reason}"
             )
@@ -89,13 +92,15 @@ def _unsupported_reason(catalogue: Catalogue, name: str, protocols: Mapping[str,
     if name == DEFAULT and (catalogue.dropped_with_keys or any(change.keep_keys for change in changes)):
         return "together with a keyspace that is dropped with KEEP"
     move, wanted = catalogue.migrations.get(name), catalogue.desired.get(name)
-    modes: list[GroupSpec | DesiredState | None] = [*catalogue.groups_of(name)[:1], wanted]
-    modes.append(move.desired if move else None)
+    modes: list[GroupSpec | DesiredState | None] = [wanted, move.desired if move else None]
+    modes += catalogue.groups_of(name)[:1]
     for mode in modes:
         if mode is None:
             continue
         protocol = protocols.get(mode.replication)
-        if protocol is not None and not _keeps_one_history(protocol, mode.options, mode.replicas):
+        if protocol is None:
+            return f"while {mode.replication} is not installed on this node"
+        if not _keeps_one_history(protocol, mode.options, mode.replicas):
             return (
                 f"with this configuration of {mode.replication}: a feed needs raft, chain or synchronous "
                 "primary-backup"
@@ -172,6 +177,8 @@ def _continued(feed: Feed, before: Catalogue, after: Catalogue, name: str, wall_
             return None
         move = before.migrations[name]
         handovers = (*handovers, Handover(wall_ms, shards, move.sources, move.targets))[-MAX_HANDOVERS:]
+    # After the clocks were wrongly ahead, the retention counts from their correction.
+    handovers = tuple(replace(each, at_ms=min(each.at_ms, wall_ms)) for each in handovers)
     oldest_ms = wall_ms - 1000 * limit_of(after, name, RETENTION)
     return replace(feed, handovers=tuple(dropwhile(lambda each: each.at_ms < oldest_ms, handovers)))
 

@@ -213,7 +213,7 @@ class MetadataGroup:
         change.attempts += 1
         try:
             after = change.edit(self.catalogue)
-            feeds.check_feeds(after, self.protocols)
+            feeds.check_feeds(self.catalogue, after, self.protocols)
         except KeyspaceError as error:
             self._finish(change, resp.error(f"ERR {error}"))
             return
