@@ -1,8 +1,9 @@
 """Measure the change feed beside etcd's watch, and what the feed adds to the CPU time of SET.
 
 Both systems have three nodes with fsync on. One client writes a 256-byte value at the leader, and writes the
-next when every watcher has received it. Each watcher has its own connection; the first is at the leader, and
-the others are spread over all nodes. A delay lasts from sending the write until a watcher has the event.
+next when every watcher has received it. Each watcher has its own connection. A single watcher is measured at
+the leader and at a follower, and several are spread over all nodes. A delay lasts from sending the write
+until a watcher has the event. The systems take turns, and each row pools the events of all rounds.
 
 All clients run in this process, with redis-py and aetcd. With many watchers, their own CPU time is part of
 the delay, so the table shows it. An event is one change that one watcher receives.
@@ -17,7 +18,8 @@ import asyncio
 import sys
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
+from dataclasses import dataclass, field
 from statistics import median
 from typing import Any
 
@@ -31,7 +33,7 @@ from comity.chaos.targets.etcd import Etcd
 
 MAX_ADDED_CPU = 0.5
 PREFIX = b"watched/"
-WARM_UP_WRITES = 20
+WARM_UP_WRITES = 5
 EVENT_TIMEOUT_S = 30
 
 Write = Callable[[bytes], Awaitable[object]]
@@ -72,7 +74,7 @@ async def etcd_client(stack: AsyncExitStack, address: Address) -> Any:
 async def etcd_writer(stack: AsyncExitStack, address: Address) -> Write:
     """Return a function that writes a key."""
     client = await etcd_client(stack, address)
-    return lambda key: client.put(key, VALUE)
+    return lambda key: client.put(key, VALUE.encode())
 
 
 async def etcd_watch(stack: AsyncExitStack, address: Address) -> AsyncIterator[bytes]:
@@ -81,10 +83,41 @@ async def etcd_watch(stack: AsyncExitStack, address: Address) -> AsyncIterator[b
     return (event.kv.key async for event in events)
 
 
-async def measure_watchers(
-    writer: Connect, watch: Watch, addresses: Sequence[Address], pids: list[int], watchers: int, writes: int
-) -> str:
-    """Return the figures of one table row. The leader's address comes first."""
+@dataclass
+class Contender:
+    """A running system, and how to use it."""
+
+    name: str
+    writer: Connect
+    watch: Watch
+    addresses: Sequence[Address]
+    """The leader's comes first."""
+    pids: list[int]
+
+
+@dataclass
+class Row:
+    """The measurements of one system with one placement of watchers."""
+
+    delays_ms: list[float] = field(default_factory=list)
+    nodes_s: float = 0
+    clients_s: float = 0
+
+    def figures(self) -> str:
+        """Return the cells of the table."""
+        load, events = Load.from_latencies(self.delays_ms, 1), len(self.delays_ms)
+        costs = " | ".join(f"{1e6 * seconds / events:,.0f}" for seconds in (self.nodes_s, self.clients_s))
+        return f"{load.p50_ms:.2f} | {load.p99_ms:.2f} | {costs}"
+
+
+def placements(counts: list[int]) -> dict[str, list[int]]:
+    """Return the node of each watcher by the name of the table row. Node 0 is the leader."""
+    found = {"1, at the leader": [0], "1, at a follower": [1]} if 1 in counts else {}
+    return found | {str(count): [number % NODES for number in range(count)] for count in counts if count > 1}
+
+
+async def measure_watchers(system: Contender, nodes: list[int], writes: int, row: Row) -> None:
+    """Add one round to a row, with a watcher at each of `nodes`."""
 
     async def arrival_s(keys: AsyncIterator[bytes], expected: bytes) -> float:
         if (key := await anext(keys)) != expected:
@@ -92,25 +125,24 @@ async def measure_watchers(
         return time.perf_counter()
 
     async with AsyncExitStack() as stack:
-        write = await writer(stack, addresses[0])
-        watches = [await watch(stack, addresses[number % NODES]) for number in range(watchers)]
+        write = await system.writer(stack, system.addresses[0])
+        watches = [await system.watch(stack, system.addresses[node]) for node in nodes]
 
         async def delays_ms(number: int) -> list[float]:
             key = b"%b%d" % (PREFIX, number)
             arrivals = asyncio.gather(*(arrival_s(keys, key) for keys in watches))
-            await asyncio.sleep(0.002 + 0.0005 * watchers)  # Every watcher waits before the write is sent.
+            await asyncio.sleep(0.005 + 0.0003 * len(nodes))  # Every watcher waits before the write is sent.
             sent_s = time.perf_counter()
             await write(key)
             return [1000 * (at_s - sent_s) for at_s in await asyncio.wait_for(arrivals, EVENT_TIMEOUT_S)]
 
         for number in range(WARM_UP_WRITES):
             await delays_ms(number)
-        servers_s, clients_s, began_s = cpu_seconds(pids), time.process_time(), time.monotonic()
-        delays = [delay for number in range(writes) for delay in await delays_ms(number)]
-        load = Load.from_latencies(delays, time.monotonic() - began_s)
-        servers_s, clients_s = cpu_seconds(pids) - servers_s, time.process_time() - clients_s
-    costs = " | ".join(f"{1e6 * seconds / len(delays):,.0f} µs" for seconds in (servers_s, clients_s))
-    return f"{watchers} | {load.p50_ms:.2f} ms | {load.p99_ms:.2f} ms | {costs}"
+        nodes_s, clients_s = cpu_seconds(system.pids), time.process_time()
+        for number in range(writes):
+            row.delays_ms += await delays_ms(number)
+        row.nodes_s += cpu_seconds(system.pids) - nodes_s
+        row.clients_s += time.process_time() - clients_s
 
 
 def turn_feed(system: Comity, is_on: bool) -> None:
@@ -131,39 +163,45 @@ def set_cpu_us(system: Comity, is_on: bool, operations: int) -> float:
     return 1e6 * (cpu_seconds(system.pids()) - before_s) / operations
 
 
-async def compare(options: argparse.Namespace) -> float:
-    """Print both tables, and return the share of CPU time that the feed adds to SET."""
-    print("| System | Watchers | Median delay | p99 delay | Nodes' CPU per event | Clients' CPU per event |")
-    print("|---|--:|--:|--:|--:|--:|")
-    if missing := Etcd.missing_dependency():
-        print(f"skipping etcd: {missing}", file=sys.stderr)
-    else:
-        with Etcd(NODES) as etcd:
-            etcd.start()
-            etcd.wait_ready()
-            leader = etcd.leader()
-            members = sorted(etcd.nodes, key=lambda member: member is not leader)
-            addresses = [(member.host, member.port) for member in members]
-            pids = [member.pid for member in members if member.pid is not None]
-            for watchers in options.watchers:
-                row = await measure_watchers(
-                    etcd_writer, etcd_watch, addresses, pids, watchers, options.writes
-                )
-                print(f"| {etcd.version()} | {row} |", flush=True)
-    with Comity() as system:
-        system.start()
-        turn_feed(system, True)
-        first = system.address()
-        addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in system.cluster.nodes]
-        addresses.sort(key=lambda address: address != first)
-        pids = system.pids()
-        for watchers in options.watchers:
-            row = await measure_watchers(
-                comity_writer, comity_watch, addresses, pids, watchers, options.writes
-            )
-            print(f"| comity | {row} |", flush=True)
-        orders = [(bool(number % 2), not number % 2) for number in range(options.rounds)]
-        rounds = [{each: set_cpu_us(system, each, options.sets) for each in order} for order in orders]
+def start_etcd(stack: ExitStack) -> Contender:
+    """Start etcd, which runs until `stack` is closed."""
+    etcd = stack.enter_context(Etcd(NODES))
+    etcd.start()
+    etcd.wait_ready()
+    leader = etcd.leader()
+    members = sorted(etcd.nodes, key=lambda member: member is not leader)
+    addresses = [(member.host, member.port) for member in members]
+    pids = [member.pid for member in members if member.pid is not None]
+    return Contender(etcd.version(), etcd_writer, etcd_watch, addresses, pids)
+
+
+async def compare_watchers(system: Comity, options: argparse.Namespace) -> None:
+    """Print the table of delays and CPU times per event."""
+    turn_feed(system, True)
+    first = system.address()
+    addresses = [(node.endpoint.host, node.endpoint.redis_port) for node in system.cluster.nodes]
+    addresses.sort(key=lambda address: address != first)
+    contenders = [Contender("comity", comity_writer, comity_watch, addresses, system.pids())]
+    with ExitStack() as stack:
+        if missing := Etcd.missing_dependency():
+            print(f"skipping etcd: {missing}", file=sys.stderr)
+        else:
+            contenders.append(start_etcd(stack))
+        print("| Watchers | System | p50 (ms) | p99 (ms) | Nodes' CPU (µs) | Clients' CPU (µs) |")
+        print("|---|---|--:|--:|--:|--:|")
+        for label, nodes in placements(options.watchers).items():
+            rows = {each.name: Row() for each in contenders}
+            for number in range(options.rounds):
+                for each in contenders[:: -1 if number % 2 else 1]:
+                    await measure_watchers(each, nodes, options.writes, rows[each.name])
+            for name, row in rows.items():
+                print(f"| {label} | {name} | {row.figures()} |", flush=True)
+
+
+def compare_sets(system: Comity, options: argparse.Namespace) -> float:
+    """Print the CPU time of SET, and return the share that the feed adds."""
+    orders = [(bool(number % 2), not number % 2) for number in range(options.rounds)]
+    rounds = [{each: set_cpu_us(system, each, options.sets) for each in order} for order in orders]
     off_us, on_us = (median(costs[each] for costs in rounds) for each in (False, True))
     added = median(costs[True] / costs[False] - 1 for costs in rounds)
     print("\n| CPU per SET, feed off | Feed on | Added |\n|--:|--:|--:|")
@@ -179,13 +217,16 @@ def main() -> int:
         formatter_class=argparse.RawTextHelpFormatter,
     )
     parser.add_argument("--watchers", type=int, nargs="+", default=[1, 100])
-    parser.add_argument("--writes", type=int, default=500, help="the watched writes of each row")
-    parser.add_argument("--sets", type=int, default=50_000, help="the SETs of each run")
-    parser.add_argument("--rounds", type=int, default=4, help="the runs with the feed off, and with it on")
+    parser.add_argument("--writes", type=int, default=120, help="the watched writes of each round")
+    parser.add_argument("--sets", type=int, default=30_000, help="the SETs of each round")
+    parser.add_argument("--rounds", type=int, default=4)
     options = parser.parse_args()
     if min(*options.watchers, options.writes, options.sets, options.rounds) < 1:
         parser.error("every number must be positive")
-    return int(asyncio.run(compare(options)) > MAX_ADDED_CPU)
+    with Comity() as system:
+        system.start()
+        asyncio.run(compare_watchers(system, options))
+        return int(compare_sets(system, options) > MAX_ADDED_CPU)
 
 
 if __name__ == "__main__":
