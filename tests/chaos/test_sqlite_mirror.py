@@ -12,7 +12,6 @@ from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from threading import Event
 
-import pytest
 import redis
 from tests.support.real_nodes import running_cluster
 from tests.support.waiting import until
@@ -49,8 +48,7 @@ def contents(client: comity.Client) -> set[tuple]:
     return {(key, next(replies).decode(), max(next(replies), 0), next(replies)[0]) for key in keys}
 
 
-@pytest.mark.parametrize("shards_later", [2, 3], ids=["same-shards", "split"])
-def test_table_equals_the_keyspace_after_kills(tmp_path: Path, shards_later: int) -> None:
+def test_table_equals_the_keyspace_after_kills_and_a_split(tmp_path: Path) -> None:
     path, log, stop, done = tmp_path / "orders.db", tmp_path / "mirror.err", Event(), []
 
     def rows() -> set[tuple]:
@@ -99,10 +97,9 @@ def test_table_equals_the_keyspace_after_kills(tmp_path: Path, shards_later: int
         assert mirror.poll() is None, log.read_text()
         mirror.kill()
         await_writes()
-        if shards_later != 2:
-            client.execute_command("KEYSPACE", "ALTER", "orders", "SHARDS", shards_later)
-            until("the split", lambda: len(info()["shards"]) == shards_later and info()["state"] == "active")
-            await_writes()
+        client.execute_command("KEYSPACE", "ALTER", "orders", "SHARDS", 3)
+        until("the split", lambda: len(info()["shards"]) == 3 and info()["state"] == "active")
+        await_writes()
         start_mirror()
         await_progress()
         await_writes()

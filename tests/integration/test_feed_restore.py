@@ -11,6 +11,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster
+from comity.server.embedded import CommandError
 
 
 @pytest.mark.slow
@@ -37,7 +38,7 @@ def test_cursor_survives_a_split_but_not_a_restore(tmp_path: Path) -> None:
     run_command("restore", target, "--data", tmp_path / "new")
     with comity.open(str(tmp_path / "new" / "node-1")) as store:
         assert store.execute("MGET", "o:a", "o:b") == [b"1", b"2"]
-        with pytest.raises(comity.BadCursorError):
+        with pytest.raises(CommandError, match="BADCURSOR"):
             store.execute("COMITY.CHANGES", "o", cursor)
         cursor, _ = store.execute("COMITY.CHANGES", "o", "$")
         store.execute("DEL", "o:a")
