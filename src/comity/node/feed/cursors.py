@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from base64 import b64decode, urlsafe_b64encode
+from functools import lru_cache
 from typing import NamedTuple
 from zlib import crc32
 
@@ -25,7 +26,7 @@ class Cursor(NamedTuple):
     epoch: int
     """The feed's `Feed.epoch`. It is random, so it also tells keyspaces and clusters apart."""
     positions: dict[int, int]
-    """By group ID, the log index up to which the events are consumed, or `FIRST`."""
+    """By group ID, the log index up to which the events are consumed, or `FIRST`. Never changed."""
 
     def encode(self) -> bytes:
         """Return the text that clients see."""
@@ -58,9 +59,10 @@ def _checksum(data: bytes) -> bytes:
     return crc32(data).to_bytes(CHECKSUM_BYTES, "big")
 
 
+@lru_cache(maxsize=16)  # Readers that keep up all send the same cursor.
 def parse_cursor(text: bytes) -> Cursor | None:
     """Return the cursor that `Cursor.encode` has turned into `text`, or None if there is none."""
-    if text[:1] != MARK or len(text) > MAX_CURSOR_BYTES:
+    if text[:1] != MARK:
         return None
     try:
         data = b64decode(text[1:] + b"=" * (-len(text[1:]) % 4), b"-_", validate=True)

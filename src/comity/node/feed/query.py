@@ -9,7 +9,7 @@ from comity.formats.keyspace_names import is_database_keyspace, key_prefix, keys
 from comity.keyspaces import databases, feeds
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, Feed
 from comity.node.dispatch.local import printable
-from comity.node.feed.cursors import Cursor, parse_cursor
+from comity.node.feed.cursors import MAX_CURSOR_BYTES, Cursor, parse_cursor
 from comity.placement import Shards
 from comity.store.compat.arguments import integer, syntax_error
 from comity.store.errors import CommandError
@@ -57,7 +57,8 @@ def parse_query(args: list[bytes]) -> Query:
     """Parse COMITY.CHANGES keyspace cursor [PREFIX prefix] [COUNT n] [BLOCK ms]. Raises `CommandError`."""
     if not len(args) % 2:
         raise syntax_error()
-    query = Query(args[1], SCOPE if args[2].upper() == SCOPE else args[2], parse_cursor(args[2]))
+    cursor = parse_cursor(args[2]) if len(args[2]) <= MAX_CURSOR_BYTES else None
+    query = Query(args[1], SCOPE if args[2].upper() == SCOPE else args[2], cursor)
     for word, value in zip(args[3::2], args[4::2], strict=True):
         option = word.upper()
         if option == b"PREFIX":

@@ -5,12 +5,13 @@ which is committed but may be old. That is good enough to deliver events or to k
 outcome needs an exact attempt, which reads the catalogue and then the groups linearizably. So an empty reply
 means that no acknowledged change is missing, and a node that lags never rejects a valid cursor.
 
-Local replicas wake the waiting clients. The groups on other nodes are polled.
+Local replicas wake the waiting clients. The groups on other nodes are polled. Readers with the same
+question share a reply, and those whose prefix has not changed only move their cursors.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -37,6 +38,7 @@ from comity.node.feed.query import (
     parse_query,
 )
 from comity.node.feed.replies import encode_scope, merge_pages
+from comity.node.feed.shared_work import SharedWork
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
@@ -51,6 +53,8 @@ from comity.units import MILLISECOND_NS
 RETRY_NS = 10 * MILLISECOND_NS
 POLL_MIN_NS, POLL_MAX_NS = 10 * MILLISECOND_NS, 250 * MILLISECOND_NS
 """The interval between two reads of a group on other nodes doubles within this range."""
+SHARING_NS = 250 * MILLISECOND_NS
+"""The longest time for which `SharedWork` is kept."""
 FULL_PAGES = 8
 """One attempt reads at most this many times COUNT events, from all groups together."""
 
@@ -67,6 +71,8 @@ class Reader:
     """The time from which it is no longer retried, unless it has waited for events meanwhile."""
     is_exact: bool
     """Whether the current or next attempt is an exact one."""
+    question: Hashable
+    """What readers have in common if the same events answer them. None for the cursors `$` and `0`."""
     wake_ns: int = NEVER
     """The time of the next attempt. It is `NEVER` during one."""
     is_waiting: bool = False
@@ -91,6 +97,7 @@ class FeedReaders(Commands):
     """The local replicas that report their changes, by group ID."""
     _changed: set[int] = field(default_factory=set)
     """The groups whose waiting readers are about to be woken."""
+    _shared: SharedWork = field(default_factory=SharedWork)
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.FEED_READERS, self._on_timer)
@@ -107,7 +114,8 @@ class FeedReaders(Commands):
         wait_ns = NEVER if query.block_ms == 0 else (query.block_ms or 0) * MILLISECOND_NS
         request = self.clients.reply_later(connection, args)
         deadline_ns, give_up_ns = min(now_ns + wait_ns, NEVER), now_ns + self.context.request_timeout_ns
-        reader = Reader(request, query, deadline_ns, give_up_ns, is_exact=query.cursor is None)
+        question = query.cursor and (query.start, query.prefix, query.count, connection.protocol)
+        reader = Reader(request, query, deadline_ns, give_up_ns, query.cursor is None, question)
         self.readers[connection.number] = reader
         connection.close_callbacks.add(self._on_close)
         self._attempt(reader)
@@ -115,15 +123,47 @@ class FeedReaders(Commands):
     # -- attempts
 
     def _attempt(self, reader: Reader) -> None:
-        if reader.is_waiting:
+        if was_waiting := reader.is_waiting:
             reader.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
             reader.is_exact = self.context.now_ns >= reader.deadline_ns
             reader.request.arrived_ns = self.context.now_ns  # Waiting does not make a command slow.
         reader.wake_ns, reader.is_waiting = NEVER, False
         if reader.is_exact:
             self.lease.read(lambda error: self._fail(reader, error) if error else self._read(reader))
+        elif (view := self._view(reader)) is None:
+            return
+        elif reply := self._shared.replies_at(self.context.now_ns).get(reader.question):
+            self._finish(reader, reply)
+        elif self._may_wait(reader) and (cursor := self._end_without_events(reader, view, was_waiting)):
+            reader.query.cursor = cursor
+            self._wait(reader, cursor)
         else:
-            self._read(reader)
+            self._read_pages(reader, view)
+
+    def _end_without_events(self, reader: Reader, view: FeedView, was_waiting: bool) -> Cursor | None:
+        """Return the cursor at the end of the local replicas, if it is cheap to see that they have no event
+        for the reader.
+        """
+        if (cursor := reader.query.cursor) is None:
+            return None
+        positions, is_among_many = {}, was_waiting and len(self.readers) > 1
+        for number, position in cursor.positions.items():
+            group = self.router.serving_handle(number)
+            if (
+                not isinstance(group, LogReplicaBase)
+                or group.installing_snapshot
+                or view.is_retired(number)
+                or self.admission.rejection(group, write=False) is not None
+                or group.machine.feed.settings.epoch != cursor.epoch
+            ):
+                return None
+            positions[number] = group.machine.feed.last_index
+            if position != positions[number] and (
+                not is_among_many
+                or self._shared.may_match(number, group.machine, position, reader.query.prefix)
+            ):
+                return None
+        return Cursor(cursor.epoch, positions)
 
     def _fail(self, reader: Reader, error: bytes) -> None:
         """End an attempt that has met an error. It may be transient, or due to old local state."""
@@ -144,6 +184,16 @@ class FeedReaders(Commands):
         connection, access = request.connection, self.admission.access
         if self.readers.get(connection.number) is not reader:
             return None
+        cursor, views = query.cursor, self._shared.views
+        checked = cursor and (
+            self.metadata.version,
+            query.keyspace,
+            query.prefix,
+            cursor.epoch,
+            *cursor.positions,
+        )
+        if not connection.needs_acl_check and checked in views:
+            return views[checked]
         name = query.keyspace_name(catalogue)
         database = databases.database_of(catalogue, name)
         if connection.needs_acl_check:
@@ -169,6 +219,9 @@ class FeedReaders(Commands):
             level = self.router.serving_handle(view.shards.groups[0]).level
             self._finish(reader, encode_scope(database, level, max(query.prefix, key_prefix(name)), others))
         else:
+            if checked:
+                views[checked] = view
+                self._timer.advance(self.context.now_ns + SHARING_NS)
             return view
         return None
 
@@ -186,9 +239,11 @@ class FeedReaders(Commands):
             )
 
     def _read(self, reader: Reader) -> None:
+        if (view := self._view(reader)) is not None:
+            self._read_pages(reader, view)
+
+    def _read_pages(self, reader: Reader, view: FeedView) -> None:
         """Read a page from each group that the reader is in."""
-        if (view := self._view(reader)) is None:
-            return
         query, version = reader.query, self.metadata.version
         positions = query.cursor.positions if query.cursor else _first_positions(view, reader)
         count = max(1, min(query.count, query.count * FULL_PAGES // len(positions))) if query.cursor else 1
@@ -289,7 +344,7 @@ class FeedReaders(Commands):
             self._schedule(reader, now_ns)
         elif has_more:
             self._reply(reader, query.cursor, [])  # The cursor keeps the progress of a long search.
-        elif now_ns < reader.deadline_ns and not connection.half_closed:
+        elif self._may_wait(reader):
             self._wait(reader, query.cursor)
         elif reader.is_exact:
             self._reply(reader, query.cursor, [])
@@ -299,6 +354,9 @@ class FeedReaders(Commands):
 
     def _reply(self, reader: Reader, cursor: Cursor, events: list[bytes]) -> None:
         reply = resp.array([resp.bulk(cursor.encode()), resp.array(events)])
+        if events and reader.question:
+            self._shared.replies_at(self.context.now_ns)[reader.question] = reply
+            self._timer.advance(self.context.now_ns + SHARING_NS)
         self._finish(reader, reply if events else reader.unblock_reply or reply)
 
     def _finish(self, reader: Reader, reply: bytes) -> None:
@@ -315,6 +373,9 @@ class FeedReaders(Commands):
 
     # -- waiting
 
+    def _may_wait(self, reader: Reader) -> bool:
+        return self.context.now_ns < reader.deadline_ns and not reader.request.connection.half_closed
+
     def _wait(self, reader: Reader, cursor: Cursor) -> None:
         """Let a reader that has consumed all events wait for a change or its deadline."""
         now_ns, wake_ns = self.context.now_ns, reader.deadline_ns
@@ -329,6 +390,7 @@ class FeedReaders(Commands):
                 self._watched[number] = group
                 group.machine.on_feed_change = partial(self._wake, (number,))
                 group.machine.blocked_keys.add(READY_KEY)  # A follower then applies entries at once.
+            group.request_commit_notices()
         reader.is_waiting, reader.poll_ns = True, min(2 * reader.poll_ns, POLL_MAX_NS)
         self.context.interruptions.listen(self)
         self._schedule(reader, wake_ns)
@@ -354,6 +416,7 @@ class FeedReaders(Commands):
                 self._attempt(reader)
             else:
                 self._timer.advance(reader.wake_ns)
+        self._shared = SharedWork()
 
     def awaited_groups(self) -> set[int]:
         """Return the groups whose changes readers are waiting for."""

@@ -249,6 +249,9 @@ class LogReplicaBase(LocalReplica):
     def hasten_commit_notice(self) -> None:
         """Tell the followers the commit index in this turn, if this replica leads and is delaying that."""
 
+    def request_commit_notices(self) -> None:
+        """Ask the leader to announce each commit here at once for a while, because clients wait."""
+
     @abc.abstractmethod
     def set_notifications(self, serves: bool) -> None:
         """Turn notifications about changed keys on (`serves` is true) or off. They are off while a migration

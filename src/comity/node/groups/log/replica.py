@@ -47,6 +47,7 @@ from comity.replica import (
 )
 from comity.replica.logged import COMMAND, MEMBERS
 from comity.replica.logged.core import LoggedCore
+from comity.replica.logged.replicator import EAGER_COMMIT_NS
 from comity.store.command_table import stores_nothing
 from comity.store.leaderless.scan import MAX_EXACT_COUNT
 from comity.store.machine.lock_checks import is_blocked
@@ -113,6 +114,7 @@ class LogReplica(LogReplicaBase):
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = self._expiry_timer_ns = 0
         self._logged_faults = 0
+        self._next_notice_request_ns = 0
         self._unwatched_version = 0
         """While notifications are off, the latest catalogue version in which a migration fills the group."""
         self._has_unwatched_snapshot = False
@@ -561,6 +563,14 @@ class LogReplica(LogReplicaBase):
         if self.is_leader and isinstance(self.core, LoggedCore):
             self.core.hasten_commit_notice(self.context.now_ns)
             self.context.dirty_groups[self.key] = None
+
+    def request_commit_notices(self) -> None:
+        context = self.context
+        if context.now_ns >= self._next_notice_request_ns and self.leader not in (0, context.node):
+            self._next_notice_request_ns = context.now_ns + EAGER_COMMIT_NS // 2
+            if self._may_apply_lazily:  # Forwarded batches have that effect, even if there are none.
+                forward = messages.encode(messages.Forward([], ""))
+                context.send(self.leader, self.number, messages.KIND_FORWARD, forward)
 
     def transfer_leadership(self) -> None:
         if self.is_leader and self.can_transfer_leadership:
