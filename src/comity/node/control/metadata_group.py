@@ -86,7 +86,7 @@ class MetadataGroup:
         router: KeyRouter,
         initial_users: dict[bytes, bytes],
         refresh: Callable[[], None],
-        protocols: Mapping[str, AnyProtocol] = {},
+        protocols: Mapping[str, AnyProtocol],
     ) -> None:
         self.protocols = protocols
         self.refresh_catalogue = refresh

@@ -1,4 +1,4 @@
-"""Change feeds together with large values, lagging nodes, missing plugins and wrong clocks."""
+"""Change feeds together with large values, lagging nodes, snapshots, missing plugins and wrong clocks."""
 
 from unittest import mock
 
@@ -6,6 +6,7 @@ import pytest
 from tests.support.feed_consumer import Consumer, brief, cluster_with_feed, finish_migrations, run_until
 from tests.support.memory_client import OK, Client, started
 
+from comity.node import NodeLimits
 from comity.node.control.migration.coordinator import MigrationCoordinator
 from comity.store.payloads.batches import encode_rewind
 
@@ -105,3 +106,22 @@ def test_group_that_was_retired_while_the_clock_was_ahead_is_removed_in_time():
     metadata = cluster.hosts[1].metadata_group
     assert metadata.catalogue.retired_groups()
     run_until(cluster, lambda: not metadata.catalogue.retired_groups())
+
+
+@pytest.mark.slow
+def test_blocked_reader_gets_the_events_that_its_replica_receives_in_a_snapshot():
+    cluster = started(bounds=NodeLimits(segment_bytes=4096, log_bytes=16_384, flush_interval_ns=1_000_000))
+    admin = Client(cluster)
+    assert admin("KEYSPACE CREATE o OPTION keep_log_bytes 1000 OPTION max_log_bytes 1000") == OK
+    assert admin("CONFIG SET o:comity-changes yes") == OK
+    leader = cluster.hosts[1].router.by_name[b"o"].core.leader
+    behind, client = leader % 3 + 1, Client(cluster, leader)
+    consumer, machine = Consumer(cluster, node=behind), cluster.hosts[behind].router.by_name[b"o"].machine
+    consumer.send("BLOCK 0")
+    feed, keys = machine.feed, [b"o:%d" % number for number in range(40)]
+    cluster.cut = {(leader, behind), (behind, leader)}
+    for key in keys:
+        client(["SET", key, bytes(1000)])
+    cluster.cut = set()
+    assert [event[b"key"] for event in consumer.receive() + consumer.drain()] == keys
+    assert machine.feed is not feed
