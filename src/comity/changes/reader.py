@@ -19,6 +19,8 @@ from typing import Any, NamedTuple, TypeVar
 from comity.changes.pages import CONTENTS, BadCursorError, Change, Page
 
 NOW, OLDEST, SCOPE = "$", "0", "SCOPE"
+UNFINISHED = "+"
+"""Ends the cursor of an empty page if the node has not yet searched all events for the prefix."""
 STARTS = ("now", "oldest", CONTENTS)
 """Where a consumer that has no cursor can start."""
 MAX_VALUE_BYTES = 64 << 10
@@ -106,7 +108,7 @@ class FeedReader:
             page = yield from self._take_cursor()
         else:
             page = yield from self._read_feed(self._cursor, "BLOCK", self._block_ms)
-            page = page._replace(is_idle=not page.changes)
+            page = page._replace(is_idle=not page.changes and not page.cursor.endswith(UNFINISHED))
         self._cursor = page.cursor
         return page
 

@@ -17,6 +17,7 @@ from tests.support.memory_redis import connect
 
 import comity
 from comity.changes import Change, iterators
+from comity.node.feed.readers import FeedReaders
 
 EXAMPLE = Path(__file__).parents[3] / "examples" / "sqlite_mirror.py"
 BINARY = bytes(range(256))
@@ -193,3 +194,20 @@ def test_sqlite_mirror_survives_a_failover_a_split_and_a_rejected_cursor(monkeyp
         assert writer.pipeline(*(f"CONFIG SET o:comity-changes {word}" for word in ("no", "yes"))) == [OK, OK]
         write_and_compare(b"after the gap")
         assert "copying all keys again" in capsys.readouterr().err
+
+
+def test_search_for_a_prefix_that_runs_out_of_time_is_not_idle(monkeypatch):
+    cluster, client = cluster_with_feed(nodes=1)
+    pages = iter(connect(cluster).changes("o", prefix="o:wanted", block_s=0.01))
+    next(pages)
+    for key in ("o:1", "o:2", "o:3", "o:wanted"):
+        assert client(f"SET {key} v") == OK
+    monkeypatch.setattr("comity.store.feed.log.STEP_RECORDS", 1)
+    advance = FeedReaders._advance
+
+    def out_of_time(self, reader, *args):
+        reader.give_up_ns = 0
+        advance(self, reader, *args)
+
+    monkeypatch.setattr(FeedReaders, "_advance", out_of_time)
+    assert [change.key for change in until_idle(pages)] == [b"o:wanted"]

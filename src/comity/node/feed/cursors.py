@@ -15,6 +15,8 @@ from comity.store.feed.records import FIRST
 
 MARK = b"c"
 """The first character, which names the encoding and keeps a cursor from looking like an option."""
+UNFINISHED = b"+"
+"""Follows the cursor of an empty reply if a search for a prefix has run out of time."""
 MAX_CURSOR_BYTES = 64 << 10
 MAX_POSITION = 1 << 62
 CHECKSUM_BYTES = 4
@@ -64,6 +66,7 @@ def parse_cursor(text: bytes) -> Cursor | None:
     """Return the cursor that `Cursor.encode` has turned into `text`, or None if there is none."""
     if text[:1] != MARK:
         return None
+    text = text.removesuffix(UNFINISHED)
     try:
         data = b64decode(text[1:] + b"=" * (-len(text[1:]) % 4), b"-_", validate=True)
         cursor = _decode(data[CHECKSUM_BYTES:])

@@ -25,7 +25,7 @@ from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.local import Commands, NodeCommand
-from comity.node.feed.cursors import Cursor, oldest_groups
+from comity.node.feed.cursors import UNFINISHED, Cursor, oldest_groups
 from comity.node.feed.query import (
     NAME,
     NOW,
@@ -343,7 +343,7 @@ class FeedReaders(Commands):
         elif has_more and now_ns < reader.give_up_ns:
             self._schedule(reader, now_ns)
         elif has_more:
-            self._reply(reader, query.cursor, [])  # The cursor keeps the progress of a long search.
+            self._reply(reader, query.cursor, [], UNFINISHED)  # The cursor keeps the progress.
         elif self._may_wait(reader):
             self._wait(reader, query.cursor)
         elif reader.is_exact:
@@ -352,8 +352,8 @@ class FeedReaders(Commands):
             reader.is_exact = True
             self._attempt(reader)
 
-    def _reply(self, reader: Reader, cursor: Cursor, events: list[bytes]) -> None:
-        reply = resp.array([resp.bulk(cursor.encode()), resp.array(events)])
+    def _reply(self, reader: Reader, cursor: Cursor, events: list[bytes], suffix: bytes = b"") -> None:
+        reply = resp.array([resp.bulk(cursor.encode() + suffix), resp.array(events)])
         if events and reader.question:
             self._shared.replies_at(self.context.now_ns)[reader.question] = reply
             self._timer.advance(self.context.now_ns + SHARING_NS)
