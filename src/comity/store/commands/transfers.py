@@ -6,7 +6,7 @@ Nodes log them since cluster format 9.
 from __future__ import annotations
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_CHANGE_FEED
 from comity.store.command import command
 from comity.store.commands.migration import IMPORT_PART, delete_migrated, import_part
 from comity.store.compat.arguments import integer
@@ -19,6 +19,8 @@ ARRIVE = b"COMITY.ARRIVE"
 """The command that stores a value from another database."""
 MOVE_FROM = b"move_from"
 """The keyspace notification for the key that MOVE removes."""
+PLACEHOLDER_EVENT = b"set"
+"""The keyspace notification of `create_briefly`, which no transfer has."""
 _STRING, _PART = b"string", b"part"
 
 
@@ -38,6 +40,15 @@ def with_event(commands: list[list[bytes]], event: bytes) -> list[list[bytes]]:
         else:
             converted.append(args)
     return converted
+
+
+def create_briefly(key: bytes, cluster_format: int) -> list[bytes]:
+    """Return the command that creates a key which the next one deletes, so that WATCH notices. Its value is
+    made up, so a change feed must be able to tell it from a client's SET.
+    """
+    if cluster_format < WITH_CHANGE_FEED:
+        return [b"SET", key, b""]
+    return [ARRIVE, key, b"0", b"", _STRING, PLACEHOLDER_EVENT]
 
 
 def arrive(ctx: CommandContext, args: list[bytes]) -> bytes:

@@ -16,7 +16,7 @@ from itertools import islice, repeat
 from comity.store.command_table import INTERNAL, TABLE, find
 from comity.store.commands.migration import DELETE_MIGRATED, IMPORT_PART
 from comity.store.commands.patches import PATCH
-from comity.store.commands.transfers import ARRIVE
+from comity.store.commands.transfers import ARRIVE, PLACEHOLDER_EVENT
 from comity.store.engines.layout import ABSENT
 from comity.store.feed.records import (
     FLUSH,
@@ -84,7 +84,9 @@ class Recorder(ChangeFeed):
         """Record a part of a value in place of the previous part, because together they are one change."""
         events, count = self._events, len(self._events)
         self._record(args, touched)
-        if len(events) > count:
+        if len(events) > count and args[0] == ARRIVE and args[5] == PLACEHOLDER_EVENT:
+            events.pop()  # No client has written this value; see `create_briefly`.
+        elif len(events) > count:
             if self._last_part == (args[1], count):
                 del events[count - 1]
             self._last_part = args[1], len(events)

@@ -13,7 +13,7 @@ from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
 from comity.store.commands.excerpts import Fetched
 from comity.store.commands.migration import copy_commands
 from comity.store.commands.patches import PatchSender
-from comity.store.commands.transfers import with_event
+from comity.store.commands.transfers import create_briefly, with_event
 from comity.store.engines.layout import ABSENT, HASH_BYTES, Cell
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute
@@ -215,7 +215,8 @@ class OutcomeRecorder:
                 commands = []
             elif cell[0] is None or 0 < cell[2] <= overlay.now_ms:
                 # A key that was created and deleted again has changed for those who watch it.
-                commands = [*([] if read[1] else [[b"SET", key, b""]]), *copy_commands(key, None)]
+                commands = [] if read[1] else [create_briefly(key, overlay.format)]
+                commands += copy_commands(key, None)
             elif key in senders and senders[key].is_tracking(cell[0]):
                 commands = senders[key].commands(key, cell[0], cell[2])
             else:

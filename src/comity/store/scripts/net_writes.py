@@ -2,8 +2,8 @@
 
 Every replica executes each logged command, so a job queue's 64 pushes to one list are cheaper as one. The
 deferred writes of a key (`Draft.writes`) can move to the end of the batch: any later command that ran a
-handler on that key would have settled them. Keyspace notifications name each command, so they need the
-original writes.
+handler on that key would have settled them. Keyspace notifications and change feeds name each command, so
+they need the original writes.
 """
 
 from __future__ import annotations

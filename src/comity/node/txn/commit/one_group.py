@@ -112,6 +112,7 @@ class GroupCommitter(Stage):
             may_merge
             and len(data) >= MIN_MERGED_COMMANDS
             and not self.context.settings.text("notify-keyspace-events")
+            and not group.machine.feed.settings.epoch
         ):
             data = net_writes(data, overlay.drafts)
         command = encode_effects(
