@@ -200,10 +200,10 @@ async def compare_watchers(system: Comity, options: argparse.Namespace) -> None:
 
 def compare_sets(system: Comity, options: argparse.Namespace) -> float:
     """Print the CPU time of SET, and return the share that the feed adds."""
-    orders = [(bool(number % 2), not number % 2) for number in range(options.rounds)]
+    orders = [(bool(number % 2), not number % 2) for number in range(2 * options.rounds)]
     rounds = [{each: set_cpu_us(system, each, options.sets) for each in order} for order in orders]
     off_us, on_us = (median(costs[each] for costs in rounds) for each in (False, True))
-    added = median(costs[True] / costs[False] - 1 for costs in rounds)
+    added = on_us / off_us - 1
     print("\n| CPU per SET, feed off | Feed on | Added |\n|--:|--:|--:|")
     print(f"| {off_us:.1f} µs | {on_us:.1f} µs | {100 * added:.0f} % |")
     return added
@@ -217,9 +217,9 @@ def main() -> int:
         formatter_class=argparse.RawTextHelpFormatter,
     )
     parser.add_argument("--watchers", type=int, nargs="+", default=[1, 100])
-    parser.add_argument("--writes", type=int, default=120, help="the watched writes of each round")
-    parser.add_argument("--sets", type=int, default=30_000, help="the SETs of each round")
-    parser.add_argument("--rounds", type=int, default=4)
+    parser.add_argument("--writes", type=int, default=100, help="the watched writes of each round")
+    parser.add_argument("--sets", type=int, default=15_000, help="the SETs of each run")
+    parser.add_argument("--rounds", type=int, default=4, help="SET gets twice as many")
     options = parser.parse_args()
     if min(*options.watchers, options.writes, options.sets, options.rounds) < 1:
         parser.error("every number must be positive")
