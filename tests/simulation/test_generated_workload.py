@@ -22,6 +22,15 @@ def test_generated_seed_fits_the_model(protocol: str, seed: int) -> None:
     assert result.operations["ok"] > 50
 
 
+@pytest.mark.parametrize(("protocol", "seed"), [("raft", 0), ("raft", 18), ("chain", 22)])
+def test_events_of_change_feeds_fit_the_model(protocol: str, seed: int) -> None:
+    result = run_case(Plan(protocol=protocol, generated="only", feeds=True).case(seed))
+    assert result.violation is None, result.violation.detail
+    assert (result.rounds, result.undecided_rounds) == (16, 0)
+    assert result.feeds["events"] > 50
+    assert result.feeds["migrations"] > 0
+
+
 def test_saved_generated_case_replays_with_the_same_trace() -> None:
     case = generated_case(4, duration_ms=2_000)
     assert run_case(decode_case(encode_case(case))) == run_case(case)

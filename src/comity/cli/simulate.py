@@ -115,6 +115,10 @@ def simulate(
             show_default=False,
         ),
     ] = None,
+    change_feed: Annotated[
+        bool,
+        typer.Option("--change-feed", help="Like --generated, but also check the events of change feeds."),
+    ] = False,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -146,7 +150,10 @@ def simulate(
         mutants or replay is not None or replication in TWO_PHASE_MODES
     ):
         simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
-    simulations.mixed, simulations.generated = mixed, generated
+    if change_feed and (mixed or mutant or generated is False):
+        simulations.usage_error("--change-feed cannot be combined with --mixed, --mutant or --no-generated")
+    generated = change_feed or generated
+    simulations.mixed, simulations.generated, simulations.feeds = mixed, generated, change_feed
     if generated and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
         simulations.usage_error("--generated cannot be combined with --all, --mutants, --replay or two-phase")
     if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):

@@ -86,6 +86,8 @@ class Simulations:
         """Whether --mixed was passed, which runs a rolling upgrade with mixed node versions in every seed."""
         self.generated: bool | None = None
         """True for --generated, False for --no-generated, and None if both parts of each seed run."""
+        self.feeds = False
+        """Whether --change-feed was passed."""
         self.scenario = ScenarioOptions()
         self.interrupted = False
         self.schedule_unmatched = False
@@ -164,6 +166,7 @@ class Simulations:
             mutant=mutant,
             mixed=self.mixed,
             generated="also" if self.generated is None else "only" if self.generated else "no",
+            feeds=self.feeds,
         )
         try:
             return self.scenario.apply_to(plan)
@@ -514,6 +517,7 @@ class Simulations:
             ("keys undecided", f"{summary.unknown_keys:,}"),
             *[("generated rounds", f"{summary.rounds:,}, {summary.undecided_rounds:,} undecided")]
             * bool(summary.rounds),
+            *[("change feeds", _format_counts(summary.feeds))] * bool(summary.feeds),
             *confidence_rows(summary.confidence),
         ]
         self.console.print("")
@@ -572,7 +576,9 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
-    if plan.generated != "also":
+    if plan.feeds:
+        words.append("--change-feed")
+    elif plan.generated != "also":
         words.append("--generated" if plan.generated == "only" else "--no-generated")
     if plan.liars:
         words += ["--byzantine", str(plan.liars), *(["--lies", ",".join(plan.lies)] if plan.lies else [])]

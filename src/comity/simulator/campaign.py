@@ -62,6 +62,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """The user's restrictions on the faults, topology and schedule."""
     generated: Literal["no", "also", "only"] = "no"
     """Whether a seed runs the generated workload after its other case, or instead of it; see `rounds`."""
+    feeds: bool = False
+    """Whether the generated workload runs with change feeds, and checks their events."""
 
     @property
     def can_generate(self) -> bool:
@@ -99,7 +101,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the generated part of `seed`. It has a cluster of its own size."""
         allowed, without = self.choice.only, self.choice.without
         may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
-        case = generated_case(seed, self.protocol, self.duration_ms, self.mixed if may_upgrade else None)
+        case = generated_case(
+            seed, self.protocol, self.duration_ms, self.mixed if may_upgrade else None, self.feeds
+        )
         return with_suitable_faults(self.choice.applied(case))
 
     def failing_case(self, seed: int, violation: Violation) -> Case:
@@ -141,6 +145,8 @@ class Summary(msgspec.Struct, kw_only=True):
     """The number of client operations by outcome."""
     faults: dict[str, int] = {}
     """The number of injected faults by kind."""
+    feeds: dict[str, int] = {}
+    """The sums of `Result.feeds`."""
     covered: CoverageTotals = msgspec.field(default_factory=CoverageTotals)
     protocol: str = ""
     """The protocol under test. `confidence` compares the run with its mutants (deliberate bugs)."""
@@ -155,6 +161,7 @@ class Summary(msgspec.Struct, kw_only=True):
             setattr(self, name, getattr(self, name) + getattr(result, name))
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
+        self.feeds = _sum(self.feeds, result.feeds)
         self.covered.add(result)
 
     def settle(self, asked: range, done: set[int]) -> None:

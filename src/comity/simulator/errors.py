@@ -25,7 +25,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - election-safety: two nodes led the same term.
     - invariant: a replica or node failed an internal check.
     - linearizability, level, session, order, total, elements, transactions: clients saw impossible results.
-    - model: the replies to generated commands, or the data after them, fit no run of one server.
+    - model: the replies to generated commands, their events or the data after them fit no run of one server.
+    - feed: a change feed repeats or reorders events, misreports an expiry, or rejects a valid cursor.
     - sleeper: a client stays blocked beside data that it could take.
     - cache, message: a client missed a cache invalidation, or got a Pub/Sub message twice or out of order.
     - reply: a client got an error that a correct node never returns.

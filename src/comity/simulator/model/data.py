@@ -7,6 +7,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from comity.store.engines.layout import Cell
+from comity.store.feed.records import NO_TYPE
 from comity.store.state.context import CommandContext
 from comity.store.types.small_order import compacted
 from comity.store.values.paged_string import as_string
@@ -38,6 +39,27 @@ class Stored(NamedTuple):
 
 
 Data = dict[Key, Stored]
+
+
+class Change(NamedTuple):
+    """What a change feed says about a key's new state. The default is that of a missing key."""
+
+    type: bytes = NO_TYPE
+    expires_ms: int = 0
+    value: bytes | None = None
+
+    @classmethod
+    def of(cls, stored: Stored | None) -> Change:
+        """Return the state of a key with this value."""
+        if stored is None:
+            return cls()
+        if stored.kind == STRING:
+            return cls(b"string", stored.expires_ms, stored.content)
+        return cls(KINDS[stored.kind].name, stored.expires_ms)
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether the key has a TTL that has ended."""
+        return 0 < self.expires_ms <= now_ms
 
 
 def freeze(cell: Cell) -> Stored:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from comity.simulator.generated.steps import Words
 from comity.simulator.model.data import Data, Key
+from comity.simulator.model.events import FeedEvents
 from comity.simulator.model.server import Rules
 
 
@@ -41,6 +42,8 @@ class RoundHistory:
     rules: Rules
     shard_of: Callable[[Key], Hashable]
     """Returns equal values for keys that one group has held during the whole round."""
+    feeds: list[FeedEvents] = field(default_factory=list)
+    """The change feeds that were read without a gap."""
 
     @property
     def causes(self) -> frozenset[str]:

@@ -1,5 +1,5 @@
 """Checks that a round is strictly serializable: its actions, in some order that respects real time, give the
-model the same replies and the same final data.
+model the same replies, the same final data, and the changes that the change feeds have reported.
 
 The search is depth-first and remembers the states that it has seen (Wing and Gong 1993, Lowe 2017). It tries
 the actions in the order of their replies, and reorders only those that share a key (stubborn sets, Valmari
@@ -17,6 +17,7 @@ from comity.simulator.generated.differences import mismatch
 from comity.simulator.model import allowed
 from comity.simulator.model.actions import Action, Kind, WrongReply, actions_of
 from comity.simulator.model.data import Data, Key
+from comity.simulator.model.events import EventMatcher, Progress
 from comity.simulator.model.explanation import describe_round
 from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
@@ -39,6 +40,7 @@ class _State(NamedTuple):
     data: Data
     notes: dict[int, int]
     """By action: the state of a watched key, or the sum of a command's parts so far."""
+    explained: Progress
 
 
 class _Run(NamedTuple):
@@ -91,6 +93,7 @@ class _Search:
         self._model = model
         self._history = history
         self._final_data = FinalData(model, history)
+        self._events = EventMatcher(history.feeds, history.rules)
         position = {action: at for at, action in enumerate(actions)}
         self._actions = sorted(actions, key=lambda each: (each.reply is None, each.exchange.replied_ns))
         self._numbers = {action: number for number, action in enumerate(self._actions)}
@@ -130,19 +133,25 @@ class _Search:
     def run(self, reorders_all: bool) -> bool:
         """Return whether some order fits."""
         seen = set()
-        stack = [iter([_State(0, self._history.before, {})])]
+        stack = [iter([_State(0, self._history.before, {}, frozenset())])]
         while stack:
             if (state := next(stack[-1], None)) is None:
                 stack.pop()
                 continue
-            identity = state.done, frozenset(state.data.items()), frozenset(state.notes.items())
+            identity = (
+                state.done,
+                frozenset(state.data.items()),
+                frozenset(state.notes.items()),
+                state.explained,
+            )
             if identity in seen:
                 continue
             seen.add(identity)
             if len(seen) > MAX_STATES:
                 raise Undecided
             if state.done & self._known == self._known:
-                if (found := self._final_data.difference(state.data)) is None:
+                found = self._final_data.difference(state.data) or self._events.surplus(state.explained)
+                if found is None:
                     return True
                 self._note_obstacle(state, found)
             if state.done != self._all:
@@ -188,18 +197,19 @@ class _Search:
         """Yield the states to which an action can lead with the reply that its client has seen."""
         action, done = self._actions[number], state.done | 1 << number | self._rules_out[number]
         notes = dict(state.notes)
+        skipped = state._replace(done=done, notes=notes)
         if action.kind is Kind.WATCH:
-            yield from self._after_watch(number, _State(done, state.data, notes))
+            yield from self._after_watch(number, skipped)
             return
         if action.kind is Kind.LISTING and self._overlaps_write(number):
-            yield _State(done, state.data, notes)
+            yield skipped
             return
         watched = max((notes.pop(self._numbers[watch]) for watch in action.watches), default=_UNCHANGED)
         if action.watches and action.reply == resp.null_array(action.request.protocol):
             if watched != _UNCHANGED:
-                yield _State(done, state.data, notes)
+                yield skipped
             else:
-                yield from self._after_expiry(action.watches, _State(done, state.data, notes))
+                yield from self._after_expiry(action.watches, skipped)
             self._note_obstacle(state, f"client {action.connection.client}: EXEC fails without a change")
             return
         if watched == _CHANGED:
@@ -213,7 +223,11 @@ class _Search:
                 if not self._parts[number] & ~done and resp.integer(after.pop(first)) != action.reply:
                     self._note_obstacle(state, f"client {action.connection.client}: a sum is wrong")
                     continue
-            yield _State(done, self._apply(outcome, state.data, after), after)
+            data, is_plain = self._apply(outcome, state.data, after), action.shard is not None
+            if not (ways := list(self._events.after(state.explained, action.request, outcome, is_plain))):
+                text = self._events.describe_mismatch(state.explained, outcome)
+                self._note_obstacle(state, f"client {action.connection.client}: {text}")
+            yield from (_State(done, data, after, explained) for explained in ways)
 
     def _apply(self, outcome: Outcome, data: Data, notes: dict[int, int]) -> Data:
         """Return the data after an outcome, and mark the watched keys that it changes in `notes`."""
@@ -262,7 +276,7 @@ class _Search:
         level = _UNCHANGED if is_exact else _MAY_ABORT
         for outcome in self._lookups(watch, state.data):
             notes = dict(state.notes)
-            yield _State(state.done, self._apply(outcome, state.data, notes), notes | {number: level})
+            yield state._replace(data=self._apply(outcome, state.data, notes), notes=notes | {number: level})
 
     def _after_expiry(self, watches: Iterable[Action], state: _State) -> Iterator[_State]:
         """Yield the states in which a TTL of a watched key has ended, which no other request has noticed."""
@@ -270,7 +284,7 @@ class _Search:
             for outcome in self._lookups(watch, state.data):
                 if outcome.writes:
                     notes = dict(state.notes)
-                    yield _State(state.done, self._apply(outcome, state.data, notes), notes)
+                    yield state._replace(data=self._apply(outcome, state.data, notes), notes=notes)
 
     def _lookups(self, watch: Action, data: Data) -> Iterable[Outcome]:
         lookup = Request([[b"EXISTS", watch.commands[0][1]]], watch.request.database)

@@ -16,7 +16,7 @@ from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words
 from comity.simulator.model import allowed
-from comity.simulator.model.data import LIBRARIES, RECEIPTS, Data, Key, Stored, freeze, thaw
+from comity.simulator.model.data import LIBRARIES, RECEIPTS, Change, Data, Key, Stored, freeze, thaw
 from comity.store.command_table import arity_fits, find
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute, execute_nested
@@ -98,6 +98,8 @@ class Outcome(NamedTuple):
     """The databases that were swapped."""
     unwatched: frozenset[Key]
     """The keys that were written only in ways that WATCH ignores."""
+    changes: dict[Key, list[Change]]
+    """For each key that commands have written, its state before them and after each. Expiry is left out."""
 
 
 class Model:
@@ -181,6 +183,7 @@ class _Execution:
         self._records: dict[Key, Stored | None] = {}
         """The changes to libraries and receipts."""
         self._swapped: set[int] = set()
+        self._states: dict[Key, list[Change]] = {}
         self._reads_all = False
         self._in_script = False
 
@@ -199,9 +202,9 @@ class _Execution:
             cell = self._stores[database].cell(name)
             writes[database, name] = cell and freeze(cell)
         reads = None if self._reads_all else frozenset(self._loaded)
-        return Outcome(
-            reply, writes, reads, frozenset(self._swapped), frozenset(self._unwatched.keys() - self._written)
-        )
+        unwatched = frozenset(self._unwatched.keys() - self._written)
+        changes = {key: states for key, states in self._states.items() if len(states) > 1}
+        return Outcome(reply, writes, reads, frozenset(self._swapped), unwatched, changes)
 
     # -- keys
 
@@ -241,6 +244,11 @@ class _Execution:
                 if self._has_ended(int(time.text)):
                     execute(store, [b"HDEL", name, field.text])
                     self._written[key] = None
+        self._states[key] = [Change.of(stored if store.cell(name) else None)]
+
+    def _note_change(self, key: Key) -> None:
+        cell = self._stores[key[0]].cell(key[1])
+        self._states.setdefault(key, [Change()]).append(Change.of(cell and freeze(cell)))
 
     def _has_ended(self, expires_ms: int) -> bool:
         if not 0 < expires_ms <= self._rules.latest_ms:
@@ -274,6 +282,7 @@ class _Execution:
         store.delete(key[1])
         if stored is not None:
             store.put(key[1], thaw(stored, store), stored.expires_ms)
+        self._note_change(key)
 
     # -- commands
 
@@ -303,12 +312,16 @@ class _Execution:
             store.now_ms = latest_ms  # No entry may seem to have been delivered in the future.
         reply = execute(store, words)
         store.now_ms = self._rules.earliest_ms
-        for word in words[1:]:
+        for word in dict.fromkeys(words[1:]):
             cell = store.cell(word)
             if cell[1] == _WRITTEN if cell else word in existing:
                 self._written[self._database, word] = None
             elif cell and cell[1] != _LOADED:
                 self._unwatched[self._database, word] = None
+            else:
+                continue
+            if has_flag(words, "write"):
+                self._note_change((self._database, word))
         return reply
 
     def _list_default_keyspace(self, words: Words) -> bytes:

@@ -3,13 +3,15 @@
 A guarantee counts as verified when thousands of seeds pass and every mutant is caught. A mutant declares its
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
-cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`.
+cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity` and
+`change_feed`.
 """
 
 from comity.simulator.mutants import (
     atomicity,
     byzantine,
     chain,
+    change_feed,
     clocks,
     engine,
     gossip,
@@ -44,6 +46,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *moving.MUTANTS,
     *transactions.MUTANTS,
     *atomicity.MUTANTS,
+    *change_feed.MUTANTS,
     *paxos.MUTANTS,
     *quorum.MUTANTS,
     *chain.MUTANTS,

@@ -51,6 +51,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """The misbehaviors of one Byzantine node that exploits the bug."""
     generated: bool = False
     """Whether the generated workload has to find the bug, with the seed's own features and faults."""
+    feeds: bool = False
+    """Whether that workload runs with change feeds."""
 
 
 def always(value: Any) -> Callable[..., Any]:

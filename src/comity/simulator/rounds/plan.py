@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from comity.keyspaces.feeds import MAX_BYTES, RETENTION, SWITCH
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
@@ -31,15 +32,20 @@ _NEWEST_COMMANDS = frozenset(
 
 
 def generated_case(
-    seed: int, protocol: str = "raft", duration_ms: int = 8_000, mixed: bool | None = False
+    seed: int,
+    protocol: str = "raft",
+    duration_ms: int = 8_000,
+    mixed: bool | None = False,
+    feeds: bool = False,
 ) -> Case:
     """Return the generated part of a seed.
 
     A tenth of the cases include a rolling upgrade. If `mixed` is true all do, and if it is None, none.
+    With `feeds`, every keyspace has a change feed and migrations are frequent, but there is no upgrade.
     """
     count = max(1, duration_ms // ROUND_MS)
     stream = SeededRng(seed, "generated workload")
-    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS)
+    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS, feeds)
     thresholds = draw_thresholds(SeededRng(seed, "generated thresholds"))
     has_proxies = stream.chance(0.35)
     keyspaces, prefixes = _keyspaces(stream, protocol, has_proxies)
@@ -49,7 +55,7 @@ def generated_case(
         # the group in which the script runs.
         flushes = features.flushes and not (features.scripts or features.functions)
         features = replace(features, swaps=False, flushes=flushes)
-    if (stream.chance(0.1) or mixed) and mixed is not None:
+    if (stream.chance(0.1) or mixed) and mixed is not None and not feeds:
         settings = replace(settings, earlier=tuple(range(1, NODES + 1)))
         faults = (*faults[:1], *_upgrade(stream, count))
         thresholds = {name: value for name, value in thresholds.items() if name not in WORK_BUDGETS}
@@ -62,10 +68,15 @@ def generated_case(
     limits_memory = stream.chance(0.3) and not (has_proxies or settings.earlier)
     if limits_memory:
         faults = tuple(fault for fault in faults if not fault.kind.startswith(("crash", "restart")))
+    if feeds:
+        features = replace(features, swaps=False, expiring=stream.chance(0.5))  # SWAPDB ends all cursors.
+        # An event has no value if the string is stored in pages.
+        thresholds = {name: value for name, value in thresholds.items() if "WHOLE_BYTES" not in name}
+        keyspaces += _feed_settings(stream, features, has_keyspace=prefixes != ("",))
     planner = _RoundPlanner(
-        stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory
+        stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, feeds
     )
-    rounds = planner.rounds(count, [*keyspaces, *setup(features)])
+    rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
     return Case(
         seed=seed,
         protocol=protocol,
@@ -83,7 +94,7 @@ def with_suitable_faults(case: Case) -> Case:
     return replace(case, faults=faults, settings=replace(case.settings, misdirect=0.0))
 
 
-def _environment(stream: SeededRng, duration_ms: int) -> tuple[Settings, tuple[Fault, ...]]:
+def _environment(stream: SeededRng, duration_ms: int, is_harsh: bool) -> tuple[Settings, tuple[Fault, ...]]:
     settings, faults = plan_settings_and_faults(stream, NODES, duration_ms)
     suitable = stream.shuffled([fault for fault in faults if fault.kind in FAULT_KINDS])
     fast_path = stream.pick((0.0, 0.9, 1.0))
@@ -97,7 +108,8 @@ def _environment(stream: SeededRng, duration_ms: int) -> tuple[Settings, tuple[F
         options={"eager_commit": False} if fast_path and stream.chance(0.7) else {},
         bounds={"request_deadline_ns": stream.pick((500_000_000, 2_500_000_000))},
     )
-    chosen = suitable[: stream.between(0, MAX_FAULTS * duration_ms // 8000)]
+    most = MAX_FAULTS * duration_ms // 8000
+    chosen = suitable[: most if is_harsh else stream.between(0, most)]
     return settings, tuple(replace(each, duration_ms=min(each.duration_ms, MAX_FAULT_MS)) for each in chosen)
 
 
@@ -126,11 +138,25 @@ def _keyspaces(stream: SeededRng, protocol: str, has_proxies: bool) -> tuple[lis
     return [_alter("default", protocol, *replicas, "SHARDS", 2)] if layout == "shards" else [], ("",)
 
 
+def _feed_settings(stream: SeededRng, features: Features, has_keyspace: bool) -> list[Step]:
+    """Return the commands that turn on all feeds. In some seeds, the feeds retain very little."""
+    prefixes = ["", *["t:"] * has_keyspace, *(f":db{number}:" for number in range(1, features.databases))]
+    small = stream.pick(((RETENTION, 1), (MAX_BYTES, 1), (MAX_BYTES, 400), (MAX_BYTES, 1500)))
+    settings = [(SWITCH, "yes"), *[small] * stream.chance(0.35)]
+    return [command("CONFIG", "SET", each + name, value) for each in prefixes for name, value in settings]
+
+
 class _RoundPlanner:
     """Plans the rounds of one seed. Like its features, what happens beside the clients is a random subset."""
 
     def __init__(
-        self, stream: SeededRng, features: Features, protocol: str, keyspace: str, limits_memory: bool
+        self,
+        stream: SeededRng,
+        features: Features,
+        protocol: str,
+        keyspace: str,
+        limits_memory: bool,
+        has_feeds: bool,
     ) -> None:
         """`keyspace` is the one that may be resharded."""
         self._stream = stream
@@ -143,13 +169,15 @@ class _RoundPlanner:
         self._nodes = stream.shuffled(list(range(1, NODES + 1)))[: stream.pick((1, 2, NODES, NODES))]
         self._limits_memory = limits_memory
         self._tracks = stream.chance(0.2)
-        self._probes = stream.chance(0.3)
+        self._has_feeds = has_feeds
+        """Probes are left out then, because the model does not follow their changes."""
+        self._probes = stream.chance(0.3) and not has_feeds
         self._stampedes = stream.pick((0.0, 0.2, 0.5))
-        self._migrates = stream.chance(0.2)
+        self._migrates = stream.chance(0.2) or has_feeds
         self._kills = (features.scripts or features.functions) and stream.chance(0.15)
         self._is_full = False
 
-    def rounds(self, count: int, first_setup: list[Step]) -> tuple[Round, ...]:
+    def rounds(self, count: int, first_setup: list[Step], faults: tuple[Fault, ...]) -> tuple[Round, ...]:
         """Return `count` rounds. The last may be that of a probe, or change the number of shards."""
         stream = self._stream
         settings = (
@@ -158,8 +186,13 @@ class _RoundPlanner:
             (stream.chance(0.1), "notify-keyspace-events", "KEA"),
         )
         first_setup += [command("CONFIG", "SET", name, value) for is_on, name, value in settings if is_on]
-        rounds = [self._round(number * ROUND_MS, [] if number else first_setup) for number in range(count)]
-        if count > 1 and stream.chance(0.3):
+        # A feed is most at risk when a fault strikes a migration.
+        risky = {fault.at_ms // ROUND_MS for fault in faults if self._has_feeds}
+        rounds = [
+            self._round(number * ROUND_MS, [] if number else first_setup, 0.7 if number in risky else 0.15)
+            for number in range(count)
+        ]
+        if count > 1 and stream.chance(0.3) and not self._has_feeds:
             setup = (*rounds[-1].setup, self._set_memory(is_full=False))
             rounds[-1] = Round(at_ms=rounds[-1].at_ms, setup=setup, sessions=(stream.pick(probes.ALONE),))
         elif count > 1 and self._features.transactions and stream.chance(0.3):
@@ -188,11 +221,11 @@ class _RoundPlanner:
         names = {"maxmemory": None, f"{self._keyspace}:maxmemory".removeprefix("default:"): None}
         return command("CONFIG", "SET", *(word for name in names for word in (name, int(is_full))))
 
-    def _round(self, at_ms: int, setup: list[Step]) -> Round:
+    def _round(self, at_ms: int, setup: list[Step], migration_chance: float) -> Round:
         stream = self._stream
         if self._limits_memory and at_ms and stream.chance(0.6 if self._is_full else 0.3):
             setup = [self._set_memory(not self._is_full)]
-        migrates = self._migrates and not self._is_full and stream.chance(0.15)
+        migrates = self._migrates and not self._is_full and stream.chance(migration_chance)
         sessions = [self._session(generator, 10 if migrates else 4) for generator in self._generators]
         if not migrates and stream.chance(self._stampedes):
             # Instances of one application do the same at the same time.

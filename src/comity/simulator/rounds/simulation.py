@@ -8,10 +8,11 @@ data before it to the data after it, and its few actions keep the search small.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Sequence
 
 import msgspec
 
+from comity.keyspaces.feeds import switched_on
 from comity.replica import NEVER, SeededRng
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.generated import programs
@@ -20,10 +21,13 @@ from comity.simulator.generated.shrinking import show
 from comity.simulator.generated.steps import Step, command, wire
 from comity.simulator.model import allowed
 from comity.simulator.model.data import Data, Key
+from comity.simulator.model.events import FeedEvents
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.search import Undecided, find_fault
 from comity.simulator.model.server import NULLS, Model, Request, Rules
 from comity.simulator.rounds.client import GeneratedClient
+from comity.simulator.rounds.consumer import Consumer
+from comity.simulator.rounds.feed_audit import FeedAudit
 from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
 from comity.simulator.scrubs import check_final_scrub
 from comity.simulator.settings import Case, Fault, Round, Session
@@ -38,6 +42,8 @@ FAULTY_REST_NS = 400 * MILLISECOND_NS
 """After faults, the cluster is at rest only if no log has grown for this long."""
 WAKE_UP_NS = 2_500 * MILLISECOND_NS
 """The time within which a blocked client must get data that it can take. A node may poll once a second."""
+RECLAIM_NS = 500 * MILLISECOND_NS
+"""The time within which an idle group deletes its expired keys."""
 
 
 class RoundsSimulation(Simulation):
@@ -50,6 +56,8 @@ class RoundsSimulation(Simulation):
         self._model = Model()
         self._outcomes: Counter[str] = Counter()
         self._data: Data = {}
+        self._audits: list[FeedAudit] = []
+        self._feed_counts: Counter[str] = Counter()
         self._deadline_ns = 0
         self._is_lossy = bool(case.settings.loss or case.settings.reorder)
 
@@ -64,10 +72,14 @@ class RoundsSimulation(Simulation):
             self._extend_deadline()
             for step in each.setup:
                 self._administer(step)
+            if not self.histories:
+                self._start_audits()
             self._run_round(each, [fault for fault in self.case.faults if each.at_ms <= fault.at_ms < end_ms])
 
     def _recover(self) -> None:
-        """Only scrub, if the case asks for that. The cluster has recovered after each round."""
+        """Only make the last checks. The cluster has recovered after each round."""
+        if self._audits:
+            self._end_audits()
         if self.case.settings.scrub_ms:
             check_final_scrub(self.cluster)
 
@@ -121,6 +133,8 @@ class RoundsSimulation(Simulation):
             )
             for number, session in enumerate(plan.sessions, 1)
         ]
+        for audit in self._audits:
+            audit.begin_round()
         if faults:
             self._outlast(faults)
         self._finish(clients, FAULTY_REST_NS if faults else POLL_NS)
@@ -147,6 +161,7 @@ class RoundsSimulation(Simulation):
         )
         shard_of = _either(routing, observer.routing())
         history = RoundHistory(plan.at_ms, connections, before, self._data, rules, shard_of)
+        history.feeds = self._read_feeds(before)
         self.histories.append(history)
         for exchange in (exchange for each in connections for exchange in each.exchanges):
             if allowed.is_unknown(exchange.reply, history.causes):
@@ -209,6 +224,40 @@ class RoundsSimulation(Simulation):
             self._wait("a client stays blocked", 5 * POLL_NS)
             self._rest(quiet_ns)
 
+    def _start_audits(self) -> None:
+        """Start a consumer for each change feed that the first round's setup has turned on."""
+        catalogue = self._observer.hosts[0].metadata_group.catalogue
+        names = switched_on(catalogue)
+        self._audits = [FeedAudit(self.cluster, catalogue, name, self._feed_counts) for name in names]
+        if self._audits:
+            self._catch_up([audit.consumer for audit in self._audits])
+            self._rest(POLL_NS)
+
+    def _catch_up(self, consumers: Sequence[Consumer]) -> None:
+        for consumer in consumers:
+            consumer.catch_up()
+        while any(consumer.is_reading for consumer in consumers):
+            self._wait("a consumer has not reached the end of its feed")
+
+    def _read_feeds(self, before: Data) -> list[FeedEvents]:
+        """Return the events since the data was `before`, of the feeds whose consumers have missed none."""
+        self._catch_up([audit.consumer for audit in self._audits])
+        catalogue = self._observer.hosts[0].metadata_group.catalogue
+        found = {audit: audit.end_round(before, catalogue) for audit in self._audits}
+        self._catch_up([audit.consumer for audit, events in found.items() if events is None])
+        return [FeedEvents(audit.covers, events) for audit, events in found.items() if events is not None]
+
+    def _end_audits(self) -> None:
+        self._extend_deadline()
+        self._wait("expired keys remain", RECLAIM_NS)
+        late = [audit.late_consumer() for audit in self._audits]
+        self._catch_up([consumer for consumer in late if consumer])
+        for feed in self._read_feeds(self._data):
+            if feed.by_key:
+                raise ViolationFound("feed", f"events arrive after the last round: {feed.by_key}")
+        for audit, consumer in zip(self._audits, late, strict=True):
+            audit.check_end(self._data, consumer)
+
     def _layout_causes(self) -> set[str]:
         routers = [host.router for host in self._observer.hosts]
         tables = [table for number, table in routers[0].tables.items() if number < MODELLED_DATABASES]
@@ -264,6 +313,7 @@ class RoundsSimulation(Simulation):
             result,
             violation=violation and msgspec.structs.replace(violation, is_generated=True),
             operations=dict(self._outcomes),
+            feeds=dict(self._feed_counts),
             rounds=rounds,
             undecided_rounds=undecided,
         )
