@@ -22,9 +22,9 @@ def test_generated_seed_fits_the_model(protocol: str, seed: int) -> None:
     assert result.operations["ok"] > 50
 
 
-@pytest.mark.parametrize(("protocol", "seed"), [("raft", 0), ("raft", 18), ("chain", 22)])
-def test_events_of_change_feeds_fit_the_model(protocol: str, seed: int) -> None:
-    result = run_case(Plan(protocol=protocol, generated="only", feeds=True).case(seed))
+def test_events_of_change_feeds_fit_the_model() -> None:
+    """The tests of the feed's mutants run two seeds of Raft, also without their bugs."""
+    result = run_case(Plan(protocol="chain", generated="only", feeds=True).case(22))
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
     assert result.feeds["events"] > 50

@@ -320,6 +320,11 @@ class _Execution:
                 self._unwatched[self._database, word] = None
             else:
                 continue
+            if name == b"MSET":
+                # Across shards it becomes a SET for each pair, so a repeated key can show its earlier values.
+                values = [value for key, value in zip(words[1::2], words[2::2], strict=False) if key == word]
+                states = self._states.setdefault((self._database, word), [Change()])
+                states += [Change.of(Stored(value)) for value in values[:-1]]
             if has_flag(words, "write"):
                 self._note_change((self._database, word))
         return reply

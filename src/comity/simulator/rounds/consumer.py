@@ -18,7 +18,7 @@ from comity.units import MILLISECOND_NS
 
 NOW, BEGINNING = b"$", b"0"
 RETRY_NS = 20 * MILLISECOND_NS
-_ANY_CAUSE = frozenset({allowed.FAULTS})
+_CAUSES_OF_RETRIES = frozenset({allowed.FAULTS, allowed.KILLS})
 
 
 class Event(NamedTuple):
@@ -114,7 +114,7 @@ class Consumer(RespConnection):
             self._schedule(self._stream.below((self._pause_ns or 0) + 1))
         elif (error := f"-{reply}".encode()).startswith(b"-BADCURSOR "):
             self.bad_cursor, self.is_reading = error, False
-        elif allowed.is_refusal(error, _ANY_CAUSE):
+        elif allowed.is_refusal(error, _CAUSES_OF_RETRIES):
             self._schedule(RETRY_NS)
         else:
             raise ViolationFound("reply", f"COMITY.CHANGES {self.feed.decode()} fails: {reply}", self.node)
