@@ -54,6 +54,8 @@ def held_in_memory():
         syntax_trees.cache_clear()
         _nodes_by_type.cache_clear()
         gc.unfreeze()
+        gc.collect()
+        gc.freeze()
 
 
 def nodes(module_name, node_type):

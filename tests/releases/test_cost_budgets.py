@@ -26,6 +26,7 @@ def count_bytecodes():
 first_count = functools.cache(count_bytecodes)
 
 
+@pytest.mark.slow
 def test_bytecodes_per_command_are_within_budget():
     counts = first_count()
     assert counts.keys() == BUDGETS.keys()

@@ -12,6 +12,8 @@ from comity.cli.main import main
 _BUILT_IN = ("version", "help", "-V", "--version", "-h", "--help")
 _FILE = "FILE"
 """Stands for an existing file in recorded words."""
+_TREES = {}
+"""The command tree for each first word. Building one takes much longer than parsing."""
 
 
 def _parse(words):
@@ -27,7 +29,9 @@ def _parse(words):
         return command
 
     def build(app):
-        trees.append(without_body(get_command(app)))
+        if words[0] not in _TREES:
+            _TREES[words[0]] = get_command(app)
+        trees.append(without_body(_TREES[words[0]]))
         return trees[-1]
 
     output, code = io.StringIO(), 0
