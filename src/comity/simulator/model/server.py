@@ -236,7 +236,6 @@ class _Execution:
         value = thaw(stored, store)
         store.index = _LOADED
         store.put(name, value, stored.expires_ms)
-        store.index = _WRITTEN
         if stored.kind and value.kind.has_field_ttls and 0 < (value.metadata or 0) <= self._rules.latest_ms:
             store.set_protocol(2)
             for field in parse(execute(store, [b"HKEYS", name])).items:
@@ -244,6 +243,7 @@ class _Execution:
                 if self._has_ended(int(time.text)):
                     execute(store, [b"HDEL", name, field.text])
                     self._written[key] = None
+        store.index = _WRITTEN
         self._states[key] = [Change.of(stored if store.cell(name) else None)]
 
     def _note_change(self, key: Key) -> None:
