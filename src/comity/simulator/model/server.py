@@ -183,6 +183,7 @@ class _Execution:
         self._records: dict[Key, Stored | None] = {}
         """The changes to libraries and receipts."""
         self._swapped: set[int] = set()
+        self._expired: list[Key] = []
         self._states: dict[Key, list[Change]] = {}
         self._reads_all = False
         self._in_script = False
@@ -232,6 +233,7 @@ class _Execution:
         store, name = self._store(key[0]), key[1]
         if self._has_ended(stored.expires_ms):
             self._written[key] = None
+            self._expired.append(key)
             return
         value = thaw(stored, store)
         store.index = _LOADED
@@ -312,6 +314,9 @@ class _Execution:
             store.now_ms = latest_ms  # No entry may seem to have been delivered in the future.
         reply = execute(store, words)
         store.now_ms = self._rules.earliest_ms
+        if name == b"DBSIZE" and len(words) == 1:  # As in Redis, it counts keys until they are reclaimed.
+            gone = [key for key in self._expired if key[0] == self._database and key not in self._states]
+            reply = resp.integer(int(reply[1:]) + sum(self._choose() for _ in gone))
         for word in dict.fromkeys(words[1:]):
             cell = store.cell(word)
             if cell[1] == _WRITTEN if cell else word in existing:
