@@ -26,7 +26,7 @@ from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
 from comity.store.values.rows import LAST_ROW, ROW_BITS, ignore_progress
-from comity.store.values.value import KINDS, new_value
+from comity.store.values.value import KINDS, Value, new_value
 
 _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 
@@ -92,7 +92,11 @@ class FetchedKeys(CommandContext):
     def add(self, keys: Sequence[bytes], answer: bytes) -> None:
         """Store the keys and values in a reply to COMITY.SEE or COMITY.FETCH, replacing earlier excerpts of
         them.
+
+        The groups decide what has expired. So the time goes back if a key or field that they have returned
+        would have expired at it.
         """
+        now_ms, self.now_ms = self.now_ms, 0
         for key, fetched in zip(keys, _decode(answer), strict=True):
             self.versions[key] = (fetched.version, fetched.deleted)
             self.missing_keys.pop(key, None)
@@ -110,6 +114,11 @@ class FetchedKeys(CommandContext):
             for args in fetched.commands:
                 self.reply_budget = 1
                 execute(self, args)
+            if (cell := self.cell(key)) is not None:
+                value, _, expires_ms = cell
+                field_ms = value.metadata if isinstance(value, Value) and value.kind.has_field_ttls else 0
+                now_ms = min([now_ms, *(time_ms - 1 for time_ms in (expires_ms, field_ms) if time_ms)])
+        self.now_ms = now_ms
 
     def keys_to_fetch(self) -> list[bytes]:
         """Return the keys that were accessed but not fetched, or whose fetched excerpt lacked a needed B-tree
@@ -175,6 +184,13 @@ class FetchedDatabases(dict[int, FetchedKeys]):
         fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
         fetched.encoding_limits, fetched.rows.on_progress = self.encoding_limits, self.on_progress
         return fetched
+
+    def add(self, database: int, keys: Sequence[bytes], answer: bytes) -> None:
+        """Call a database's `FetchedKeys.add`, and give all databases the resulting time."""
+        self[database].add(keys, answer)
+        self.now_ms = self[database].now_ms
+        for fetched in self.values():
+            fetched.now_ms = self.now_ms
 
     def keys_to_fetch(self) -> list[tuple[int, bytes]]:
         """Return the (database, key) pairs that must be fetched before the request can run."""
