@@ -23,8 +23,10 @@ def test_generated_seed_fits_the_model(protocol: str, seed: int) -> None:
 
 
 def test_events_of_change_feeds_fit_the_model() -> None:
-    """The tests of the feed's mutants run two seeds of Raft, also without their bugs."""
-    result = run_case(Plan(protocol="chain", generated="only", feeds=True).case(22))
+    """The tests of the feed's mutants run two seeds of Raft, also without their bugs. In this seed, a
+    transaction also copies a value that it has changed without having fetched all its rows.
+    """
+    result = run_case(Plan(protocol="primary-backup", generated="only", feeds=True).case(271))
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
     assert result.feeds["events"] > 50

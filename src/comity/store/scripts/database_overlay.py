@@ -200,8 +200,13 @@ class DatabaseOverlay(Overlay):
         target = self._overlay_of(transfer.target_database)
         if target.cell(transfer.target_key) is not None and not transfer.replaces:
             return replies.ZERO
-        commands = copy_commands(transfer.target_key, cell, keeps_pages=True)
-        if self._fetched[self._selected].partial_rows.missing_rows:
+        rows = self._fetched[self._selected].partial_rows
+        try:
+            commands = copy_commands(transfer.target_key, cell, keeps_pages=True)
+        except Exception:
+            if not rows.missing_rows:  # A command that met a missing row may have left a tree half changed.
+                raise
+        if rows.missing_rows:
             return replies.ONE  # The copy is incomplete. The request runs again with the missing rows.
         for copy_command in commands:
             if (reply := target.execute_in_transaction(copy_command))[:1] == b"-":
