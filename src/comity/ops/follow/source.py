@@ -88,7 +88,7 @@ class Source(Protocol):
         """Return the code of each function library, by name."""
 
     def block_writes(self) -> None:
-        """Make every node reject writes until the operator lifts the block. Raises `WritesNotBlockedError`."""
+        """Make every node reject writes until the block is lifted. Raises `WritesNotBlockedError`."""
 
     def mark_end(self) -> None:
         """Note where the source's changes end. Its writers have been blocked or stopped."""
