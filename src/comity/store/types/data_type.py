@@ -12,6 +12,7 @@ from comity.store.command import Command
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
 from comity.store.state.context import CommandContext
+from comity.store.values.journal import Journal
 from comity.store.values.value import Kind, Value
 
 Words = Sequence[bytes]
@@ -105,6 +106,27 @@ class SourceReader(NamedTuple):
     """Reads the key page by page, and yields the commands that create its value."""
 
 
+class Edited(NamedTuple):
+    """A stored value, and what has changed since another server got a copy of it."""
+
+    key: bytes
+    value: Value
+    journal: Journal
+    old_metadata: Any
+    old_length: int
+    """The number of entries that the first tree had, or the length that a string had."""
+    marker: bytes
+    """A string that no element equals."""
+
+    def changed_keys(self, *trees: int) -> list[bytes]:
+        """Return the sorted keys that were added, replaced or removed in some trees."""
+        return sorted({key for tree, key in self.journal.changed_keys if tree in trees})
+
+
+class CannotEditError(Exception):
+    """Client commands cannot repeat some edits, or copying the whole value is cheaper."""
+
+
 class Preview(NamedTuple):
     """How the dashboard's key browser shows a value; see `previews`."""
 
@@ -146,6 +168,10 @@ class DataType:
     rdb_codecs: Mapping[RdbType, RdbCodec]
     rebuild: Callable[[bytes, Any], Iterator[Words]]
     """Yields the client commands that create a stored value at a key, or raises `LimitError`."""
+    edit_commands: Callable[[Edited], Iterator[Words]] | None
+    """Yields the client commands that update a copy of a large value, or raises `CannotEditError`. With None,
+    a continuous import copies the whole value after each change.
+    """
     source_reader: SourceReader | None
     """None if no paged reads exist. An import reads a string with GET, and rejects other such values."""
     preview: Preview

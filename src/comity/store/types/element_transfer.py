@@ -11,7 +11,16 @@ from comity.formats.errors import FormatError
 from comity.formats.versions import FIRST, WITH_LARGE_COLLECTIONS
 from comity.store.rdb.reading import Decoder, Reader
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import PAGE, RdbCodec, RdbType, RdbValue, Source, SourceReader, Words
+from comity.store.types.data_type import (
+    PAGE,
+    Edited,
+    RdbCodec,
+    RdbType,
+    RdbValue,
+    Source,
+    SourceReader,
+    Words,
+)
 from comity.store.types.elements import check_count, check_decoded, members_of
 from comity.store.types.small_order import inserted
 from comity.store.values.node import ENTRY_BYTES
@@ -43,6 +52,20 @@ class Elements(NamedTuple):
         """See `DataType.rebuild`."""
         spans = inserted(value, value.trees[0])
         return self.commands(key, chain.from_iterable(self.of_entries(*span) for span in spans))
+
+    def edit_commands(self, removal: bytes, edited: Edited, trees: tuple[int, ...] = (0,)) -> Iterator[Words]:
+        """See `DataType.edit_commands`. The items whose keys have changed in one of `trees` are added anew,
+        or removed with the command `removal`. Removals come last, because an empty value loses its key.
+        """
+        tree, places = edited.value.trees[0], edited.changed_keys(*trees)
+        items = (
+            self.of_entries([each], [tree.get(each)] if tree.has_values else [])
+            for each in places
+            if each in tree
+        )
+        yield from self.commands(edited.key, chain.from_iterable(items))
+        for chunk in chunks(members_of(place for place in places if place not in tree), 1):
+            yield removal, edited.key, *chunk
 
     def gossip_command(self, key: bytes, places: list[bytes], values: list[Any]) -> list[bytes]:
         """See `DataType.gossip_command`."""

@@ -23,6 +23,7 @@ DATA_TYPE = DataType(
     check_copy=transfer.check_copy,
     rdb_codecs={RdbType(MODULE, module=BLOOM_FILTER.name.decode()): transfer.Codec()},
     rebuild=transfer.rebuild,
+    edit_commands=None,
     source_reader=SourceReader(transfer.read_ahead, transfer.source_commands),
     preview=Preview(
         b"BF.CARD", ("item", "items"), {"Property": "text", "Value": "number"}, transfer.read_page

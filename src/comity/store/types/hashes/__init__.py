@@ -17,6 +17,7 @@ DATA_TYPE = DataType(
     check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
+    edit_commands=transfer.edit_commands,
     source_reader=transfer.SOURCE_READER,
     preview=transfer.PREVIEW,
     sortable=None,

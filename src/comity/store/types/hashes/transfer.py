@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, Literal, NamedTuple
 
 from comity.formats.errors import FormatError
@@ -13,7 +13,18 @@ from comity.store.rdb.listpack import listpack, ziplist, zipmap
 from comity.store.rdb.reading import Decoder, Reader, counted, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import Call, Page, Preview, RdbType, RdbValue, Source, SourceReader, Words
+from comity.store.types.data_type import (
+    PAGE_ELEMENTS,
+    Call,
+    Edited,
+    Page,
+    Preview,
+    RdbType,
+    RdbValue,
+    Source,
+    SourceReader,
+    Words,
+)
 from comity.store.types.element_transfer import (
     Elements,
     charge_elements,
@@ -138,6 +149,16 @@ def rebuild(key: bytes, value: Value) -> Iterator[Words]:
     yield from ELEMENTS.rebuild(key, value)
     for places, times in value.trees[1].spans() if value.trees[1:] else ():
         yield from _expiry_commands(key, zip(members_of(places), times, strict=True))
+
+
+def edit_commands(edited: Edited) -> Iterator[Words]:
+    """See `DataType.edit_commands`. A field is sent with its value and its expiry time if either has changed,
+    because it may have expired in the copy.
+    """
+    yield from ELEMENTS.edit_commands(b"HDEL", edited, (0, 1))
+    times = ((place[HASH_BYTES:], deadline_of(edited.value, place)) for place in edited.changed_keys(0, 1))
+    while batch := list(islice(times, PAGE_ELEMENTS)):
+        yield from _expiry_commands(edited.key, batch)
 
 
 def field_of(data: Any, field: bytes, now_ms: int) -> bytes | None:

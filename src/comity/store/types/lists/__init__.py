@@ -1,7 +1,7 @@
 """Lists: one B-tree of elements by position."""
 
 from comity.store.types.data_type import CommandGroup, DataType
-from comity.store.types.lists import blocking, commands, transfer
+from comity.store.types.lists import blocking, commands, edits, transfer
 from comity.store.values.value import LIST
 
 DATA_TYPE = DataType(
@@ -16,6 +16,7 @@ DATA_TYPE = DataType(
     check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.ELEMENTS.rebuild,
+    edit_commands=edits.edit_commands,
     source_reader=transfer.SOURCE_READER,
     preview=transfer.PREVIEW,
     sortable=lambda _, value: (value.trees[0].span_values(), True, False),

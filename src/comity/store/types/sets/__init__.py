@@ -1,5 +1,7 @@
 """Sets: one B-tree of members, in the order of their hashes."""
 
+from functools import partial
+
 from comity.store.types.data_type import CommandGroup, DataType
 from comity.store.types.sets import commands, transfer
 from comity.store.values.value import SET
@@ -16,6 +18,7 @@ DATA_TYPE = DataType(
     check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.ELEMENTS.rebuild,
+    edit_commands=partial(transfer.ELEMENTS.edit_commands, b"SREM"),
     source_reader=transfer.ELEMENTS.scanner(b"SSCAN"),
     preview=transfer.PREVIEW,
     sortable=transfer.sortable,

@@ -1,5 +1,7 @@
 """Sorted sets: one B-tree from member to score, and a second in score order that provides ranks."""
 
+from functools import partial
+
 from comity.store.types.data_type import CommandGroup, DataType
 from comity.store.types.element_transfer import listpack_or
 from comity.store.types.sorted_sets import blocking, changes, combined, geo, reads, transfer
@@ -20,6 +22,7 @@ DATA_TYPE = DataType(
     check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.ELEMENTS.rebuild,
+    edit_commands=partial(transfer.ELEMENTS.edit_commands, b"ZREM"),
     source_reader=transfer.ELEMENTS.scanner(b"ZSCAN"),
     preview=transfer.PREVIEW,
     sortable=transfer.sortable,

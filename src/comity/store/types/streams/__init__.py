@@ -3,6 +3,7 @@
 from comity.store.types.data_type import CommandGroup, DataType
 from comity.store.types.streams import (
     dumping,
+    edits,
     entries,
     groups,
     pending,
@@ -25,6 +26,7 @@ DATA_TYPE = DataType(
     check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
+    edit_commands=edits.edit_commands,
     source_reader=source_reader.SOURCE_READER,
     preview=transfer.PREVIEW,
     sortable=None,

@@ -79,8 +79,11 @@ class StreamMetadata(NamedTuple):
 def metadata_of(value: Value) -> StreamMetadata:
     """Return a stream's metadata, converting it from its decoded msgpack form if needed."""
     held = value.metadata
-    if held.__class__ is StreamMetadata:
-        return held
+    return held if held.__class__ is StreamMetadata else decode_metadata(held)
+
+
+def decode_metadata(held: Any) -> StreamMetadata:
+    """Convert any form of a stream's `Value.metadata`."""
     if held is None:
         return StreamMetadata()
     last, deleted, added, groups, numbers = held

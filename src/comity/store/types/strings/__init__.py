@@ -19,6 +19,7 @@ DATA_TYPE = DataType(
     check_copy=None,
     rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
+    edit_commands=transfer.edit_commands,
     source_reader=None,
     preview=transfer.PREVIEW,
     sortable=None,

@@ -11,9 +11,18 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.writing import length
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import Call, Page, Preview, RdbType, RdbValue, Words
+from comity.store.types.data_type import (
+    Call,
+    CannotEditError,
+    Edited,
+    Page,
+    Preview,
+    RdbType,
+    RdbValue,
+    Words,
+)
 from comity.store.types.previews import character_start, position, shown
-from comity.store.values.paged_string import PagedString, String, pieces
+from comity.store.values.paged_string import PAGE_BYTES, PagedString, String, pieces
 from comity.store.values.value import Value
 
 MAX_EMBSTR_BYTES = 44
@@ -62,6 +71,17 @@ def rebuild(key: bytes, stored: bytes | Value) -> Iterator[Words]:
     if len(data) <= MAX_PIECE_BYTES:
         return iter([(b"SET", key, bytes(data))])
     return ((b"APPEND", key, data[at : at + MAX_PIECE_BYTES]) for at in range(0, len(data), MAX_PIECE_BYTES))
+
+
+def edit_commands(edited: Edited) -> Iterator[Words]:
+    """See `DataType.edit_commands`. It rewrites the changed pages."""
+    data = PagedString(edited.value)
+    if len(data) < edited.old_length:
+        raise CannotEditError
+    starts = [int.from_bytes(number) * PAGE_BYTES for number in edited.changed_keys(0)]
+    if len(data) > edited.old_length:  # Growing by zeros changes no page.
+        starts.append(len(data) - 1)
+    return ((b"SETRANGE", edited.key, b"%d" % at, data[at : at + PAGE_BYTES]) for at in starts)
 
 
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
