@@ -93,3 +93,8 @@ def sync_directory(path: str | Path) -> None:
         file_calls.fsync(descriptor)
     finally:
         os.close(descriptor)
+
+
+def state_directory() -> Path:
+    """Return the directory in which this user's commands keep files between runs. It may not exist yet."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")

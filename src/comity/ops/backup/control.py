@@ -25,6 +25,7 @@ from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_S
 from comity.ops.errors import CommandError
 from comity.ops.redis_connection import connect, execute, resolve_url
 from comity.system.calls import is_running
+from comity.system.files import state_directory
 
 RECOVERY_POINT_TIMEOUT_S = 20.0
 """How long starting a backup waits for the first recovery point. Stopping gives up once the latest recovery
@@ -56,7 +57,7 @@ def claim_target(url: str, archive: Archive, spool_root: Path | None) -> Path:
     cluster = execute(url, "CONFIG", "GET", CLUSTER_ID_SETTING)[1] or secrets.token_hex(16)
     execute(url, "CONFIG", "SET", CLUSTER_ID_SETTING, cluster)
     archive.claim_for_cluster(cluster)
-    root = spool_root or Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "comity")
+    root = spool_root or state_directory()
     return root / f"backup-{blake2b(f'{cluster} {archive.url}'.encode(), digest_size=6).hexdigest()}"
 
 

@@ -22,7 +22,7 @@ from comity.store.errors import CommandError, LimitError
 from comity.store.rdb.payloads import with_footer
 from comity.store.types.data_type import replacing
 from comity.store.types.registry import type_of
-from comity.store.values.field_ttl import last_expiry_ms
+from comity.store.values.field_ttl import has_expired
 
 COMPARED_KEYS = 200
 """The number of keys whose live values are fetched together."""
@@ -135,10 +135,7 @@ class Comparison:
 
 
 def _is_alive(cell: Cell) -> bool:
-    """Return whether a record has not expired. A hash expires with the last of its fields."""
-    value, now_ms = cell[0], _now_ms()
-    has_field_ttls = not isinstance(value, bytes) and value.kind.has_field_ttls
-    return not (0 < cell[2] <= now_ms or (has_field_ttls and 0 < last_expiry_ms(value) <= now_ms))
+    return not has_expired(cell, _now_ms())
 
 
 def _is_equal(cell: Cell, live_value: object, live_expires_ms: object) -> bool:

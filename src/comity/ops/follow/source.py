@@ -37,6 +37,8 @@ class Position(NamedTuple):
     """The estimated duration of the scan that a cutover needs, if it needs one."""
     problem: str = ""
     """Why the copy does not advance at present, such as a lost connection."""
+    is_loading: bool = False
+    """Whether the copy is incomplete because it is being loaded again. Nothing is read from it meanwhile."""
 
 
 @dataclass
@@ -50,7 +52,7 @@ class Changes:
     everything: bool = False
     """Whether any key of any database may have changed, as after a load."""
     losses: list[tuple[int, bytes, str]] = field(default_factory=list)
-    """The database, name and reason of what cannot be imported and is not a key's value."""
+    """The database (or `NO_DATABASE`), name and reason of what cannot be imported, besides keys' values."""
 
     def add(self, database: int, key: bytes) -> None:
         """Note that a key has changed."""

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -19,7 +18,6 @@ from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import REPLAY_CLOCK_MS, ScratchStore
 from comity.ops.importer.file_set import files_of, read_chunks
 from comity.ops.importer.rdb_values import write_entries
-from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.target import Target
 from comity.store.errors import StoreError
 from comity.store.rdb.file_reader import FileReader
@@ -32,7 +30,7 @@ def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> N
     `advance` is called with the number of bytes read since its last call.
     """
     files = files_of(path)
-    report_loss = partial(_report_loss, target)
+    report_loss = target.report_loss
     if files == [path] and not path.stat().st_size:
         raise FormatError("the file is empty")
     has_commands = [_verify(file, path, report_loss) for file in files]
@@ -58,15 +56,6 @@ def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> N
 
 def _now_ms() -> int:
     return int(time.time() * 1000)
-
-
-def _report_loss(target: Target, database: int | None, name: bytes, reason: str) -> None:
-    # The loss is not filed under the key's database, because writing the key would withdraw it.
-    """Report lost data, unless it belongs to a key that is not selected. `database` is None for a non-key."""
-    if database is None:
-        target.report.reject(NO_DATABASE, name, reason)
-    elif target.wants(database, name):
-        target.report.reject(NO_DATABASE, b"%b in database %d" % (name, database), reason)
 
 
 @contextmanager

@@ -6,18 +6,22 @@ Small values are passed as DUMP payloads. Large ones, and hashes with field TTLs
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from typing import Protocol
 
 from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command
 from comity.ops.importer.payloads import spool
-from comity.store.rdb.files import Entry, RdbFile
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, Entry, RdbFile
 from comity.store.rdb.payloads import FOOTER_BYTES
 from comity.store.rdb.reading import Reader
+from comity.store.rdb.writing import length
 from comity.store.types.data_type import RdbValue, UnsupportedValueError
 from comity.store.types.registry import find_codec
+
+CHUNK_BYTES = 256 << 10
 
 
 class Sink(Protocol):
@@ -70,3 +74,20 @@ def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
     if first := next(commands, None):
         sink.put_commands(database, key, expires_ms, chain([first], commands))
     deque(commands, maxlen=0)  # The sink stops reading a value that it rejects.
+
+
+def file_of_pieces(database: int, pieces: Iterable[bytes]) -> RdbFile:
+    """Return a reader of an RDB file with one database, whose keys `pieces` encodes as Valkey does."""
+    head = b"VALKEY080%c%b" % (DATABASE, length(database))
+    return RdbFile(FileReader(chain([head], _chunks(chain(pieces, [bytes((END,)), NO_CHECKSUM])))))
+
+
+def _chunks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Join small pieces, because a `FileReader` copies its window for each chunk."""
+    chunk = bytearray()
+    for piece in pieces:
+        chunk += piece
+        if len(chunk) >= CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+    yield bytes(chunk)

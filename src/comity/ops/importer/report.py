@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 NO_DATABASE = -1
@@ -43,6 +43,11 @@ class ImportReport:
         """Forget a key's rejection, if it has one, because the key has since been written or deleted."""
         if self._has_rejections:
             self._table.execute("DELETE FROM rejected WHERE db = ? AND key = ?", (database, key))
+
+    def withdraw_rejections(self, is_gone: Callable[[int, bytes], bool]) -> None:
+        """Forget the rejections of the keys that no longer exist."""
+        self._table.create_function("is_gone", 2, is_gone)
+        self._table.execute("DELETE FROM rejected WHERE is_gone(db, key)")
 
     def add_difference(self, database: int, key: bytes) -> None:
         """Record that a key was read back with another value than was written."""

@@ -165,6 +165,14 @@ class Target:
             self.flush()  # An earlier write of the key would withdraw the rejection.
             self._record(database, key, reason)
 
+    def report_loss(self, database: int | None, name: bytes, reason: str) -> None:
+        """Report lost data, unless its key is not selected. `database` is None if `name` is not a key."""
+        # The loss is not filed under the key's database, because writing the key would withdraw it.
+        if database is None:
+            self.report.reject(NO_DATABASE, name, reason)
+        elif self.wants(database, name):
+            self.report.reject(NO_DATABASE, b"%b in database %d" % (name, database), reason)
+
     def flush(self) -> None:
         """Wait until all writes are done."""
         self._writer.flush()

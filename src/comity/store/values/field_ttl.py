@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
+from comity.store.engines.layout import Cell
 from comity.store.values.tree import Tree
 from comity.store.values.value import Value
 
@@ -64,6 +65,13 @@ def last_expiry_ms(value: Value) -> int:
     if not first_expiry_ms(value) or len(value.trees[2]) < len(value.trees[0]):
         return 0
     return int.from_bytes(value.trees[2].at(len(value.trees[2]) - 1)[0][:TIME_BYTES], "big")
+
+
+def has_expired(cell: Cell, now_ms: int) -> bool:
+    """Return whether a key's record has expired. A hash also expires with the last of its fields."""
+    value = cell[0]
+    has_field_ttls = not isinstance(value, bytes) and value.kind.has_field_ttls
+    return 0 < cell[2] <= now_ms or (has_field_ttls and 0 < last_expiry_ms(value) <= now_ms)
 
 
 def expired_fields(value: Value, now_ms: int, limit: int | None = None) -> list[bytes]:

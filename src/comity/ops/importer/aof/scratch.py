@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator
-from itertools import chain, count
+from itertools import count
 
 from comity.ops.importer.connection import Command
-from comity.ops.importer.rdb_values import Sink, write_entries
+from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import CommandError
@@ -15,10 +15,7 @@ from comity.store.execution import execute
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_proposal
-from comity.store.rdb.file_reader import FileReader
-from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, RdbFile
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.writing import length
 from comity.store.scripts.libraries import LibraryError, name_of
 from comity.store.types.registry import key_pieces
 from comity.store.values.paged_string import as_string
@@ -127,22 +124,20 @@ class ScratchStore:
         database = self.database(source)
         cell = database.cell(key)
         assert cell is not None
-        pieces = chain([b"%c%b" % (DATABASE, length(destination))], database.rdb_pieces(new_key, cell))
-        write_entries(_rdb_file(pieces), self, REPLAY_CLOCK_MS)
+        write_entries(file_of_pieces(destination, database.rdb_pieces(new_key, cell)), self, REPLAY_CLOCK_MS)
 
     def copy_to(self, sink: Sink, now_ms: int) -> None:
         """Write the libraries, and the keys that have not expired by `now_ms`."""
         for code in self.libraries.values():
             sink.load_library(code)
         for number in sorted(self.databases):
-            write_entries(_rdb_file(self._importable_pieces(number, sink, now_ms)), sink, now_ms)
+            write_entries(file_of_pieces(number, self._importable_pieces(number, sink, now_ms)), sink, now_ms)
 
     def _importable_pieces(self, number: int, sink: Sink, now_ms: int) -> Iterator[bytes]:
         """Yield a database in RDB encoding, with the unexpired keys that `sink` wants. Report the keys that
         cannot be imported to `sink` instead.
         """
         database = self.databases[number]
-        yield b"%c%b" % (DATABASE, length(number))
         for key, cell in database.cells():
             if 0 < cell[2] <= now_ms or not sink.wants(number, key):
                 continue
@@ -191,19 +186,3 @@ class ScratchStore:
         found = self.database(database)
         if not self.rejection(found.cell(key)):
             found.execute([b"SET", key, b"%b%b\0" % (self._marker, reason.encode()), b"KEEPTTL"])
-
-
-def _rdb_file(pieces: Iterable[bytes]) -> RdbFile:
-    """Return a reader of an RDB file that consists of `pieces` between a header and an end mark."""
-    return RdbFile(FileReader(chain([b"VALKEY080"], _chunks(pieces), [bytes((END,)), NO_CHECKSUM])))
-
-
-def _chunks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small pieces, because a `FileReader` copies its window for each chunk."""
-    chunk = bytearray()
-    for piece in pieces:
-        chunk += piece
-        if len(chunk) >= BYTES_PER_ENTRY:
-            yield bytes(chunk)
-            chunk.clear()
-    yield bytes(chunk)
