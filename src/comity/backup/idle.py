@@ -73,13 +73,16 @@ class _SkippedPoint(NamedTuple):
 
 
 class IdleAwarePacker(Packer):
-    """A `Packer` that skips a recovery point if it has the same data as the last stored one.
+    """A `Packer` that skips a recovery point with the same data as the last stored one, if `skips` is set.
 
     The name of the next stored point says until when its predecessor was current.
     """
 
-    def __init__(self, run: str, write: Callable[[PackName, Pack], None], max_bytes: int = 0) -> None:
+    def __init__(
+        self, run: str, write: Callable[[PackName, Pack], None], max_bytes: int = 0, *, skips: bool = True
+    ) -> None:
         super().__init__(run, write, max_bytes)
+        self._skips = skips
         self._stored: RestorePoint | None = None
         self._stored_first = 0
         self._skipped: _SkippedPoint | None = None
@@ -123,7 +126,7 @@ class IdleAwarePacker(Packer):
     def end_with_recovery_point(self, moment: RestorePoint, first: int, idle_until_ms: int = 0) -> None:
         """Finish the current segment with a recovery point, unless the last stored one serves as well."""
         stored = self._stored
-        may_skip = self.allows_bundles_and_idle_periods and not self._changed
+        may_skip = self._skips and self.allows_bundles_and_idle_periods and not self._changed
         if stored and may_skip and _without_positions(stored) == _without_positions(moment):
             self._skipped = _SkippedPoint(moment, first, self._pack_number, len(self.pieces))
             if 0 <= moment.at_ms - stored.at_ms < IDLE_POINT_INTERVAL_MS:

@@ -39,6 +39,7 @@ def apply(machine: StateMachine, entry: Committed) -> None:
         machine.apply_block(entry.index, entry.term, *decode_block_contents(entry.payload)[:3])
     else:
         machine.apply(entry.index, entry.term, entry.payload)
+    _publish_changes(machine)
 
 
 def apply_commands(machine: StateMachine, commands: list[list[bytes]]) -> None:
@@ -46,6 +47,12 @@ def apply_commands(machine: StateMachine, commands: list[list[bytes]]) -> None:
     index = machine.applied + 1
     batch = encode_batch(0, 1, index, 0, 2, commands, machine.frozen_version)
     machine.apply(index, machine.applied_term, encode_proposal(0, [batch]))
+    _publish_changes(machine)
+
+
+def _publish_changes(machine: StateMachine) -> None:
+    if machine.changes.enabled:
+        machine.changes.publish(machine.group)
 
 
 def flush(machine: StateMachine) -> None:

@@ -3,14 +3,23 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from typing import IO
 
 import msgspec
 
 from comity.backup.archive import Archive, ephemeral_cipher
 from comity.backup.errors import DamageError
-from comity.backup.format import AnyPiece, Chunk, DigestSample, Entries, KeyedValues, PackName, RestorePoint
+from comity.backup.format import (
+    AnyPiece,
+    Base,
+    Chunk,
+    DigestSample,
+    Entries,
+    KeyedValues,
+    PackName,
+    RestorePoint,
+)
 from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
 from comity.node.runtime.backup_messages import Position
 from comity.replica import Committed
@@ -34,24 +43,59 @@ class Replay:
     """Rebuilds the data of one recovery point by applying backup records to a state machine per group.
 
     The temporary file `aside` buffers the records that must wait until all snapshots are installed.
+    `memory_bytes` replaces the default limits on cached and on unwritten data.
     """
 
-    def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes]) -> None:
-        self.image = Image({number: share.group for number, share in moment.groups.items()})
-        self.bases = {number: share.base for number, share in moment.groups.items() if share.base}
+    def __init__(self, moment: RestorePoint, engine: Engine, aside: IO[bytes], memory_bytes: int = 0) -> None:
+        self.image = Image({})
+        self.bases: dict[int, Base] = {}
         """Where the restore of each restorable group starts, by group ID."""
-        self._groups_awaiting_snapshot = {number for number, base in self.bases.items() if base.serial}
+        self._engine = engine
+        self._cache_bytes = memory_bytes or scaled_cache_bytes(CACHE_BYTES)
+        self._flush_bytes = memory_bytes or FLUSH_BYTES
+        self._groups_awaiting_snapshot: set[int] = set()
         self._deferred_file, self._cipher = aside, ephemeral_cipher()
         self._expected_digests: dict[tuple[int, Position], bytes] = {}
         self._dirty_bytes = 0
-        limits = StoreLimits(cache_bytes=scaled_cache_bytes(CACHE_BYTES) // len(moment.groups))
-        for number in self.bases:
+        self.aim_at(moment, ())
+
+    def aim_at(self, moment: RestorePoint, continued: Collection[int]) -> None:
+        """Prepare for the records that lead to a recovery point. The groups in `continued` keep their state,
+        and all others start over.
+        """
+        self._deferred_file.seek(0)
+        self._deferred_file.truncate()
+        machines = self.image.machines
+        for number in machines.keys() - continued:
+            machines.pop(number).erase()
+        self._expected_digests = {
+            (number, position): digest
+            for (number, position), digest in self._expected_digests.items()
+            if number in machines and position[1] > machines[number].applied
+        }
+        self.image = Image({number: share.group for number, share in moment.groups.items()}, machines)
+        self.bases = {number: share.base for number, share in moment.groups.items() if share.base}
+        limits = StoreLimits(cache_bytes=self._cache_bytes // len(moment.groups))
+        for number, base in self.bases.items():
+            if number in machines:
+                continue
             group = self.image.groups[number]
-            self.image.machines[number] = (
-                ByzantineStateMachine(number, engine, limits, NO_ORIGIN, UNWATCHED)
+            machines[number] = (
+                ByzantineStateMachine(number, self._engine, limits, NO_ORIGIN, UNWATCHED)
                 if group.replication == "byzantine"
-                else StateMachine(number, engine, limits, NO_ORIGIN, ordered=group.ordered)
+                else StateMachine(number, self._engine, limits, NO_ORIGIN, ordered=group.ordered)
             )
+            if base.serial:
+                self._groups_awaiting_snapshot.add(number)
+
+    def check_positions(self, moment: RestorePoint, place: str) -> None:
+        """Raise `DamageError` unless every log has reached the recovery point, which is stored at `place`."""
+        for number, machine in self.image.machines.items():
+            share = moment.groups[number]
+            if not share.group.holders and (machine.applied_term, machine.applied) != share.position:
+                raise DamageError(
+                    f"{place}: the log of {share.group.name} ends before entry {share.position[1]}"
+                )
 
     def feed_through(
         self, archive: Archive, listing: Iterable[PackName], last: PackName, advance: ProgressCallback
@@ -74,7 +118,7 @@ class Replay:
         if base is None or pack < base.first:
             return
         if isinstance(piece, Chunk):
-            if piece.serial == base.serial:
+            if piece.serial == base.serial and piece.group in self._groups_awaiting_snapshot:
                 self._stage_snapshot_chunk(piece)
         elif self._groups_awaiting_snapshot:
             data = self._cipher.encrypt(msgspec.msgpack.encode(piece))
@@ -107,7 +151,7 @@ class Replay:
                 self._verify_digest(machine)
             case KeyedValues():
                 apply_commands(machine, [args for commands in piece.values.values() for args in commands])
-                self._count_dirty_bytes(FLUSH_BYTES // 32)
+                self._count_dirty_bytes(self._flush_bytes // 32)
             case Entries():
                 for entry in piece.entries:
                     if entry.index > machine.applied:
@@ -133,9 +177,9 @@ class Replay:
         self.image.matched_digests += digest is not None
 
     def _count_dirty_bytes(self, size: int) -> None:
-        """Count newly written bytes, and flush all state machines once they exceed `FLUSH_BYTES`."""
+        """Count newly written bytes, and flush all state machines once they exceed the limit."""
         self._dirty_bytes += size
-        if self._dirty_bytes > FLUSH_BYTES:
+        if self._dirty_bytes > self._flush_bytes:
             self._dirty_bytes = 0
             for machine in self.image.machines.values():
                 flush(machine)
@@ -165,12 +209,6 @@ def replay(
     with tempfile.TemporaryFile(dir=scratch) as aside:
         replaying = Replay(moment, engine, aside)
         replaying.feed_through(archive, listing, name, advance)
-    image = replaying.image
-    for number, machine in image.machines.items():
-        share = moment.groups[number]
-        if not share.group.holders and (machine.applied_term, machine.applied) != share.position:
-            raise DamageError(
-                f"{archive.url}/{name}: the log of {share.group.name} ends before entry {share.position[1]}"
-            )
-    image.resolve_transactions()
-    return image
+    replaying.check_positions(moment, f"{archive.url}/{name}")
+    replaying.image.resolve_transactions()
+    return replaying.image

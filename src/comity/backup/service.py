@@ -39,12 +39,14 @@ class Plan(NamedTuple):
 
     `keep_s` is the retention period. `snapshot_s` and `verify_s` are the intervals between snapshots and
     between test restores (0 for none). `rate` limits snapshot transfers, in bytes per second.
+    `for_standby` keeps the recovery points of an idle cluster, by which a standby knows that it is current.
     """
 
     keep_s: int
     snapshot_s: int
     verify_s: int
     rate: int
+    for_standby: bool = False
 
 
 class SnapshotSchedule:
@@ -81,7 +83,7 @@ class Service:
         report: Callable[[str], None],
     ) -> None:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
-        self.packer = IdleAwarePacker(run, spool.add)
+        self.packer = IdleAwarePacker(run, spool.add, skips=not plan.for_standby)
         self.capture = BackupCapture(nodes, seeds, self.packer, self.progress)
         self.stopping = False
         self._snapshots = SnapshotSchedule(plan, time.monotonic())
@@ -107,6 +109,7 @@ class Service:
             warning=taker.warning[:MAX_TEXT_LENGTH],
             verified_ms=self._verified_ms,
             refuted=self._verify_error[:MAX_TEXT_LENGTH],
+            for_standby=self.plan.for_standby,
         )
 
     def _newest_ms(self) -> int:

@@ -103,6 +103,9 @@ def start(
     ] = None,
     spool_bytes: Annotated[str, typer.Option(help="Maximum size of the spool.")] = "8gb",
     verify_timeout: Annotated[str, typer.Option(help="Time limit of a test restore, or 'never'.")] = "6h",
+    for_standby: Annotated[
+        bool, typer.Option("--for-standby", help="Store recovery points even while the cluster is idle.")
+    ] = False,
 ) -> None:
     """Implement both subcommands: `run` backs up in this process, and `start` runs `run` in the
     background.
@@ -117,6 +120,7 @@ def start(
             _parse_duration_s("--snapshot-every", snapshot_every),
             verify_s,
             _parse_size("--rate", rate),
+            for_standby,
         )
         max_bytes, archive = _parse_size("--spool-bytes", spool_bytes), archive_at(place, encryption_key)
         spool_dir = claim_target(url, archive, spool)
@@ -124,9 +128,10 @@ def start(
             given = {
                 name: value
                 for name, value in context.params.items()
-                if value and name not in ("place", "url")
+                if value and name not in ("place", "url", "for_standby")
             }
             words = [f"--{name.replace('_', '-')}={value}" for name, value in given.items()]
+            words += ["--for-standby"] * for_standby
             # Pass the URL in the environment, so that its password does not appear in the process list.
             raise typer.Exit(
                 detach(

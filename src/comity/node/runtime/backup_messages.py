@@ -43,6 +43,8 @@ class Progress(msgspec.Struct, frozen=True):
     """Why the last verification failed; empty if it succeeded."""
     warning: Text = msgspec.field(name="warning", default="")
     """Why the newest recovery point, although complete, may lack acknowledged writes."""
+    for_standby: bool = msgspec.field(name="for_standby", default=False)
+    """Whether recovery points are stored even while the cluster is idle."""
 
 
 class Request(msgspec.Struct, frozen=True, array_like=True):

@@ -1,0 +1,72 @@
+"""Captures segments from a running cluster, in a session of its own as an export does."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Collection
+
+from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
+from comity.backup.errors import BackupError
+from comity.backup.format import WHOLE, Pack, Packer, PackName
+from comity.backup.node_client import Nodes
+from comity.backup.service import RETRY_S
+from comity.node.runtime.backup_messages import EXPORT_RUN, Progress
+from comity.ops.export.snapshot import QUICK_RETRY_WINDOW_S, SEGMENT_BYTES
+from comity.ops.follow.segments.inbox import Inbox
+
+CAPTURE_INTERVAL_S = 0.4
+"""The usual pause between recovery points. Each one pauses the cluster's writes for a round trip."""
+QUIET_FAILURE_S = 2.0
+"""Attempts often fail, as when the backup holds the barrier. That is a problem only if it lasts this long."""
+
+
+class NodesOrigin:
+    """Captures one recovery point after another. `seeds` are the Redis addresses to contact first."""
+
+    def __init__(self, nodes: Nodes, seeds: Collection[str]) -> None:
+        self.problem = ""
+        self._nodes = nodes
+        self._capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, self._store, SEGMENT_BYTES), Progress)
+        self._inbox: Inbox | None = None
+        self._progress_s = nodes.now_s()
+        """The monotonic time of the last complete recovery point or piece of a snapshot."""
+        self._marked_s = -QUICK_RETRY_WINDOW_S
+
+    def _store(self, name: PackName, pack: Pack) -> None:
+        assert self._inbox is not None
+        self._inbox.add(name, pack)
+        if name.kind == WHOLE and pack.moment is not None:
+            self._inbox.deliver(name, pack.moment)
+            self._progress_s = self._nodes.now_s()
+
+    def receive(self, inbox: Inbox) -> float:
+        """Attempt a recovery point and continue the snapshots. Return the pause until the next call."""
+        self._inbox, nodes, capture = inbox, self._nodes, self._capture
+        began_s = nodes.now_s()
+        is_complete = capture.capture() and not capture.last_error
+        if capture.run_cancelled:
+            raise BackupError("the source's nodes run a release that cannot be followed; upgrade them first")
+        until_s = nodes.now_s() + CAPTURE_INTERVAL_S
+        while nodes.now_s() < until_s and (size := capture.fetch_snapshot_piece()) is not None:
+            if size:
+                self._progress_s = nodes.now_s()
+            else:
+                nodes.sleep(COMMIT_POLL_PAUSE_S)
+        now_s = nodes.now_s()
+        self.problem = capture.last_error if now_s > self._progress_s + QUIET_FAILURE_S else ""
+        is_urgent = now_s < (self._marked_s if is_complete else self._progress_s) + QUICK_RETRY_WINDOW_S
+        # Readers that keep the same rhythm would collide at the barrier every time.
+        interval_s = (RETRY_S if is_urgent else CAPTURE_INTERVAL_S) * random.uniform(0.8, 1.2)
+        return max(0.0, began_s + interval_s - now_s)
+
+    def mark(self) -> int:
+        """Capture more often for a while, and return the present time by the clock of the recovery points."""
+        self._marked_s = self._nodes.now_s()
+        return self._nodes.wall_ms() + 1
+
+    def receive_last(self, inbox: Inbox) -> None:
+        """Do nothing, because every complete recovery point was delivered when it was captured."""
+
+    def close(self) -> None:
+        """Disconnect, which ends the session on the nodes."""
+        self._nodes.connect_to(())

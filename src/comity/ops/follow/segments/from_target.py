@@ -1,0 +1,110 @@
+"""Receives the new segments of a backup from its target. It needs no node of the cluster."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable, Sequence
+
+from comity.backup.archive import Archive, newest_recovery_point
+from comity.backup.errors import BackupError, DamageError, TargetError
+from comity.backup.format import WHOLE, BundleName, PackName
+from comity.ops.follow.segments.inbox import Inbox
+from comity.replica import NEVER
+
+POLL_INTERVAL_S = 0.25
+HURRIED_POLL_INTERVAL_S, HURRY_S = 0.05, 5.0
+"""The pause between polls during a cutover, and for how long it applies."""
+SILENCE_S = 10.0
+NO_NEW_POINTS = (
+    "the backup has no new recovery point: it has stopped, or is idle and runs without --for-standby"
+)
+
+
+class TargetOrigin:
+    """Follows the newest complete recovery point of a backup, through all runs of the backup process.
+
+    `backup_clock_ms` returns a time that the clock of that process has not passed yet. The default is this
+    machine's time.
+    """
+
+    def __init__(self, archive: Archive, backup_clock_ms: Callable[[], int] | None = None) -> None:
+        self.problem = ""
+        self._archive = archive
+        self._backup_clock_ms = backup_clock_ms or (lambda: time.time_ns() // 1_000_000 + 1)
+        self._hurry_until_s, self._delivered_s = 0.0, time.monotonic()
+        self._delivered: PackName | None = None
+        self._received = ("", 0)
+        """The run and number of the last segment that was put into the inbox."""
+        self._newest_in_bundle: dict[BundleName, PackName | None] = {}
+        self._is_closed = False
+
+    def receive(self, inbox: Inbox) -> float:
+        """Deliver the newest complete recovery point if it is new, and return the pause in seconds."""
+        try:
+            self._deliver_newest(inbox)
+        except (TargetError, DamageError) as error:  # A listing can miss a segment during compaction.
+            self.problem = str(error)
+        return HURRIED_POLL_INTERVAL_S if time.monotonic() < self._hurry_until_s else POLL_INTERVAL_S
+
+    def _deliver_newest(self, inbox: Inbox) -> None:
+        archive, last = self._archive, self._delivered
+        loose, bundles = archive.list_objects()
+        newest = _newest([*loose, *self._newest_bundled(bundles)])
+        if newest is None or (last is not None and _newest([last, newest]) == last):
+            silence = NO_NEW_POINTS if time.monotonic() > self._delivered_s + SILENCE_S else ""
+            self.problem = silence if last else "the backup has no complete recovery point yet"
+            return
+        run, number = self._received
+        if run != newest.run or number + 1 < newest.first:  # The point does not build on what has arrived.
+            inbox.discard_undelivered()
+            number = newest.first - 1
+        number = min(number, newest.number - 1)
+        names = list(loose)
+        for bundle in bundles:
+            if bundle.run == newest.run and bundle.last > number:
+                names += archive.read_index(bundle)
+        needed = archive.packs_needed(names, newest, number + 1)
+        for name, pack in zip(needed, archive.read_packs(needed), strict=True):
+            if self._is_closed:
+                return
+            inbox.add(name, pack)
+            self._received = name.run, name.number
+        if pack.moment is None:
+            raise BackupError(f"{archive.url}/{newest} contains no recovery point")
+        inbox.deliver(newest, pack.moment)
+        self._delivered, self._delivered_s, self.problem = newest, time.monotonic(), ""
+
+    def _newest_bundled(self, bundles: Sequence[BundleName]) -> list[PackName]:
+        """Return the last complete recovery point that each run has in a bundle, reading few indexes."""
+        known, self._newest_in_bundle = self._newest_in_bundle, {}
+        found: dict[str, PackName] = {}
+        for bundle in reversed(bundles):
+            if bundle.run in found:
+                continue
+            try:
+                name = known[bundle] if bundle in known else _newest(self._archive.read_index(bundle))
+            except DamageError:  # It is reported if a recovery point needs the bundle.
+                continue
+            self._newest_in_bundle[bundle] = name
+            if name is not None:
+                found[bundle.run] = name
+        return list(found.values())
+
+    def mark(self) -> int:
+        """Poll more often, and return the present time by the clock of the recovery points."""
+        self._hurry_until_s = time.monotonic() + HURRY_S
+        return self._backup_clock_ms()
+
+    def receive_last(self, inbox: Inbox) -> None:
+        """Deliver what the target has gained since the last call of `receive`."""
+        self.receive(inbox)
+
+    def close(self) -> None:
+        """Abandon a download that is under way."""
+        self._is_closed = True
+
+
+def _newest(names: Iterable[PackName]) -> PackName | None:
+    """Return the latest complete recovery point. Within a run numbers decide: a clock may step back."""
+    last_of_run = {name.run: name for name in sorted(names) if name.kind == WHOLE}
+    return newest_recovery_point(last_of_run.values(), NEVER, WHOLE)
