@@ -7,8 +7,9 @@ from collections.abc import Callable
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK, integer
 from comity.ops.importer.aof.expiry import with_absolute_expiry
+from comity.ops.importer.aof.forms import in_standard_form, without_producer
 from comity.ops.importer.aof.scratch import ScratchStore
-from comity.ops.importer.aof.streams import execute_at, release_entries, without_producer
+from comity.ops.importer.aof.streams import execute_at, release_entries
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.errors import CommandError
 from comity.store.rdb.files import LOST_PRODUCERS, ReportLoss
@@ -113,6 +114,7 @@ class Replay:
         entry = find(args[0])
         if entry is None or entry.flags.isdisjoint(("write", "readonly")) or "internal" in entry.flags:
             return UNSUPPORTED
+        args = in_standard_form(args)
         database = self.store.database(self._selected_database)
         if entry.group == "stream" and arity_fits(entry, len(args)) and (keys := keys_of(entry, args)):
             return execute_at(database, args, keys[0], self._start_ms)

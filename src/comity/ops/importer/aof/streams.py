@@ -8,19 +8,6 @@ from comity.formats.resp import OK
 from comity.ops.importer.aof.scratch import ScratchDatabase
 from comity.store.types.streams.dumping import INT64_LIMIT, OWNER_OF_RELEASED
 
-_PRODUCER_OPTIONS = {b"IDMP": 3, b"IDMPAUTO": 2}
-"""The options of XADD for idempotent producers, with the number of their words."""
-_OTHER_OPTIONS = {
-    b"NOMKSTREAM": 1,
-    b"KEEPREF": 1,
-    b"DELREF": 1,
-    b"ACKED": 1,
-    b"MAXLEN": 2,
-    b"MINID": 2,
-    b"LIMIT": 2,
-}
-"""The other options of XADD, with the number of their words, not counting `=` or `~`."""
-
 
 def execute_at(database: ScratchDatabase, args: list[bytes], key: bytes, now_ms: int) -> bytes:
     """Execute a command on one key at the time `now_ms`, without letting the key expire."""
@@ -31,19 +18,6 @@ def execute_at(database: ScratchDatabase, args: list[bytes], key: bytes, now_ms:
     reply = database.execute(args, now_ms)
     database.execute([b"PEXPIREAT", key, b"%d" % cell[2]])
     return reply
-
-
-def without_producer(args: list[bytes]) -> list[bytes]:
-    """Return an XADD command without its IDMP or IDMPAUTO option."""
-    at = 2
-    while at + 1 < len(args):
-        option = args[at].upper()
-        if option in _PRODUCER_OPTIONS:
-            return args[:at] + args[at + _PRODUCER_OPTIONS[option] :]
-        if option not in _OTHER_OPTIONS:
-            break
-        at += _OTHER_OPTIONS[option] + (args[at + 1] in (b"=", b"~"))
-    return args
 
 
 def release_entries(database: ScratchDatabase, args: list[bytes], now_ms: int) -> bytes:
