@@ -7,12 +7,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
-from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.formats.keyspace_names import key_prefix
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
-from comity.store.errors import LimitError
 from comity.store.types.data_type import replacing
 from comity.store.types.registry import type_of
 
@@ -48,10 +46,4 @@ def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[li
     old = len(key_prefix(keyspace))
     for _, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
         new_key = b"%b:%b" % (name.encode(), key[old:]) if name else key
-        data_type = type_of(cell[0])
-        try:
-            yield list(map(list, replacing(new_key, cell[2], data_type.rebuild(new_key, cell[0]))))
-        except LimitError:
-            raise BackupError(
-                f"the {data_type.name} {key!r} is too large for --as; restore to a new cluster with --data"
-            ) from None
+        yield list(map(list, replacing(new_key, cell[2], type_of(cell[0]).rebuild(new_key, cell[0]))))

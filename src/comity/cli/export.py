@@ -17,10 +17,8 @@ from comity.cli.progress import pluralize
 from comity.ops.export.to_file import export_to_file
 from comity.store.rdb.flavors import Flavor
 
-FIELD_TTL_NOTES = {
-    Flavor.VALKEY: "needs Valkey 9 or later; for Redis, export again with --flavor redis",
-    Flavor.REDIS: "needs Redis 7.4 or later; for Valkey, export again with --flavor valkey",
-}
+VALKEY_FIELD_TTLS = "needs Valkey 9 or later; for Redis, export again with --flavor redis"
+REDIS_FIELD_TTLS = "needs Redis 7.4 or later; for Valkey, export again with --flavor valkey"
 
 
 def export(
@@ -30,7 +28,7 @@ def export(
         Flavor,
         typer.Option(
             case_sensitive=False,
-            help="The server that will load the file. It matters only if hash fields have TTLs.",
+            help="The server that will load the file. Old means before Redis 8.8 or Valkey 9.1.",
         ),
     ] = Flavor.VALKEY,
     scratch: Annotated[
@@ -70,7 +68,8 @@ def export(
     if result.libraries:
         lines.append(f"  function libraries: {result.libraries}")
     if result.has_field_ttls:
-        lines.append(f"the file has hash field TTLs, so it {FIELD_TTL_NOTES[flavor]}")
+        note = VALKEY_FIELD_TTLS if flavor.is_valkey else REDIS_FIELD_TTLS
+        lines.append(f"the file has hash field TTLs, so it {note}")
     typer.echo(json.dumps(result._asdict()) if as_json else "\n".join(lines), err=path is None)
     for warning in result.warnings:
         typer.echo(f"warning: {warning}", err=True)

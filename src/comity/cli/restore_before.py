@@ -84,8 +84,6 @@ def _result(part: Part) -> str:
     ]
     if part.skipped:
         lines.append(f"  written since the preview, and left alone: {_names(part.skipped)}")
-    if part.too_large:
-        lines.append(f"  too large to restore in place: {_names(part.too_large)}")
     return "\n".join(lines)
 
 
@@ -94,7 +92,6 @@ def _as_json(part: Part) -> dict[str, object]:
         "replace": part.replaced,
         "delete": part.deleted,
         "skipped": part.skipped,
-        "too_large": part.too_large,
     }
     return {
         "name": part.label,

@@ -89,6 +89,7 @@ WITH_PARTIAL_RELAYS = 10
 WITH_REPLICA_COMPARISON = 10
 WITH_DESTRUCTIVE_EVENTS = 10
 WITH_CHANGE_FEED = 10
+WITH_SHORT_BACKLENS = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

@@ -15,6 +15,7 @@ from comity.ops.export import rdb_file, snapshot
 from comity.ops.export.rdb_file import RdbFile
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.flavors import Flavor
+from comity.store.scripts.libraries import uses_server_global
 from comity.store.state.probe_keys import make_probe_key
 
 
@@ -118,3 +119,47 @@ def test_keyspace_in_an_external_backend_is_named_in_a_warning(backup, tmp_path)
     backup.cluster.run(500)
     with snapshot.take_snapshot(backup, ["1"], tmp_path, lambda: None) as taken:
         assert snapshot.external_keyspaces_warning(taken.image).endswith("not exported: far")
+
+
+def warnings_by_flavor(backup, directory):
+    with snapshot.take_snapshot(backup, ["1"], directory, lambda: None) as taken:
+        files = {flavor: RdbFile(taken, flavor) for flavor in Flavor}
+        return {flavor: (b"".join(file.parts()), " ".join(file.warnings())) for flavor, file in files.items()}
+
+
+def test_library_for_valkey_is_named_in_a_warning_for_redis(backup, tmp_path):
+    backup.do("FUNCTION", "LOAD", b"#!lua name=mine\nserver.register_function('f',function() end)")
+    for flavor, (_, warning) in warnings_by_flavor(backup, tmp_path).items():
+        assert ("library mine" in warning) != flavor.is_valkey
+
+
+@pytest.mark.parametrize(
+    ("code", "wanted"),
+    [
+        ("redis.register_function('f', function() return server.call('PING') end)", True),
+        ("local api = server", True),
+        ("local server = server or redis", True),
+        ("local function f(server) end server.register_function('f', f)", True),
+        ("return 'a' ..server.REDIS_VERSION", True),
+        ("local server = redis server.register_function('f', f)", False),
+        ("local function f(keys, server) return server.port end", False),
+        ("for _, server in ipairs(all) do f(server) end", False),
+        ("-- server.call\n--[==[\nserver.call ]==] f('server.\\'', \"server\", [[\nserver]])", False),
+        ("f({server = 1}, a.server, a:server(), observer, servers)", False),
+    ],
+)
+def test_only_the_global_variable_server_counts(code, wanted):
+    assert uses_server_global(b"#!lua name=server\n" + code.encode()) == wanted
+
+
+def test_stream_that_only_some_versions_read_is_named_with_the_flavor_for_the_others(backup, tmp_path):
+    backup.do("XADD", "plain", "1", "f", "x" * 16_379)
+    backup.do("XADD", "events", "1", "f", "y" * 16_378)
+    found = warnings_by_flavor(backup, tmp_path)
+    for flavor, (data, warning) in found.items():
+        assert (b"y\0\xff\xff" if flavor.is_old else b"y\x7f\xff") in data
+        assert "'events'" in warning
+    assert found[Flavor.REDIS][1].endswith("before 8.8; for those, use `comity export --flavor old-redis`")
+    assert found[Flavor.OLD_VALKEY][1].endswith(
+        "9.1 and later; for those, use `comity export --flavor valkey`"
+    )

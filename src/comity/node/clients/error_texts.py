@@ -365,7 +365,6 @@ ERROR_TEXTS = (
     "ERR the script ran for too long",
     "ERR the script's reply exceeds … bytes",
     "ERR the session token belongs to another cluster",
-    "ERR the stream is too large for RESTORE",
     "ERR the value is too large for DUMP; read it with its own commands",
     "ERR the value would exceed … bytes, the limit in a gossip keyspace; use a raft, chain or primary-backup keyspace",
     "ERR the value would exceed … bytes, the limit in a leaderless keyspace; use a raft, chain or primary-backup keyspace",

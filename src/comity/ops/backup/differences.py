@@ -18,7 +18,7 @@ from comity.formats.errors import FormatError
 from comity.ops.importer.payloads import canonical_value
 from comity.store.commands.dumps import FLAVOR
 from comity.store.engines.layout import Cell
-from comity.store.errors import CommandError, LimitError
+from comity.store.errors import CommandError
 from comity.store.rdb.payloads import with_footer
 from comity.store.types.data_type import replacing
 from comity.store.types.registry import type_of
@@ -106,9 +106,7 @@ class Comparison:
                 raise reply
         return replies
 
-    def apply(
-        self, differences: Iterable[Difference], too_large: Callable[[bytes], None]
-    ) -> Iterator[Difference]:
+    def apply(self, differences: Iterable[Difference]) -> Iterator[Difference]:
         """Write the image's side of each difference, and yield those that are written. The last ones are
         complete only when the iterator ends.
         """
@@ -116,21 +114,17 @@ class Comparison:
         with self.client.pipeline(transaction=False) as pipe:
             for each in differences:
                 key, cell = each.key, each.wanted
-                try:
-                    for args in (
-                        [(b"DEL", key)]
-                        if cell is None
-                        else replacing(key, cell[2], type_of(cell[0]).rebuild(key, cell[0]))
-                    ):
-                        pipe.execute_command(*args)
-                        size += sum(map(len, args))
-                        if len(pipe) >= BATCH_COMMANDS or size >= BATCH_BYTES:
-                            pipe.execute()
-                            size = 0
-                except LimitError:
-                    too_large(key)
-                else:
-                    yield each
+                for args in (
+                    [(b"DEL", key)]
+                    if cell is None
+                    else replacing(key, cell[2], type_of(cell[0]).rebuild(key, cell[0]))
+                ):
+                    pipe.execute_command(*args)
+                    size += sum(map(len, args))
+                    if len(pipe) >= BATCH_COMMANDS or size >= BATCH_BYTES:
+                        pipe.execute()
+                        size = 0
+                yield each
             pipe.execute()
 
 

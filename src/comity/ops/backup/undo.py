@@ -80,12 +80,11 @@ class Part:
     written: int = 0
     skipped: list[bytes] = field(default_factory=list)
     """The keys that clients wrote after the comparison, so that nobody has agreed to replace them."""
-    too_large: list[bytes] = field(default_factory=list)
 
     @property
     def is_restored(self) -> bool:
         """After `Undo.apply`, whether the part is as it was before the event."""
-        return not (self.gap or self.skipped or self.too_large)
+        return not (self.gap or self.skipped)
 
 
 @dataclass(eq=False)
@@ -114,7 +113,7 @@ class Undo:
             self._create_if_dropped(part)
             with self._comparison(part, "it is partly restored; run the same command again") as comparison:
                 agreed = filter(partial(_is_agreed, part), comparison.differences())
-                part.written = sum(1 for _ in comparison.apply(agreed, part.too_large.append))
+                part.written = sum(1 for _ in comparison.apply(agreed))
 
     def _parts_in_backup(self) -> list[Part]:
         return [part for part in self.parts if part.is_in_backup]

@@ -125,7 +125,7 @@ def run_export(send: Callable[[FromProcess], None], inbox: SimpleQueue[ToProcess
                     while not isinstance(inbox.get(), Continue):
                         pass
             warnings = filter(None, (external_keyspaces_warning(snapshot.image), snapshot.warning))
-            return Outcome(keys=file.keys_by_database.total(), warnings=tuple(warnings))
+            return Outcome(keys=file.keys_by_database.total(), warnings=(*warnings, *file.warnings()))
     except (BackupError, StoreError, OSError) as error:
         return Outcome(" ".join(str(error).split()))
 

@@ -13,8 +13,10 @@ from comity.ops.export.snapshot import Snapshot
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.files import AUX, DATABASE, END, FUNCTIONS
 from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.listpack import may_be_ambiguous
 from comity.store.rdb.writing import length, string
-from comity.store.types.registry import key_pieces, type_of
+from comity.store.scripts.libraries import uses_server_global
+from comity.store.types.registry import TYPE_BY_NAME, TYPES, key_pieces, type_of
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.system.files import replacing
 from comity.version import __version__
@@ -23,17 +25,21 @@ GZIP_LEVEL = 6
 """The default of the gzip program. Python's default, 9, is much slower and saves little."""
 COMMON_HEADER = b"REDIS0011"
 """The newest RDB version that both Redis and Valkey load. It cannot express hash field TTLs."""
-FIELD_TTL_HEADERS = {Flavor.REDIS: b"REDIS0012", Flavor.VALKEY: b"VALKEY080"}
-"""The header of a file with hash field TTLs, by flavor."""
+REDIS_HEADER, VALKEY_HEADER = b"REDIS0012", b"VALKEY080"
+"""The headers of files with hash field TTLs."""
 PART_BYTES = 1 << 20
+
+_MODULE_TYPES = {each for each in TYPES if any(rdb_type.module for rdb_type in each.rdb_codecs)}
+_TYPES_WITH_LISTPACKS = {TYPE_BY_NAME["stream"]}
+"""The types that comity writes as listpacks."""
 
 
 class RdbFile:
     """The RDB file of a snapshot. Each call of `parts` yields the same bytes.
 
-    The file is specific to `flavor` only if the data has hash field TTLs. Keys that were due to expire but
-    still existed are written with their expiry times, and hash fields expire by the snapshot's own clock.
-    Thus the clock of this machine decides nothing.
+    The file is specific to `flavor` only if the data has hash field TTLs, or `warnings` says so. Keys that
+    were due to expire but still existed are written with their expiry times, and hash fields expire by the
+    snapshot's own clock. Thus the clock of this machine decides nothing.
     """
 
     def __init__(self, snapshot: Snapshot, flavor: Flavor, *, functions_only: bool = False) -> None:
@@ -44,8 +50,33 @@ class RdbFile:
         )
         self.keys_by_database: Counter[int] = Counter()
         """The number of keys in each database that the latest call of `parts` has encoded."""
-        self.module_types: set[str] = set()
+        self._module_types: set[str] = set()
         """The encoded types that Redis can load only with a module."""
+        self._ambiguous_stream: bytes | None = None
+        """The key of an encoded stream that only old servers, or only new ones, can read."""
+
+    def warnings(self) -> list[str]:
+        """Return the reasons for which a server may not load what `parts` has encoded."""
+        found = [
+            f"the file has {plural}; a server without their Redis module rejects the whole file"
+            for plural in sorted(self._module_types)
+        ]
+        found += [
+            f"the function library {name} uses Valkey's Lua variable `server`, so Redis rejects the whole "
+            "file or fails in the function; use `redis` instead, load the library again, and export again"
+            for name, code in self._image.catalogue.libraries.items()
+            if not self._flavor.is_valkey and uses_server_global(code)
+        ]
+        if self._ambiguous_stream is not None:
+            name, version = ("Valkey", "9.1") if self._flavor.is_valkey else ("Redis", "8.8")
+            is_old = self._flavor.is_old
+            others, prefix = (f"{version} and later", "") if is_old else (f"before {version}", "old-")
+            found.append(
+                f"the stream {repr(self._ambiguous_stream[:100])[1:]} has a value of a length whose encoding "
+                f"has changed, and would crash {name} {others}; for those, use "
+                f"`comity export --flavor {prefix}{name.lower()}`"
+            )
+        return found
 
     def parts(self) -> Iterator[bytes]:
         """Yield the file in parts of about `PART_BYTES`."""
@@ -74,7 +105,9 @@ class RdbFile:
         """Yield the file without its checksum, in pieces of any size, and count its keys."""
         image, counts = self._image, self.keys_by_database
         counts.clear()
-        yield FIELD_TTL_HEADERS[self._flavor] if self.has_field_ttls else COMMON_HEADER
+        self._ambiguous_stream = None
+        own_header = VALKEY_HEADER if self._flavor.is_valkey else REDIS_HEADER
+        yield own_header if self.has_field_ttls else COMMON_HEADER
         yield bytes((AUX,)) + string(b"comity-ver") + string(__version__.encode())
         yield bytes((AUX,)) + string(b"ctime") + string(b"%d" % (self._at_ms // 1000))
         for code in image.catalogue.libraries.values():
@@ -90,7 +123,11 @@ class RdbFile:
                 if database not in counts:
                     yield bytes((DATABASE,)) + length(database)
                 counts[database] += 1
-                if any(rdb_type.module for rdb_type in type_of(value).rdb_codecs):
-                    self.module_types.add(type_of(value).plural)
-                yield from key_pieces(context, key, cell, self._flavor)
+                if (data_type := type_of(value)) in _MODULE_TYPES:
+                    self._module_types.add(data_type.plural)
+                has_listpacks = data_type in _TYPES_WITH_LISTPACKS
+                for piece in key_pieces(context, key, cell, self._flavor):
+                    if has_listpacks and may_be_ambiguous(piece):
+                        self._ambiguous_stream = key
+                    yield piece
         yield bytes((END,))

@@ -65,16 +65,12 @@ def export_to_file(
                 sys.stdout.buffer.flush()
             else:
                 file.save(path, gzipped=gzipped)
-            modules = [
-                f"the file has {plural}; a server without their Redis module rejects the whole file"
-                for plural in sorted(file.module_types)
-            ]
             return ExportResult(
                 snapshot.at_ms,
                 dict(file.keys_by_database),
                 len(snapshot.image.catalogue.libraries),
                 file.has_field_ttls,
-                list(filter(None, (external, snapshot.warning, *modules))),
+                list(filter(None, (external, snapshot.warning, *file.warnings()))),
             )
     except (BackupError, StoreError, OSError) as error:
         raise CommandError(str(error), 1) from None

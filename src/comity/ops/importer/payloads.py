@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from tempfile import SpooledTemporaryFile
 
 from comity.formats.errors import FormatError
-from comity.store.rdb.payloads import FOOTER_BYTES
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.listpack import AMBIGUOUS_SIZES, may_be_ambiguous
+from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
+from comity.store.rdb.reading import lzf_decompress
+from comity.store.rdb.skipping import skip_value
 from comity.store.types.data_type import RdbValue, Words
 from comity.store.types.registry import open_payload
 
 SPOOL_MEMORY_BYTES = 4 << 20
 """Spooled data beyond this size waits in a temporary file."""
+FIRST_LISTPACK_TYPE = 15
+"""No RDB type below this one has listpacks."""
+MAX_LZF_RATIO = 88
+"""Compressed data expands to at most this many times its size."""
+_SMALLEST_AMBIGUOUS = min(AMBIGUOUS_SIZES)
 
 
 def spool(pieces: Iterable[bytes]) -> Iterator[bytes]:
@@ -31,12 +41,33 @@ def spool(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
 def payload_commands(key: bytes, dump: bytes) -> list[Words]:
     """Return the commands that create the value in a payload."""
-    _, codec, reader = open_payload(dump)
+    codec, reader = open_payload(dump)[1], FileReader([dump[1:-FOOTER_BYTES]])
     commands = list(codec.commands(RdbValue(key, reader, dump[-FOOTER_BYTES:-8], 0, spool)))
-    reader.expect_end()
-    if not commands:
+    if not commands or reader.peek(1):
         raise FormatError("the payload is not exactly one value")
     return commands
+
+
+class _ListpackInspector(FileReader):
+    """Looks into the long strings that it skips."""
+
+    is_ambiguous = False
+
+    def skip(self, size: int, expanded: int = 0) -> None:
+        data = self.take(size)
+        if expanded > _SMALLEST_AMBIGUOUS:
+            data = lzf_decompress(data, expanded, self.max_string_bytes)
+        self.is_ambiguous |= may_be_ambiguous(data)
+
+
+def is_portable(dump: bytes) -> bool:
+    """Return False if servers may disagree about the listpacks in a payload; see `store.rdb.listpack`."""
+    if len(dump) * MAX_LZF_RATIO < _SMALLEST_AMBIGUOUS or dump[0] < FIRST_LISTPACK_TYPE:
+        return True
+    reader = _ListpackInspector([dump[1:-FOOTER_BYTES]])
+    with suppress(FormatError):  # RESTORE reports the damage.
+        skip_value(reader, dump[0], flavor_of_payload(dump))
+    return not reader.is_ambiguous
 
 
 def needs_restore(dump: bytes) -> bool:

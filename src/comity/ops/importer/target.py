@@ -15,6 +15,7 @@ from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command, connection_pool, is_error
 from comity.ops.importer.payloads import (
     canonical_value,
+    is_portable,
     needs_restore,
     payload_commands,
 )
@@ -90,7 +91,7 @@ class Target:
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
         restorable = self.limits.supports_restore(keyspace) and len(dump) <= MAX_RESTORE_BYTES
-        if not needs_restore(dump) and (self.dry_run or not restorable):
+        if not is_portable(dump) or (not needs_restore(dump) and (self.dry_run or not restorable)):
             self._put_decoded(database, key, expires_ms, dump)
             return
         if self.limits.is_comity:

@@ -11,6 +11,7 @@ from comity.formats.versions import (
     WITH_LARGE_COLLECTIONS,
     WITH_LARGE_REQUESTS,
     WITH_REDIS_8_RDB_TYPES,
+    WITH_SHORT_BACKLENS,
     WITH_WHOLE_REQUESTS,
 )
 from comity.store.command import ONE_KEY, READ_ACCESS, command
@@ -51,6 +52,12 @@ def _max_dump_bytes(ctx: CommandContext) -> int:
     return max(MAX_DUMP_BYTES, ctx.limits.string_bytes + HEADER_BYTES)
 
 
+def _flavor(ctx: CommandContext) -> Flavor | None:
+    if ctx.format >= WITH_SHORT_BACKLENS:
+        return FLAVOR
+    return Flavor.OLD_VALKEY if ctx.format >= WITH_REDIS_8_RDB_TYPES else None
+
+
 def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
     """DUMP: return a value serialized in Redis's format."""
     cell = ctx.cell(args[1])
@@ -70,8 +77,7 @@ def dump(ctx: CommandContext, args: list[bytes]) -> bytes:
             check_count(ctx, len(cell[0].trees[0]))
         if check_dump := type_of(cell[0]).check_dump:
             check_dump(ctx, cell[0])
-    flavor = FLAVOR if ctx.format >= WITH_REDIS_8_RDB_TYPES else None
-    data = joined(type_of(cell[0]).to_rdb(cell[0], ctx.now_ms, flavor), limit)
+    data = joined(type_of(cell[0]).to_rdb(cell[0], ctx.now_ms, _flavor(ctx)), limit)
     if counts_payload:
         ctx.add_finished_work(0, len(data) // CHECKSUM_BYTES_PER_VISIT)
     if len(data) > limit:
@@ -118,6 +124,7 @@ def restore(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(BAD_FORMAT)
         if ctx.format >= WITH_LARGE_COLLECTIONS:
             reader.check_count = partial(check_count, ctx)
+        reader.long_backlens = ctx.format < WITH_SHORT_BACKLENS
         value = codec.restore(ctx, reader)
     except FormatError:
         raise CommandError(BAD_FORMAT) from None

@@ -15,6 +15,7 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import (
     MODULE,
+    check_type,
     module_name,
     skip_module_fields,
     skip_module_value,
@@ -38,6 +39,9 @@ FREQ, IDLE, MODULE_AUX, FUNCTIONS, SLOTS = 0xF9, 0xF8, 0xF7, 0xF5, 0xF4
 KEY_METADATA = SLOT_IMPORT = 0xF3
 """Redis 8.6 and Valkey 9 gave this opcode different meanings."""
 FIRST_OPCODE = 0xF0
+RAM_LRU, SLOT_NUMBER = 107, 121
+"""The opcodes of Redis Enterprise, which lie among the types. A number follows each."""
+_NUMBERS_BY_OPCODE = {IDLE: 1, SIZES: 2, SLOTS: 3, RAM_LRU: 1, SLOT_NUMBER: 1}
 
 LOST_PRODUCERS = "imported without the IDs by which XADD IDMP recognizes a repeated entry"
 LOST_METADATA = "imported without the metadata that a module has attached"
@@ -147,8 +151,12 @@ class RdbFile:
         reader = self.reader
         database = expires_ms = metadata_count = 0
         while (kind := reader.take(1)[0]) != END:
-            if kind < FIRST_OPCODE:
-                key = reader.string()
+            if kind < FIRST_OPCODE and kind not in _NUMBERS_BY_OPCODE:
+                try:
+                    key = reader.string()
+                except FormatError:
+                    check_type(kind, self.flavor)  # It may be an unknown opcode, which no key follows.
+                    raise
                 if metadata_count:
                     self._report_loss(database, key, LOST_METADATA)
                 yield database, key, expires_ms, kind
@@ -175,8 +183,8 @@ class RdbFile:
         if opcode == AUX:
             name, value = reader.string(), reader.string()
             self.is_preamble |= name in (b"aof-preamble", b"aof-base") and value != b"0"
-        elif opcode in (IDLE, SIZES, SLOTS):
-            for _ in range({IDLE: 1, SIZES: 2, SLOTS: 3}[opcode]):
+        elif opcode in _NUMBERS_BY_OPCODE:
+            for _ in range(_NUMBERS_BY_OPCODE[opcode]):
                 reader.number()
         elif opcode == FREQ:
             reader.skip(1)

@@ -2,6 +2,10 @@
 
 They are decoded lazily, so that a caller can stop at its limits: a short compressed string can hold millions
 of elements.
+
+Each element of a listpack ends with its size, the back-length. Three sizes have two forms of it. Redis before
+8.8 and Valkey before 9.1 put a zero byte in front, and later versions do not. Each server misreads the other
+form, and an element of such a size has no other encoding.
 """
 
 from __future__ import annotations
@@ -15,20 +19,30 @@ WIDTHS = {2: 0xF1, 3: 0xF2, 4: 0xF3, 8: 0xF4}
 """The listpack type byte for each integer width in bytes."""
 LISTPACK_COUNT, ZIPLIST_COUNT = slice(4, 6), slice(8, 10)
 """Where the headers have the number of elements, or 65,535 if there are more."""
+AMBIGUOUS_SIZES = frozenset((1 << bits) - 1 for bits in (14, 21, 28))
+"""The encoded sizes of the elements whose back-length has a short and a long form."""
+_AMBIGUOUS_HEADS = [b"\xf0" + (size - 5).to_bytes(4, "little") for size in sorted(AMBIGUOUS_SIZES)]
+
+
+def may_be_ambiguous(data: bytes) -> bool:
+    """Return False if uncompressed data certainly has no element with one of the `AMBIGUOUS_SIZES`."""
+    return len(data) > min(AMBIGUOUS_SIZES) and any(head in data for head in _AMBIGUOUS_HEADS)
 
 
 def _signed(data: bytes, at: int, size: int) -> bytes:
     return b"%d" % int.from_bytes(data[at : at + size], "little", signed=True)
 
 
-def listpack(data: bytes) -> Iterator[bytes]:
-    """Decode the elements of a listpack."""
+def listpack(data: bytes, *, long_backlens: bool = False) -> Iterator[bytes]:
+    """Decode the elements of a listpack. With `long_backlens`, assume that form without looking."""
     at = 6
     try:
         while data[at] != END:
             element, size = _listpack_element(data, at)
             yield element
-            at += size + _backlen_size(size)
+            at += size
+            is_long = size in AMBIGUOUS_SIZES and (long_backlens or not data[at])
+            at += _backlen_size(size) + is_long
     except IndexError:
         raise FormatError("truncated listpack") from None
 
@@ -62,24 +76,25 @@ def _string(data: bytes, at: int, size: int) -> bytes:
     return data[at : at + size]
 
 
-def encode_listpack(elements: list[int | bytes]) -> bytes:
+def encode_listpack(elements: list[int | bytes], *, long_backlens: bool = False) -> bytes:
     """Encode elements as a listpack."""
-    body = b"".join(map(_encode_element, elements))
+    body = b"".join([_encode_element(element, long_backlens) for element in elements])
     head = (len(body) + 7).to_bytes(4, "little") + min(len(elements), 0xFFFF).to_bytes(2, "little")
     return b"%b%b%c" % (head, body, END)
 
 
-def _encode_element(element: int | bytes) -> bytes:
+def _encode_element(element: int | bytes, long_backlens: bool) -> bytes:
     """Encode one listpack element followed by its back-length."""
     data = _encode_integer(element) if isinstance(element, int) else _encode_string(element)
     size = len(data)
-    first, *others = (size >> 7 * place & 127 for place in reversed(range(_backlen_size(size))))
+    places = _backlen_size(size) + (long_backlens and size in AMBIGUOUS_SIZES)
+    first, *others = (size >> 7 * place & 127 for place in reversed(range(places)))
     return data + bytes((first, *(part | 128 for part in others)))
 
 
 def _backlen_size(size: int) -> int:
-    """Return the size of the back-length that follows an element of `size` bytes."""
-    return 1 + (size > 127) + (size >= 16383) + (size >= 2097151) + (size >= 268435455)
+    """Return the size of the shortest back-length that follows an element of `size` bytes."""
+    return (size.bit_length() + 6) // 7
 
 
 def _encode_integer(number: int) -> bytes:

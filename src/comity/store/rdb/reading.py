@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Iterator
 from comity.formats.errors import FormatError
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.listpack import listpack
 
 _LZF_STRING = b"\xc3"
 """The first byte of a compressed string."""
@@ -20,6 +21,9 @@ class Reader:
 
     check_count: Callable[[int], object] | None = None
     """Called with the number of items that a value declares, before they are read."""
+
+    long_backlens = False
+    """Whether to assume the long form of back-lengths in listpacks, as RESTORE did before format 10."""
 
     def __init__(self, data: bytes) -> None:
         self.data = data
@@ -63,6 +67,10 @@ class Reader:
             raise FormatError(f"invalid string encoding {size}")
         compressed, whole = self.length()[0], self.length()[0]
         return lzf_decompress(self.take(compressed), whole, self.max_string_bytes)
+
+    def listpack(self) -> Iterator[bytes]:
+        """Read a string that holds a listpack, and return its elements."""
+        return listpack(self.string(), long_backlens=self.long_backlens)
 
     def string_head(self, size: int) -> bytes:
         """Read a string and return its first `size` bytes. The rest of it is not decompressed."""
@@ -148,6 +156,11 @@ def counted(read_item: Callable[[Reader], Iterable[bytes]]) -> Decoder:
 def packed(unpack: Callable[[bytes], Iterable[bytes]]) -> Decoder:
     """Return the decoder of a single string that holds all elements."""
     return lambda reader: iter([unpack(reader.string())])
+
+
+def one_listpack(reader: Reader) -> Iterator[Iterable[bytes]]:
+    """The decoder of a single listpack that holds all elements."""
+    return iter([reader.listpack()])
 
 
 STREAM_REVISIONS = {

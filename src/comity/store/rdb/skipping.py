@@ -127,15 +127,20 @@ _LAYOUTS: dict[Flavor, dict[int, tuple[Skipper, ...]]] = {
 }
 
 
+def check_type(rdb_type: int, flavor: Flavor) -> None:
+    """Raise `FormatError` if the layout of an RDB type is unknown."""
+    if rdb_type not in _LAYOUTS[flavor] and rdb_type not in STREAM_REVISIONS[flavor]:
+        raise FormatError(f"unknown RDB type {rdb_type}")
+
+
 def skip_value(reader: FileReader, rdb_type: int, flavor: Flavor) -> int:
     """Skip a value. Return the number of IDs that its idempotent producers have, if it is a stream."""
     if layout := _LAYOUTS[flavor].get(rdb_type):
         for part in layout:
             part(reader)
         return 0
-    revision = STREAM_REVISIONS[flavor].get(rdb_type)
-    if not revision:
-        raise FormatError(f"unknown RDB type {rdb_type}")
+    check_type(rdb_type, flavor)
+    revision = STREAM_REVISIONS[flavor][rdb_type]
     _skip_stream_nodes(reader)
     for _ in range(8 if revision >= 2 else 3):
         reader.number()

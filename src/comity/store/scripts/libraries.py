@@ -23,6 +23,14 @@ BAD_NAME = (
 )
 
 _NAME = re.compile(r"\w+", re.ASCII)
+_COMMENT_OR_STRING = re.compile(
+    rb"""(?:--)?\[(=*)\[.*?(?:\]\1\]|\Z)|--[^\n]*|"(?:\\.|[^"\\\n])*"?|'(?:\\.|[^'\\\n])*'?""", re.DOTALL
+)
+_SERVER_VARIABLE = re.compile(rb"(?<![\w:])(?<!(?<!\.)\.)server\b(?!\s*=[^=])")
+_SERVER_DECLARATION = re.compile(
+    rb"\b(?:(?:local|for)\s+(?:function\s+)?|function\b[\w\s.:]{0,200}\(\s*)(?:\w+\s*,\s*){0,20}server\b"
+    rb"(?!\s*=\s*server\b)"
+)
 
 
 class LibraryError(ValueError):
@@ -65,6 +73,20 @@ def name_of(code: bytes) -> str:
     if not _NAME.fullmatch(names[0]):
         raise LibraryError(BAD_NAME)
     return names[0]
+
+
+def uses_server_global(code: bytes) -> bool:
+    """Return whether a library reads Valkey's Lua variable `server`, which Redis lacks.
+
+    Scopes are not followed: a use counts unless a variable of that name has been declared before it.
+    """
+    code = _COMMENT_OR_STRING.sub(b" ", code.partition(b"\n")[2])
+    use, declaration = _SERVER_VARIABLE.search(code), _SERVER_DECLARATION.search(code)
+    if use is None:
+        return False
+    if declaration is None or use.start() < declaration.start():
+        return True
+    return b"server.register_function" in code and not re.search(rb"\bserver\s*=\s*redis\b", code)
 
 
 def encode_dump(codes: Mapping[str, bytes]) -> bytes:

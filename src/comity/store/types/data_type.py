@@ -159,7 +159,7 @@ class DataType:
     """Returns the reply to OBJECT ENCODING, given the settings in `ENCODING_LIMITS`."""
     to_rdb: Callable[[Any, int, Flavor | None], Iterator[bytes]]
     """Encodes a value at a time in Unix milliseconds, in pieces of bounded size. The first piece is the RDB
-    type byte alone, and any `CommandError` comes before it. Without a flavor, field TTLs are dropped.
+    type byte alone. No value is too large. No flavor means an old one without field TTLs.
     """
     check_dump: Callable[[CommandContext, Value], None] | None
     """Raises `LimitError` if DUMP would list too many elements of the trees after the first."""
@@ -167,7 +167,7 @@ class DataType:
     """Raises `LimitError` if the keyspace cannot hold a key's value from another one, given its metadata."""
     rdb_codecs: Mapping[RdbType, RdbCodec]
     rebuild: Callable[[bytes, Any], Iterator[Words]]
-    """Yields the client commands that create a stored value at a key, or raises `LimitError`."""
+    """Yields the client commands that create a stored value at a key, whatever its size."""
     edit_commands: Callable[[Edited], Iterator[Words]] | None
     """Yields the client commands that update a copy of a large value, or raises `CannotEditError`. With None,
     a continuous import copies the whole value after each change.

@@ -107,3 +107,16 @@ def test_window_stays_small_while_a_large_value_is_skipped() -> None:
     reader = FileReader([head, *[bytes(1 << 14)] * 1000, b"\0\1l\1v\xff" + NO_CHECKSUM])
     found = [(entry.key, bool(entry.dump), len(reader.data) < 1 << 18) for entry in RdbFile(reader).entries()]
     assert found == [(b"k", False, True), (b"l", True, True)]
+
+
+@pytest.mark.parametrize("opcode", [107, 121])
+def test_opcode_of_redis_enterprise_is_skipped_between_expiry_and_key(opcode: int) -> None:
+    record = b"\xfc" + (77).to_bytes(8, "little") + bytes((opcode,)) + length(16_000) + b"\0\1k\1v"
+    data = b"REDIS0011" + record + b"\xff" + NO_CHECKSUM
+    assert verified(data) == []
+    assert [(entry.key, entry.expires_ms) for entry in entries(data)] == [(b"k", 77)]
+
+
+def test_unknown_opcode_among_the_types_is_not_reported_as_truncation() -> None:
+    with pytest.raises(FormatError, match="unknown RDB type 101"):
+        verified(b"REDIS0011\x65" + length(16_000) + b"\xff" + NO_CHECKSUM)

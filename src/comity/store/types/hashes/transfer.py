@@ -9,8 +9,8 @@ from typing import Any, Literal, NamedTuple
 from comity.formats.errors import FormatError
 from comity.formats.versions import WITH_REDIS_8_RDB_TYPES
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.listpack import listpack, ziplist, zipmap
-from comity.store.rdb.reading import Decoder, Reader, counted, packed
+from comity.store.rdb.listpack import ziplist, zipmap
+from comity.store.rdb.reading import Decoder, Reader, counted, one_listpack, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (
@@ -68,12 +68,12 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
         if flavor is None:
             return encoded
         at_ms = deadline_of(value, place)
-        if flavor is Flavor.VALKEY:
+        if flavor.is_valkey:
             return encoded + (at_ms or -1).to_bytes(8, "little", signed=True)
         return length(at_ms and min(at_ms, MAX_REDIS_FIELD_EXPIRY_MS) - first_ms + 1) + encoded
 
     yield bytes((flavor.field_ttl_type if flavor else 4,))
-    yield (first_ms.to_bytes(8, "little") if flavor is Flavor.REDIS else b"") + length(len(fields))
+    yield (first_ms.to_bytes(8, "little") if flavor and not flavor.is_valkey else b"") + length(len(fields))
     yield from (b"".join(map(encode, *span)) for span in inserted(value, fields))
 
 
@@ -91,7 +91,7 @@ def _read_redis_fields(reader: Reader, first_ms: int) -> Iterator[list[bytes]]:
 
 def _read_redis_packed_fields(reader: Reader) -> Iterator[Iterable[bytes]]:
     reader.time()  # The earliest expiry time, which the listpack repeats.
-    yield listpack(reader.string())
+    yield reader.listpack()
 
 
 def _unexpired(elements: list[bytes], now_ms: float) -> list[Field]:
@@ -204,12 +204,12 @@ async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
 ELEMENTS = Elements(2, interleaved, lambda key, found: [b"HSET", key, *found], _build, _comparable)
 RDB_CODECS = {
     **ELEMENTS.codecs({4: counted(lambda reader: [reader.string(), reader.string()])}),
-    **ELEMENTS.codecs({13: packed(ziplist), 16: packed(listpack)}),
+    **ELEMENTS.codecs({13: packed(ziplist), 16: one_listpack}),
     **ELEMENTS.codecs({9: packed(zipmap)}, WITH_REDIS_8_RDB_TYPES),
     RdbType(22, Flavor.VALKEY): _ExpiringCodec(counted(_read_valkey_field)),
     # Only the release candidates of Redis 7.4 wrote 22 and 23.
     RdbType(22, Flavor.REDIS): _ExpiringCodec(lambda reader: _read_redis_fields(reader, 1)),
-    RdbType(23, Flavor.REDIS): _ExpiringCodec(packed(listpack)),
+    RdbType(23, Flavor.REDIS): _ExpiringCodec(one_listpack),
     RdbType(24, Flavor.REDIS): _ExpiringCodec(lambda reader: _read_redis_fields(reader, reader.time())),
     RdbType(25, Flavor.REDIS): _ExpiringCodec(_read_redis_packed_fields),
 }

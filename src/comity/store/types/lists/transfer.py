@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import count
 
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.listpack import LISTPACK_COUNT, ZIPLIST_COUNT, listpack, ziplist
+from comity.store.rdb.listpack import LISTPACK_COUNT, ZIPLIST_COUNT, ziplist
 from comity.store.rdb.reading import Decoder, Reader, counted, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
@@ -38,7 +38,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     yield from (b"".join(map(string, values)) for _, values in value.trees[0].spans())
 
 
-def _quicklist(unpack: Callable[[bytes], Iterable[bytes]], count_at: slice, *, has_kinds: bool) -> Decoder:
+def _quicklist(unpack: Callable[[Reader], Iterable[bytes]], count_at: slice, *, has_kinds: bool) -> Decoder:
     """Return the decoder of a series of packed nodes, whose headers have their lengths at `count_at`. With
     `has_kinds`, a node may instead be one plain element.
     """
@@ -54,7 +54,7 @@ def _quicklist(unpack: Callable[[bytes], Iterable[bytes]], count_at: slice, *, h
         nodes = range(reader.item_count())
         reader.check_count_ahead(lambda ahead: sum(node_length(ahead) for _ in nodes))
         for _ in nodes:
-            yield [reader.string()] if is_plain(reader) else unpack(reader.string())
+            yield [reader.string()] if is_plain(reader) else unpack(reader)
 
     return decode
 
@@ -87,8 +87,8 @@ RDB_CODECS = ELEMENTS.codecs(
     {
         1: counted(lambda reader: [reader.string()]),
         10: packed(ziplist),
-        14: _quicklist(ziplist, ZIPLIST_COUNT, has_kinds=False),
-        18: _quicklist(listpack, LISTPACK_COUNT, has_kinds=True),
+        14: _quicklist(lambda reader: ziplist(reader.string()), ZIPLIST_COUNT, has_kinds=False),
+        18: _quicklist(Reader.listpack, LISTPACK_COUNT, has_kinds=True),
     }
 )
 SOURCE_READER = SourceReader(lambda key, replies: None if replies else _range(key, 0), _source_commands)

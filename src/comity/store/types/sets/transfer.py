@@ -6,8 +6,8 @@ from collections.abc import Iterator, Mapping
 
 from comity.store.compat.arguments import is_integer
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.listpack import decode_intset, listpack
-from comity.store.rdb.reading import counted, packed
+from comity.store.rdb.listpack import decode_intset
+from comity.store.rdb.reading import counted, one_listpack, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import Call, Page, Preview
@@ -51,6 +51,6 @@ ELEMENTS = Elements(
     1, lambda places, _: members_of(places), lambda key, found: [b"SADD", key, *found], _build, sorted
 )
 RDB_CODECS = ELEMENTS.codecs(
-    {2: counted(lambda reader: [reader.string()]), 11: packed(decode_intset), 20: packed(listpack)}
+    {2: counted(lambda reader: [reader.string()]), 11: packed(decode_intset), 20: one_listpack}
 )
 PREVIEW = Preview(b"SCARD", ("member", "members"), {"Member": "data"}, _read_page)

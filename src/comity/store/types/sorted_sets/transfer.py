@@ -7,9 +7,9 @@ from itertools import chain
 from struct import Struct
 
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.listpack import listpack, ziplist
+from comity.store.rdb.listpack import ziplist
 from comity.store.rdb.payloads import BAD_FORMAT
-from comity.store.rdb.reading import Reader, counted, packed
+from comity.store.rdb.reading import Reader, counted, one_listpack, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import Call, Page, Preview
@@ -75,7 +75,7 @@ RDB_CODECS = ELEMENTS.codecs(
         3: counted(_read_member_and_text_score),
         5: counted(_read_member_and_score),
         12: packed(ziplist),
-        17: packed(listpack),
+        17: one_listpack,
     }
 )
 PREVIEW = Preview(

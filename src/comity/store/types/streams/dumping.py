@@ -4,16 +4,18 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Iterable, Iterator
+from itertools import islice
 
 from comity.formats.errors import FormatError
 from comity.store.errors import LimitError
 from comity.store.rdb.flavors import Flavor
-from comity.store.rdb.listpack import encode_listpack, listpack
+from comity.store.rdb.listpack import encode_listpack
+from comity.store.rdb.payloads import MAX_DUMP_BYTES
 from comity.store.rdb.reading import Reader, skip_producers
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count, check_decoded
-from comity.store.types.streams.pel import PendingEntries, in_steps
+from comity.store.types.streams.pel import STEP_IDS, PendingEntries
 from comity.store.types.streams.state import (
     LAST_ID,
     UNKNOWN_READ_COUNT,
@@ -32,7 +34,11 @@ RDB_STREAM_V3 = 21
 """The RDB type in which streams are written."""
 
 ENTRIES_PER_LISTPACK = 100
-"""The number of entries written to each listpack."""
+"""The largest number of entries written to one listpack."""
+LISTPACK_BYTES = 2 * MAX_DUMP_BYTES
+"""Only a listpack with a single entry exceeds this size. Servers cannot load one of a gigabyte. No DUMP
+before format 10 was this large, so those are as they were.
+"""
 DELETED, SAME_FIELDS = 1, 2
 """The flags of a stream entry in a listpack."""
 INT64_LIMIT = 1 << 63
@@ -50,7 +56,7 @@ def _encode_time(milliseconds: int) -> bytes:
     return milliseconds.to_bytes(8, "little", signed=True)
 
 
-def _pack(found: list[tuple[bytes, bytes]]) -> bytes:
+def _pack(found: list[tuple[bytes, bytes]], long_backlens: bool) -> bytes:
     """Encode entries as one listpack node, with IDs relative to the first."""
     master = found[0][0]
     first_ms, first_sequence = int.from_bytes(master[:8], "big"), int.from_bytes(master[8:], "big")
@@ -60,7 +66,7 @@ def _pack(found: list[tuple[bytes, bytes]]) -> bytes:
         elements += [0, _signed(int.from_bytes(place[:8], "big") - first_ms)]
         elements += [_signed(int.from_bytes(place[8:], "big") - first_sequence), len(fields) // 2, *fields]
         elements.append(len(fields) + 4)
-    return string(master) + string(encode_listpack(elements))
+    return string(master) + string(encode_listpack(elements, long_backlens=long_backlens))
 
 
 def _signed(number: int) -> int:
@@ -74,33 +80,55 @@ def check_pending_counts(ctx: CommandContext, value: Value) -> None:
         check_count(ctx, len(PendingEntries(value, group)))
 
 
+def _nodes(value: Value) -> Iterator[list[tuple[bytes, bytes]]]:
+    """Yield the IDs and the stored entries of each listpack."""
+    node: list[tuple[bytes, bytes]] = []
+    size = 0
+    for span in value.trees[0].spans():
+        for entry in zip(*span, strict=True):
+            if len(node) == ENTRIES_PER_LISTPACK or (node and size + len(entry[1]) > LISTPACK_BYTES):
+                yield node
+                node, size = [], 0
+            node.append(entry)
+            size += len(entry[1])
+    if node:
+        yield node
+
+
+def pending_ids(pel: PendingEntries, consumer: Consumer | None = None) -> Iterator[list[bytes]]:
+    """Yield the pending IDs of a consumer, or of its whole group, in lists of bounded length."""
+    places = pel.scan(consumer, ZERO_ID, LAST_ID)
+    return iter(lambda: list(islice(places, STEP_IDS)), [])
+
+
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     """See `DataType.to_rdb`."""
     tree, metadata = value.trees[0], metadata_of(value)
-    starts = range(0, len(tree), ENTRIES_PER_LISTPACK)
-    yield from (bytes((RDB_STREAM_V3,)), length(len(starts)))
-    for start in starts:
-        spans = tree.spans(start, min(start + ENTRIES_PER_LISTPACK, len(tree)))
-        yield _pack([pair for span in spans for pair in zip(*span, strict=True)])
+    yield bytes((RDB_STREAM_V3,))
+    node_count = 0
+    for _ in _nodes(value):
+        node_count += 1
+        yield b""  # The caller can empty the cache between pieces.
+    yield length(node_count)
+    for node in _nodes(value):
+        yield _pack(node, long_backlens=flavor is None or flavor.is_old)
     first = tree.at(0)[0] if len(tree) else ZERO_ID
     yield length(len(tree)) + _encode_id(metadata.last) + _encode_id(first) + _encode_id(metadata.deleted)
     yield length(metadata.added) + length(len(metadata.groups))
     for name, group in metadata.groups.items():
         pel = PendingEntries(value, group)
-        places = list(pel.scan(None, ZERO_ID, LAST_ID))
         yield string(name) + _encode_id(group.last) + length(group.read % (2 * INT64_LIMIT))
-        yield length(len(places))
-        for some in in_steps(places):
+        yield length(len(pel))
+        for some in pending_ids(pel):
             records = pel.records(some).items()
             yield b"".join(
                 [place + _encode_time(at_ms) + length(times) for place, (_, at_ms, times) in records]
             )
         yield length(len(group.consumers))
         for consumer_name, consumer in group.consumers.items():
-            own = list(pel.scan(consumer, ZERO_ID, LAST_ID))
             yield string(consumer_name) + _encode_time(consumer.seen_ms) + _encode_time(consumer.active_ms)
-            yield length(len(own))
-            yield from map(b"".join, in_steps(own))
+            yield length(pel.count_of(consumer))
+            yield from map(b"".join, pending_ids(pel, consumer))
 
 
 def node_entries(master: bytes, elements: Iterable[bytes]) -> Iterator[tuple[bytes, list[bytes]]]:
@@ -158,7 +186,7 @@ def decode_stream(ctx: CommandContext, payload: Reader, revision: int) -> Value:
     """Decode a stream from a DUMP payload without its type and footer, or raise `FormatError`."""
     payload.check_count_ahead(_declared_length)
     value, reader = new_value(STREAM, ctx.rows), _StreamReader(payload.data)
-    reader.check_count = payload.check_count
+    reader.check_count, reader.long_backlens = payload.check_count, payload.long_backlens
     try:
         return _read_stream(ctx, value, reader, revision)
     except LimitError:
@@ -174,7 +202,7 @@ def _read_stream(ctx: CommandContext, value: Value, reader: _StreamReader, revis
     for _ in range(reader.length()[0]):
         master = reader.string()
         places, entries = [], []
-        elements = listpack(reader.string())
+        elements = reader.listpack()
         for place, fields in node_entries(master, elements):
             if place <= last or len(master) != len(ZERO_ID):
                 raise FormatError("ids that do not rise")

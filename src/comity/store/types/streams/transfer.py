@@ -7,17 +7,15 @@ from typing import Any, Literal, NamedTuple
 
 from comity.formats.errors import FormatError
 from comity.formats.versions import FIRST, WITH_REDIS_8_RDB_TYPES
-from comity.store.errors import LimitError
 from comity.store.rdb.file_reader import FileReader
-from comity.store.rdb.listpack import listpack
-from comity.store.rdb.payloads import MAX_DUMP_BYTES, joined, with_footer
+from comity.store.rdb.payloads import with_footer
 from comity.store.rdb.reading import STREAM_REVISIONS, Reader
 from comity.store.rdb.skipping import skip_stream_groups
 from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import Call, Page, Preview, RdbType, RdbValue, Words
 from comity.store.types.previews import pairs, shown
-from comity.store.types.streams.dumping import decode_stream, node_entries, to_rdb
+from comity.store.types.streams.dumping import decode_stream, node_entries
 from comity.store.types.streams.state import format_id
 from comity.store.values.value import Value
 
@@ -50,7 +48,7 @@ class _Codec(NamedTuple):
         yield b"RESTORE", key, b"0", with_footer(groups, int.from_bytes(value.version, "little")), b"REPLACE"
         for _ in range(node_count):
             try:
-                found = list(node_entries(nodes.string(), list(listpack(nodes.string()))))
+                found = list(node_entries(nodes.string(), list(nodes.listpack())))
             except (ValueError, RuntimeError):
                 raise FormatError("invalid stream entries") from None
             yield from ((b"XADD", key, format_id(place), *fields) for place, fields in found)
@@ -64,13 +62,6 @@ class _Codec(NamedTuple):
     def comparable(self, reader: Reader, horizon_ms: float) -> object:
         """Return the same for all streams, which are not compared."""
         return True
-
-
-def rebuild(key: bytes, value: Value) -> Iterator[Words]:
-    """See `DataType.rebuild`."""
-    if len(data := joined(to_rdb(value, 0, None), MAX_DUMP_BYTES)) > MAX_DUMP_BYTES:
-        raise LimitError(b"ERR the stream is too large for RESTORE")
-    yield b"RESTORE", key, b"0", with_footer(data)
 
 
 def _row(entry_id: bytes, fields: list[bytes]) -> dict[str, Any]:
