@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Sequence
+import re
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from datetime import timedelta
 from pathlib import Path
@@ -42,8 +43,15 @@ def _as_target_error(url: str, *errors: type[Exception]) -> Iterator[None]:
     try:
         yield
     except errors as error:
-        reason = getattr(error, "strerror", None) or str(error).partition("\n")[0]
-        raise TargetError(f"{url} cannot be used: {reason[:500]}") from error
+        raise TargetError(f"{url} cannot be used: {_reason(error)}") from error
+
+
+def _reason(error: Exception) -> str:
+    """Return an error as one line. A store's own code and message, which end its text, come first."""
+    text = getattr(error, "strerror", None) or str(error).partition("\n\nDebug source:")[0]
+    summary, *body = re.split(r"(?=<\?xml|<Error>)", text, maxsplit=1)
+    fields = re.findall(r"<(?:Code|Message)>([^<]*)", "".join(body))
+    return " ".join(": ".join(part.rstrip(".: \ufeff") for part in [*fields, summary]).split())[:500]
 
 
 class Folder:
@@ -115,17 +123,18 @@ class Bucket:
             self._store.put(name, data, use_multipart=False)
 
     def get(self, name: str) -> bytes | None:
-        with _as_target_error(self.url, *self._errors):
-            try:
-                return bytes(self._store.get(name).bytes())
-            except FileNotFoundError:
-                return None
+        return self._read(lambda: self._store.get(name).bytes())
 
     def get_start(self, name: str, size: int) -> bytes | None:
+        return self._read(lambda: self._store.get_range(name, start=0, end=size))
+
+    def _read(self, request: Callable[[], Any]) -> bytes | None:
         with _as_target_error(self.url, *self._errors):
             try:
-                return bytes(self._store.get_range(name, start=0, end=size))
-            except FileNotFoundError:
+                return bytes(request())
+            except FileNotFoundError as error:
+                if re.search("<Code>(NoSuchBucket|ContainerNotFound)<", str(error)):
+                    raise
                 return None
 
     def sizes(self) -> dict[str, int]:
