@@ -105,7 +105,26 @@ def records(node: Any, keys: Iterable[bytes]) -> Iterator[dict[str, Any]]:
         for key, kind, expires_ms, value in zip(some, kinds, replies[1::2], values, strict=True):
             if value is not None and value != []:  # The key may have been deleted since the scan.
                 parts = [text(part) for part in value] if isinstance(value, list) else text(value)
-                yield {"key": text(key), "type": kind, "value": parts, "expires_ms": expires_ms}
+                record = {"key": text(key), "type": kind, "value": parts, "expires_ms": expires_ms}
+                if kind == "hash" and (times := field_expiry(node, key, value[::2])):
+                    record["fields_expire_ms"] = times
+                yield record
+
+
+def field_expiry(node: Any, key: bytes, fields: list[bytes]) -> dict[str, int]:
+    """Return the expiry time of each of a hash's fields that has one."""
+    found = {}
+    for start in range(0, len(fields), AT_ONCE):
+        some = fields[start : start + AT_ONCE]
+        try:
+            times = node.execute_command("HPEXPIRETIME", key, "FIELDS", len(some), *some)
+        except redis.ResponseError as error:
+            if "unknown command" in str(error) or "gossip" in str(error):  # There are no field TTLs.
+                return {}
+            raise
+        # A field that has vanished since it was read (-2) gets a time in the past.
+        found |= {text(field): max(at, 1) for field, at in zip(some, times, strict=True) if at != -1}
+    return found
 
 
 def load(address: str, lines: Iterable[str]) -> int:
@@ -114,7 +133,7 @@ def load(address: str, lines: Iterable[str]) -> int:
     """
     node = connect(address)
     present = {row[0].decode() for row in node.execute_command("KEYSPACE", "LIST")}
-    entries = (json.loads(line) for line in lines)
+    entries = (json.loads(line) for line in lines if line.strip())
     count = 0
     for database, in_database in groupby(entries, lambda entry: entry.get("database", 0)):
         with connect(address, database) as client, client.pipeline(transaction=False) as pipe:
@@ -144,6 +163,8 @@ def write(pipe: Any, entry: dict[str, Any]) -> None:
         pairs = [word for pair in zip(parts[1::2], parts[::2], strict=False) for word in pair]
         pipe.delete(key)
         pipe.execute_command(WRITING[kind], key, *(pairs if kind == "zset" else parts))
+    for field, at_ms in entry.get("fields_expire_ms", {}).items():
+        pipe.execute_command("HPEXPIREAT", key, at_ms, "FIELDS", 1, field.encode("latin-1"))
     if expires_ms > 0:
         pipe.pexpireat(key, expires_ms)
 

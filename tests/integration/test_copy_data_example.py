@@ -31,9 +31,13 @@ def test_copy_preserves_keyspaces_keys_and_ttls(tmp_path: Path) -> None:
             assert connection("KEYSPACE", "CREATE", f"of-{kind}", "REPLICATION", kind) == b"OK"
             assert connection("SET", f"of-{kind}:a", value, "PXAT", "4000000000000") == b"OK"
             assert connection("SET", f"of-{kind}:b", "5") == b"OK"
+        for key in ("hash", "of-gossip:hash"):
+            assert connection("HSET", key, b"\xff", "1", "lasting", "2") == 2
+        assert connection("HPEXPIREAT", "hash", "4000000000000", "FIELDS", "1", b"\xff") == [1]
         assert connection("SELECT", "2") == connection("SET", "of-raft:a", "two") == b"OK"
         copy = run("save", source)
-        assert run("load", target, copy) == b"14 keys\n"
+        assert run("load", target, copy + b"\n") == b"16 keys\n"
+        assert target.call("HPEXPIRETIME", "hash", "FIELDS", "2", b"\xff", "lasting") == [4000000000000, -1]
         assert sorted(run("save", target).splitlines()) == sorted(copy.splitlines())
         for kind in kinds:
             assert target.call("GET", f"of-{kind}:a") == value
