@@ -19,6 +19,22 @@ restore-asking shutdown"""
 UNIMPLEMENTED = frozenset(_UNIMPLEMENTED.split())
 """Redis commands that comity lacks. Rules copied from Redis may name them, without effect."""
 
+_UNIMPLEMENTED_SUBCOMMANDS = {
+    "client": "capa import-source",
+    "cluster": """addslots addslotsrange bumpepoch cancelslotmigrations count-failure-reports delslots
+        delslotsrange failover flushslot flushslots forget getslotmigrations links meet migrateslots migration
+        replicas replicate reset saveconfig set-config-epoch setslot slaves slot-stats syncslots""",
+    "commandlog": "get help len reset",
+    "latency": "graph",
+    "module": "load loadex unload",
+    "script": "debug show",
+}
+IGNORED_IN_RULES = UNIMPLEMENTED.union(
+    ("clusterscan", "commandlog"),
+    [f"{name}|{part}" for name, parts in _UNIMPLEMENTED_SUBCOMMANDS.items() for part in parts.split()],
+)
+"""All commands and subcommands of Redis and Valkey that a rule may name although comity lacks them."""
+
 
 def _subcommand_names() -> dict[str, frozenset[str]]:
     found = {

@@ -11,7 +11,14 @@ import re
 
 import msgspec
 
-from comity.security.names import ALL_ACL_NAMES, COMMANDS, SUBCOMMANDS, UNIMPLEMENTED, commands_in_category
+from comity.security.names import (
+    ALL_ACL_NAMES,
+    COMMANDS,
+    IGNORED_IN_RULES,
+    SUBCOMMANDS,
+    UNIMPLEMENTED,
+    commands_in_category,
+)
 
 READS, WRITES = 1, 2
 """The bits of a key permission."""
@@ -75,7 +82,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
             name = rule[1:]
             if rule[0] == "-":
                 found -= {each for each in found if each.partition("|")[0] in _commands_named_by(name)}
-            elif "|" in name and name not in ALL_ACL_NAMES:
+            elif "|" in name and name not in ALL_ACL_NAMES and name not in IGNORED_IN_RULES:
                 found.add(name)
         return frozenset(found)
 
@@ -276,7 +283,7 @@ def _check_name(sign: str, name: str) -> None:
         if commands_in_category(name[1:]) is None:
             raise RuleError(UNKNOWN_COMMAND_ERROR)
         return
-    if name in ALL_ACL_NAMES or name in UNIMPLEMENTED:
+    if name in ALL_ACL_NAMES or name in IGNORED_IN_RULES:
         return
     before, bar, argument = name.rpartition("|")
     if before in ALL_ACL_NAMES and "|" in before and sign == "+":
