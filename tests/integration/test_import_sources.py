@@ -105,7 +105,7 @@ def test_changes_without_notifications_between_passes_arrive(store):
 
 @needs_redis
 def test_source_with_only_the_commands_of_redis_2_8_is_imported(store):
-    newer = ("PEXPIRETIME", "FUNCTION", "CLUSTER", "HELLO", "INFO")
+    newer = ("PEXPIRETIME", "FUNCTION", "FCALL", "CLUSTER", "HELLO", "INFO")
     with source_server(REDIS, *(f'rename-command {name} ""' for name in newer)) as port:
         raw_client(port=port, db=2).set("key", "value", px=100_000)
         assert run_import(f"redis://127.0.0.1:{port}", store) == (1, {})

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import signal
 import sys
 from pathlib import Path
 from typing import Annotated
@@ -14,6 +13,7 @@ from comity.backup.errors import format_time
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import pluralize
+from comity.cli.signals import exit_on_termination
 from comity.ops.export.to_file import export_to_file
 from comity.store.rdb.flavors import Flavor
 
@@ -54,13 +54,8 @@ def export(
     path = None if file == "-" else Path(file)
     if path is None and sys.stdout.isatty():
         fail("export", "an RDB file is binary; redirect standard output, or name a file", 2)
-    # Exit through an exception, so that the temporary files are removed.
-    previous = signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
-    try:
-        with exit_on_error("export"):
-            result = export_to_file(url, path, flavor, scratch, skip_external=skip_external)
-    finally:
-        signal.signal(signal.SIGTERM, previous)
+    with exit_on_termination(), exit_on_error("export"):
+        result = export_to_file(url, path, flavor, scratch, skip_external=skip_external)
     total = sum(result.keys_by_database.values())
     lines = [f"exported {pluralize(total, 'key')} as of {format_time(result.at_ms)} UTC"]
     for number, keys in result.keys_by_database.items():

@@ -18,6 +18,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import pluralize
+from comity.cli.signals import exit_on_termination
 from comity.formats.errors import FormatError
 from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.login import current
@@ -86,7 +87,7 @@ def import_(
         else:
             _require_file(source)
         databases = _selected_databases(database, database_in(url), all_databases)
-        with closing(_connect(url, match, databases, dry_run)) as target:
+        with exit_on_termination(), closing(_connect(url, match, databases, dry_run)) as target:
             if servers is None:
                 _copy_file(Path(source), target)
             else:
@@ -94,7 +95,8 @@ def import_(
             target.verify()
             _print_report(target.report, time.monotonic() - began, as_json, dry_run)
             # A number in --url alone selects no source database, so a skipped one is missing data.
-            has_left_out = database is None and bool(target.report.skipped_databases)
+            left_out = target.report.skipped_databases or target.report.unlisted_databases
+            has_left_out = database is None and bool(left_out)
             is_complete = target.report.is_complete and not has_left_out
     except (redis.RedisError, ValueError, OSError, FormatError, sqlite3.Error) as error:
         fail("import", f"{redact_url(source)}: {error}" if isinstance(error, FormatError) else str(error), 2)
@@ -203,6 +205,12 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
         typer.echo(
             f"skipped the keys in other databases ({numbers}); name no database to import all, "
             "or select one with --database",
+            err=True,
+        )
+    if report.unlisted_databases:
+        typer.echo(
+            f"other databases may have keys, because {report.unlisted_databases}; permit INFO, or select "
+            "one with --database",
             err=True,
         )
     if report.changing:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -15,9 +14,9 @@ from comity.ops.importer.connection import BulkConnection, connection_pool, is_e
 SETTING = b"notify-keyspace-events"
 """The server setting that enables keyspace notifications."""
 LISTEN_S = 0.1
-"""How long the listener blocks at a time, and how long `drain` waits for notifications in transit."""
+"""How long the listener blocks at a time."""
 MAX_TRACKED_KEYS = 100_000
-"""Once this many keys have changed on a server, the next pass reads all keys."""
+"""Changes of further keys on a server are left to the next scan."""
 
 
 class ChangeTracker:
@@ -37,35 +36,39 @@ class ChangeTracker:
         """Enable notifications and subscribe to them, if the server permits both."""
         with suppress(redis.RedisError):
             before = self._connection.setting(SETTING)
-            if before is None or is_error(self._connection.call(b"CONFIG", b"SET", SETTING, before + b"EA")):
+            if before is None:
                 return
-            self._original_setting = before
+            if not set(before) >= set(b"EA"):  # Otherwise it may be another import's to restore.
+                self._original_setting = before  # Noted first, because a signal can arrive during the call.
+                if is_error(self._connection.call(b"CONFIG", b"SET", SETTING, before + b"EA")):
+                    self._original_setting = None
+                    return
             self._subscription.psubscribe("__keyevent@*")
             if self._subscription.get_message(timeout=5) is not None:
                 self._thread.start()
 
-    def drain(self) -> set[tuple[int, bytes]] | None:
-        """Return the (database, key) pairs that changed since the last call, or None if they are
-        not known.
-        """
-        if not self._thread.is_alive():
-            return None
-        time.sleep(LISTEN_S)  # Wait for the notifications of writes that preceded this call.
+    @property
+    def is_lost(self) -> bool:
+        """Whether the subscription began and has ended."""
+        return self._thread.ident is not None and not self._thread.is_alive()
+
+    def drain(self) -> set[tuple[int, bytes]]:
+        """Return the (database, key) pairs that notifications have named since the last call."""
         with self._lock:
             keys, self._changed_keys = self._changed_keys, set()
-        return keys if len(keys) < MAX_TRACKED_KEYS else None
+        return keys
 
     def close(self) -> None:
         """Unsubscribe and restore the server's setting."""
         self._stop.set()
-        if self._thread.is_alive():
-            self._thread.join()
-        self._subscription.close()
         self._connection.close()  # The server may have closed it for being idle.
         if self._original_setting is not None:
             with suppress(redis.RedisError):
                 self._connection.call(b"CONFIG", b"SET", SETTING, self._original_setting)
         self._connection.close()
+        if self._thread.is_alive():
+            self._thread.join()
+        self._subscription.close()
 
     def _listen(self) -> None:
         with suppress(redis.RedisError, OSError):

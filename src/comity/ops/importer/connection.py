@@ -30,8 +30,8 @@ def is_error(reply: object) -> bool:
 
 
 def is_unknown_command(reply: object) -> bool:
-    """Return whether a reply says that the server lacks the command, or has disabled it."""
-    signs = ("unknown command", "unknown subcommand", "unsupported command", "disabled")
+    """Return whether a reply says that the server lacks the command, as opposed to forbidding it."""
+    signs = ("unknown command", "unknown subcommand", "unsupported command")
     return is_error(reply) and any(sign in str(reply).lower() for sign in signs)
 
 
@@ -66,13 +66,18 @@ class BulkConnection:
     def info(self, section: bytes) -> dict[str, str]:
         """Return the fields of a section of INFO, or none if the server does not permit INFO."""
         reply = self.call(b"INFO", section)
-        lines = [] if is_error(reply) else reply.decode(errors="replace").splitlines()
+        lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
         return {name: value for name, colon, value in (line.partition(":") for line in lines) if colon}
+
+    def hello(self) -> dict[bytes, Any]:
+        """Return the fields of HELLO, which every user may run, or none if the server lacks it."""
+        reply = self.call(b"HELLO", b"2")
+        return as_mapping(reply) if isinstance(reply, list) else {}
 
     def setting(self, name: bytes) -> bytes | None:
         """Return the value of a setting, or None if the server does not tell it."""
         reply = self.call(b"CONFIG", b"GET", name)
-        return None if is_error(reply) else as_mapping(reply).get(name)
+        return as_mapping(reply).get(name) if isinstance(reply, list) else None
 
     def close(self) -> None:
         """Disconnect, and discard the replies that have not been read."""

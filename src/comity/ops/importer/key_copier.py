@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Any
+from itertools import count
+from typing import Any, Protocol
 
 import redis
 from xxhash import xxh3_128, xxh3_128_digest
@@ -14,18 +15,35 @@ from xxhash import xxh3_128, xxh3_128_digest
 from comity.ops.importer.connection import Command, is_error, is_unknown_command
 from comity.ops.importer.ledger import Copied, CopyLedger
 from comity.ops.importer.servers import Address, SourceServers
-from comity.ops.importer.target import MAX_RESTORE_BYTES, Target
-from comity.store.types.data_type import SourceReader
+from comity.ops.importer.sizes import MAX_REPLY_BYTES, ValueSizes
+from comity.ops.importer.target import MAX_RESTORE_BYTES
+from comity.store.types.data_type import PAGE_ELEMENTS, DataType, SourceReader
 from comity.store.types.registry import TYPE_BY_NAME
 
 PORTABLE_RDB_TYPES = frozenset({0, 1, 2, 3, 4, 5, *range(10, 22)})
 """The encodings that Redis and Valkey share. Later numbers mean different things in each."""
 LOSSY_RDB_TYPE = 4
 """The type in which a released comity dumps a hash without its field TTLs."""
-PREFETCHED_KEYS = 50
-"""The number of keys whose first pages are read together, and so are in memory together."""
+TYPE_ALIASES = {"bitmap": "string"}
+"""The types that other servers tell apart, although the same commands read them."""
 EXPIRY_TOLERANCE_MS = 2000
 """Two expiry times that were computed from PTTL replies count as equal if they differ by less than this."""
+
+
+class KeySink(Protocol):
+    """Receives the keys of a running source. See `Target`."""
+
+    def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
+        """Replace a key with a DUMP payload."""
+
+    def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]) -> None:
+        """Replace a key with the value that the commands build."""
+
+    def delete(self, database: int, key: bytes) -> None:
+        """Delete a key."""
+
+    def reject(self, database: int, key: bytes, reason: str) -> None:
+        """Report a key that cannot be imported."""
 
 
 @dataclass
@@ -45,7 +63,7 @@ class KeyCopier:
     servers: SourceServers
     features: SourceFeatures
     ledger: CopyLedger
-    target: Target
+    target: KeySink
     address: Address
     database: int
     scan: int
@@ -60,6 +78,7 @@ class KeyCopier:
     """Each existing key's expiry time in Unix milliseconds, or 0 for none."""
     _prefetched: dict[Command, Any] = field(default_factory=dict)
     """The replies that `_prefetch` has read ahead, by command."""
+    _sizes: ValueSizes = field(init=False)
 
     def copy(self, keys: list[bytes], *, once_per_scan: bool) -> int:
         """Copy or delete the keys that have changed, and return their number.
@@ -70,9 +89,11 @@ class KeyCopier:
         if once_per_scan:  # SCAN may return a key several times.
             keys = [key for key in keys if key not in self._before or self._before[key].scan < self.scan]
         keys = self._read_expiry(keys)
-        left = self._copy_dumps(keys) if self.features.dump else keys
-        for start in range(0, len(left), PREFETCHED_KEYS):
-            self._copy_with_commands(left[start : start + PREFETCHED_KEYS])
+        self._sizes = ValueSizes(self._replies, keys)
+        for flight in self._sizes.flights(keys):
+            is_dumped = self.features.dump and self._sizes.fits_in_reply(flight[0])  # A large key is alone.
+            if left := self._copy_dumps(flight) if is_dumped else flight:
+                self._copy_with_commands(left)
         return self.changes
 
     def _read_expiry(self, keys: list[bytes]) -> list[bytes]:
@@ -98,7 +119,7 @@ class KeyCopier:
         for key, dump in zip(keys, self._replies([(b"DUMP", key) for key in keys]), strict=True):
             if dump is None:
                 self._delete(key)
-            elif is_error(dump):
+            elif is_error(dump) or not dump:
                 self.features.dump = self.features.dump and not is_unknown_command(dump)
                 left.append(key)
             elif not self._is_usable(dump):
@@ -122,7 +143,7 @@ class KeyCopier:
                 self._reject(key, f"the source did not tell its type: {reply}")
             elif reply == b"none":
                 self._delete(key)
-            elif (data_type := TYPE_BY_NAME.get(reply.decode())) and data_type.kind is None:
+            elif (data_type := _type_named(reply.decode())) and data_type.kind is None:
                 strings.append(key)
             elif data_type and data_type.source_reader:
                 readers[key] = data_type.source_reader
@@ -135,10 +156,15 @@ class KeyCopier:
                 self._copy_collection(key, reader)
             except redis.ResponseError as error:
                 self._reject(key, f"the source did not return its value: {error}")
+            except (LookupError, TypeError, ValueError) as error:
+                self._reject(key, f"the source's reply has an unexpected form: {error!r}")
 
     def _copy_strings(self, keys: list[bytes]) -> None:
-        """Copy each string as it arrives, so that large ones are not in memory together."""
-        for key, value in zip(keys, self._replies([(b"GET", key) for key in keys]), strict=True):
+        if all(map(self._sizes.fits_in_reply, keys)):
+            values = self._replies([(b"GET", key) for key in keys])
+        else:
+            values = map(self._read_long_string, keys)
+        for key, value in zip(keys, values, strict=True):
             if value is None:
                 self._delete(key)
             elif is_error(value):
@@ -147,10 +173,24 @@ class KeyCopier:
                 self.target.put_commands(self.database, key, self._expiry[key], [(b"SET", key, value)])
                 self._record(key, fingerprint)
 
+    def _read_long_string(self, key: bytes) -> Any:
+        """Return what GET would, by reading parts. A later pass finds a change between them."""
+        parts = []
+        for start in count(0, MAX_REPLY_BYTES):
+            command = b"GETRANGE", key, b"%d" % start, b"%d" % (start + MAX_REPLY_BYTES - 1)
+            if is_error(part := self.servers.call(self.address, self.database, command)):
+                return part
+            parts.append(part or b"")
+            if len(parts[-1]) < MAX_REPLY_BYTES:
+                break
+        return b"".join(parts) or self.servers.call(self.address, self.database, (b"GET", key))
+
     def _prefetch(self, readers: dict[bytes, SourceReader]) -> None:
         """Pipeline the first reads of the keys, then the reads that follow from their replies, and so on."""
         self._prefetched = {}
-        replies: dict[bytes, list[Any]] = {key: [] for key in readers}
+        replies: dict[bytes, list[Any]] = {
+            key: [] for key in readers if self.page_elements(key) == PAGE_ELEMENTS
+        }
         while reads := {key: read for key in replies if (read := readers[key].read_ahead(key, replies[key]))}:
             self._prefetched |= zip(reads.values(), self._replies([*reads.values()]), strict=True)
             answered = ((key, self._prefetched[read]) for key, read in reads.items())
@@ -172,7 +212,7 @@ class KeyCopier:
             pass
         self._record(key, digest.digest())
 
-    def _replies(self, commands: list[Command]) -> Iterator[Any]:
+    def _replies(self, commands: Sequence[Command]) -> Iterator[Any]:
         return self.servers.replies(self.address, self.database, commands)
 
     def call(self, command: Command) -> Any:
@@ -198,6 +238,10 @@ class KeyCopier:
         """See `Source`."""
         with suppress(redis.ResponseError):
             return self.call(command)
+
+    def page_elements(self, key: bytes) -> int:
+        """See `Source`."""
+        return self._sizes.page_elements(key)
 
     def now_ms(self) -> int:
         """See `Source`."""
@@ -234,6 +278,10 @@ class KeyCopier:
             self.target.delete(self.database, key)
             self.ledger.remove(self.database, key)
             self.changes += not 0 < before.expires_ms <= time.time() * 1000  # Expiry is not a write.
+
+
+def _type_named(name: str) -> DataType | None:
+    return TYPE_BY_NAME.get(TYPE_ALIASES.get(name, name))
 
 
 def _hashed(commands: Iterable[Command], digest: xxh3_128) -> Iterator[Command]:

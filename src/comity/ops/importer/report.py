@@ -30,6 +30,8 @@ class ImportReport:
         """The (database, key) pairs that were read back with another value than was written."""
         self.skipped_databases: set[int] = set()
         """The databases that have keys but were not selected."""
+        self.unlisted_databases = ""
+        """Why the source may have keys in databases that it did not list, if it may."""
         self._has_rejections = False
         self._table = sqlite3.connect("")
         self._table.execute("CREATE TABLE rejected (db, key, reason, PRIMARY KEY (db, key)) WITHOUT ROWID")

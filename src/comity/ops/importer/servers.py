@@ -1,11 +1,14 @@
-"""Finds the masters of a running source from any one of its addresses, and routes reads to them."""
+"""Finds the masters of a running source from any one of its addresses, and routes reads to them.
+
+A question that the source denies or fails has an unknown answer. It is asked in another way, or reported.
+"""
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing, suppress
 from typing import Any
 from urllib.parse import urlencode, urlsplit
 
@@ -23,6 +26,9 @@ MAX_DATABASES = 1000
 """The number of databases that are tried if the source does not list them."""
 NO_PASSWORD_SIGNS = ("no password is set", "without any password configured")
 """Parts of the errors with which a server that has no password rejects a login."""
+NO_LOGIN = {"username": None, "password": None}
+NO_DATABASE_SIGNS = ("out of range", "invalid db index", "cluster mode")
+"""Parts of the errors with which SELECT says that a database does not exist."""
 
 
 def source_options(url: str) -> dict[str, Any]:
@@ -71,6 +77,8 @@ class SourceServers:
         self.layout: object = None
         """A value that changes when a master is replaced or a slot moves."""
         self.is_comity = False
+        self.unlisted_databases = ""
+        """Why the last result of `databases` may be incomplete, if it may."""
 
     def options_for(self, address: Address, database: int = 0) -> dict[str, Any]:
         """Return the connection options for one server."""
@@ -78,7 +86,7 @@ class SourceServers:
         if "path" not in options:
             options["host"], options["port"] = address
         if address in self._without_password:
-            options |= {"username": None, "password": None}
+            options |= NO_LOGIN
         return options
 
     def connection(self, address: Address, database: int = 0, *, spare: bool = False) -> BulkConnection:
@@ -90,7 +98,8 @@ class SourceServers:
                 connection.call(b"PING")
             except (redis.AuthenticationError, redis.ResponseError) as error:
                 # A sentinel often has no password although its master has one.
-                if address in self._without_password or not any(s in str(error) for s in NO_PASSWORD_SIGNS):
+                connection.close()
+                if address in self._without_password or not self._needs_no_login(address, error):
                     raise
                 self._without_password.add(address)
                 return self.connection(address, database, spare=spare)
@@ -101,30 +110,32 @@ class SourceServers:
         """Find the current masters.
 
         Raise `ValueError` if a sentinel's master cannot be chosen, a cluster does not list any master with
-        slots, or the source is a replica that has lost its master.
+        slots, the source is a replica that has lost its master, or it does not tell one of these things.
         """
         entry = self._entry()
         info = self.connection(entry).info(b"server")
-        if "sentinel" in (info.get("redis_mode"), info.get("server_mode")):
+        if (mode := _mode(self.connection(entry), info)) == "sentinel":
             entry = self._ask_sentinel(entry)
             info = self.connection(entry).info(b"server")
-        self.is_comity = "comity_version" in info
-        nodes = None if self.is_comity else self.connection(entry).call(b"CLUSTER", b"NODES")
+            mode = _mode(self.connection(entry), info)
+        connection = self.connection(entry)
+        self.is_comity = "comity_version" in info if info else _has_comity_commands(connection)
+        nodes = None if self.is_comity else connection.call(b"CLUSTER", b"NODES")
         if isinstance(nodes, bytes):
             self._read_cluster(nodes.decode(), entry)
-        elif not self.is_comity and "cluster" in (info.get("redis_mode"), info.get("server_mode")):
-            raise ValueError(f"the source is a cluster, but CLUSTER NODES failed: {nodes}")
-        elif self.connection(entry).info(b"replication").get("master_link_status") == "down":
-            raise ValueError("the source is a replica that has lost its master; import from the master")
-        else:
-            self.masters, self.layout = [entry], entry
+            return
+        if not self.is_comity:
+            _require_standalone(connection, mode, nodes)
+            _require_current(connection)
+        self.masters, self.layout = [entry], entry
 
     def owner(self, key: bytes) -> Address:
         """Return the master that had a key's slot at the last discovery."""
         return (self._owners and self._owners[key_slot(key)]) or self.masters[0]
 
     def databases(self) -> list[int]:
-        """Return the numbers of the databases that have keys."""
+        """Return the numbers of the databases that have keys, and set `unlisted_databases`."""
+        self.unlisted_databases = ""
         return sorted({number for master in self.masters for number in self._databases_of(master)})
 
     def replies(self, address: Address, database: int, commands: Sequence[Command]) -> Iterator[Any]:
@@ -143,6 +154,22 @@ class SourceServers:
         """Close all connections. Later calls open new ones."""
         while self._connections:
             self._connections.popitem()[1].close()
+
+    def _needs_no_login(self, address: Address, error: Exception) -> bool:
+        """Return whether a server rejected the login because it has no password.
+
+        A login with a user name gets the same error as a wrong password, so only a sentinel is tried without.
+        """
+        if any(sign in str(error) for sign in NO_PASSWORD_SIGNS):
+            return True
+        if address != self.seed or not isinstance(error, redis.AuthenticationError):
+            return False
+        with (
+            closing(BulkConnection(self.options_for(address) | NO_LOGIN)) as probe,
+            suppress(redis.RedisError),
+        ):
+            return _mode(probe, probe.info(b"server")) == "sentinel"
+        return False
 
     def _entry(self) -> Address:
         """Return the given address or, if that node of a cluster has failed, another one."""
@@ -212,14 +239,70 @@ class SourceServers:
                 raise status
             numbers = {0, *json.loads(status).get("databases", {}).values()}
             yield from (number for number in numbers if self.connection(master, number).call(b"DBSIZE"))
-        elif not is_error(listed := connection.call(b"INFO", b"keyspace")):
-            yield from map(int, re.findall(rb"^db(\d+):", listed, re.MULTILINE))
-            if connection.call(b"DBSIZE"):  # A proxy may leave the section empty.
-                yield 0
-        else:
-            for number in range(MAX_DATABASES):
-                if number and is_error(connection.call(b"SELECT", b"%d" % number)):
-                    break
-                if connection.call(b"DBSIZE"):
-                    yield number
-            connection.call(b"SELECT", b"0")
+            return
+        listing = connection.call(b"INFO", b"keyspace")
+        text = listing if isinstance(listing, bytes) else b""
+        listed = [int(number) for number in re.findall(rb"^db(\d+):(?!keys=0\b)", text, re.MULTILINE)]
+        yield from listed
+        # A proxy may leave the section empty, and Kvrocks gives the counts of its last DBSIZE SCAN.
+        if not listed or b"scan" in text.lower():
+            failure = yield from _selectable_databases(connection)
+            if failure and is_error(listing):
+                self.unlisted_databases = f"INFO and SELECT failed: {failure}"
+
+
+def _mode(connection: BulkConnection, info: dict[str, str]) -> str:
+    """Return "standalone", "sentinel" or "cluster", or "" if the server does not tell."""
+    return info.get("redis_mode") or info.get("server_mode") or connection.hello().get(b"mode", b"").decode()
+
+
+def _has_comity_commands(connection: BulkConnection) -> bool:
+    """Recognize comity without INFO. A server denies only the commands that it has."""
+    reply = connection.call(b"COMITY.STATUS")
+    return not is_error(reply) or reply_code(reply) == "NOPERM"
+
+
+def _require_standalone(connection: BulkConnection, mode: str, failure: object) -> None:
+    """Raise `ValueError` unless a server whose CLUSTER NODES has failed is known to be no cluster node."""
+    if mode == "cluster":
+        raise ValueError(f"the server is part of a cluster, but CLUSTER NODES failed: {failure}")
+    is_known = mode or any(
+        sign in str(failure) for sign in ("support disabled", "is disabled.", "not enabled")
+    )
+    # A cluster node rejects keys of different slots.
+    if not is_known and is_error(connection.call(b"EXISTS", b"a", b"b")):
+        raise ValueError(f"the server may be part of a cluster, and CLUSTER NODES failed: {failure}")
+
+
+def _require_current(connection: BulkConnection) -> None:
+    """Raise `ValueError` for a replica that is not known to be connected to its master."""
+    replication = connection.info(b"replication")
+    if replication.get("master_link_status") == "down":
+        raise ValueError("the server is a replica that has lost its master; use the master")
+    if not replication and connection.hello().get(b"role") in (b"replica", b"slave"):
+        raise ValueError("the server is a replica, and only INFO tells whether it is current; use the master")
+
+
+def _selectable_databases(connection: BulkConnection) -> Generator[int, None, str]:
+    """Yield the databases that have keys by trying each one. Return why some could not be tried, or ""."""
+    if _has_keys(connection):
+        yield 0
+    if not is_error(connection.call(b"SELECT", b"%d" % (2**31 - 1))):
+        connection.call(b"SELECT", b"0")
+        return ""  # The server has one database, and ignores SELECT.
+    failure = f"there are more than {MAX_DATABASES:,} databases"
+    for number in range(1, MAX_DATABASES + 1):
+        if is_error(reply := connection.call(b"SELECT", b"%d" % number)):
+            failure = "" if any(sign in str(reply).lower() for sign in NO_DATABASE_SIGNS) else str(reply)
+            break
+        if _has_keys(connection):
+            yield number
+    if number > 1 and is_error(connection.call(b"SELECT", b"0")):
+        connection.close()  # It reconnects to database 0.
+    return failure
+
+
+def _has_keys(connection: BulkConnection) -> bool:
+    """Return whether the selected database may have keys. Some servers answer DBSIZE with an old count."""
+    reply = connection.call(b"SCAN", b"0", b"COUNT", b"100")
+    return is_error(reply) or reply[0] != b"0" or bool(reply[1])

@@ -93,6 +93,9 @@ class Source(Protocol):
     def try_call(self, command: Words) -> Any:
         """Like `call`, but return None for any error reply."""
 
+    def page_elements(self, key: bytes) -> int:
+        """Return how many elements of a key to read at a time: at most `PAGE_ELEMENTS`."""
+
     def now_ms(self) -> int:
         """Return the local time in Unix milliseconds."""
 

@@ -159,9 +159,9 @@ def first_scan(name: bytes, key: bytes, replies: list[Any]) -> Words | None:
 
 def scanned_pages(name: bytes, source: Source, key: bytes) -> Iterator[list[bytes]]:
     """Yield the pages of HSCAN, SSCAN or ZSCAN."""
-    cursor = None
+    cursor, size = None, b"%d" % source.page_elements(key)
     while cursor != b"0":
-        cursor, page = source.call((name, key, cursor or b"0", b"COUNT", PAGE))
+        cursor, page = source.call((name, key, cursor or b"0", b"COUNT", size))
         yield page
 
 

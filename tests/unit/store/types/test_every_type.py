@@ -87,6 +87,9 @@ class Samples:
 
     try_call = call_if_known = call
 
+    def page_elements(self, key):
+        return 64
+
     def now_ms(self):
         return self.backup.wall_ms()
 

@@ -69,10 +69,11 @@ def _range(key: bytes, start: int, size: int = PAGE_ELEMENTS) -> Words:
 
 
 def _source_commands(source: Source, key: bytes) -> Iterator[Words]:
-    for start in count(0, PAGE_ELEMENTS):
-        page = source.call(_range(key, start))
+    size = source.page_elements(key)
+    for start in count(0, size):
+        page = source.call(_range(key, start, size))
         yield from ELEMENTS.commands(key, page)
-        if len(page) < PAGE_ELEMENTS:
+        if len(page) < size:
             return
 
 

@@ -19,14 +19,14 @@ CLOCK_TOLERANCE_MS = 1000
 
 def _stream_commands(source: Source, key: bytes) -> Iterator[Words]:
     info = as_mapping(source.call((b"XINFO", b"STREAM", key)))
-    groups = (
-        [as_mapping(group) for group in source.call((b"XINFO", b"GROUPS", key))] if info[b"groups"] else []
-    )
+    has_groups = info.get(b"groups", True)  # Kvrocks does not count them.
+    groups = [as_mapping(group) for group in source.call((b"XINFO", b"GROUPS", key))] if has_groups else []
     yield b"XGROUP", b"CREATE", key, TEMPORARY_GROUP, b"0", b"MKSTREAM"  # The stream may have no entries.
     yield b"XGROUP", b"DESTROY", key, TEMPORARY_GROUP
 
     # XCLAIM needs an entry, so a pending ID whose entry was deleted gets a placeholder for a while.
-    entries = _pages(lambda start: source.call((b"XRANGE", key, start, b"+", b"COUNT", PAGE)))
+    size = source.page_elements(key)
+    entries = _pages(lambda start: source.call((b"XRANGE", key, start, b"+", b"COUNT", b"%d" % size)), size)
     pending = [([row[0], None] for row in _pending(source, key, group[b"name"])) for group in groups]
     placeholders, last_id = [], info[b"last-generated-id"]
     merged = heapq.merge(entries, *pending, key=lambda row: _id_parts(row[0]))
@@ -39,11 +39,11 @@ def _stream_commands(source: Source, key: bytes) -> Iterator[Words]:
 
     counters: Words = ()
     if b"entries-added" in info and last_id == info[b"last-generated-id"]:  # Nothing was added meanwhile.
-        added, deleted = info[b"entries-added"], info[b"max-deleted-entry-id"]
+        added, deleted = info[b"entries-added"], info.get(b"max-deleted-entry-id") or b"0-0"
         counters = b"ENTRIESADDED", b"%d" % added, b"MAXDELETEDID", deleted
     setting: list[Words] = [(b"XSETID", key, last_id, *counters)] if last_id != b"0-0" else []
     yield from setting  # A group's count of read entries cannot exceed that of added entries.
-    known_ms = _first_delivery_times(source, key) if any(group[b"pending"] for group in groups) else {}
+    known_ms = _first_delivery_times(source, key) if any(group.get(b"pending") for group in groups) else {}
     for group in groups:
         yield from _group_commands(source, key, group, known_ms.get(group[b"name"], {}))
     for entry_id in placeholders:
@@ -56,7 +56,7 @@ def _group_commands(
 ) -> Iterator[Words]:
     """Yield the commands that rebuild a consumer group. `known_ms` has exact delivery times by entry ID."""
     name, read = group[b"name"], group.get(b"entries-read")
-    counter = () if read is None else (b"ENTRIESREAD", b"%d" % read)
+    counter = () if read is None or read < 0 else (b"ENTRIESREAD", b"%d" % read)
     yield b"XGROUP", b"CREATE", key, name, group[b"last-delivered-id"], *counter
     for consumer in source.call((b"XINFO", b"CONSUMERS", key, name)):
         yield b"XGROUP", b"CREATECONSUMER", key, name, as_mapping(consumer)[b"name"]
@@ -68,9 +68,9 @@ def _group_commands(
 def _first_delivery_times(source: Source, key: bytes) -> dict[bytes, dict[bytes, int]]:
     """Return the delivery time of each group's first pending entry, by group and ID."""
     reply = source.try_call((b"XINFO", b"STREAM", key, b"FULL", b"COUNT", b"1"))
-    info = as_mapping(reply or [b"groups", 0])  # Redis 5 rejects or ignores FULL.
-    groups = [as_mapping(group) for group in info[b"groups"]] if isinstance(info[b"groups"], list) else []
-    return {group[b"name"]: {row[0]: row[2] for row in group[b"pending"]} for group in groups}
+    listed = as_mapping(reply or []).get(b"groups")  # Redis 5 rejects or ignores FULL.
+    groups = [as_mapping(group) for group in listed] if isinstance(listed, list) else []
+    return {group[b"name"]: {row[0]: row[2] for row in group.get(b"pending", ())} for group in groups}
 
 
 def _deliveries(
@@ -102,13 +102,13 @@ def _pending(source: Source, key: bytes, group: bytes) -> Iterator[list[Any]]:
     return _pages(lambda start: source.call((b"XPENDING", key, group, start, b"+", PAGE)))
 
 
-def _pages(read: Callable[[bytes], list[list[Any]]]) -> Iterator[list[Any]]:
+def _pages(read: Callable[[bytes], list[list[Any]]], size: int = PAGE_ELEMENTS) -> Iterator[list[Any]]:
     """Yield rows that start with a stream ID. Redis 5 has no exclusive ranges, so compute each next ID."""
     start = b"-"
     while True:
         page = read(start)
         yield from page
-        if len(page) < PAGE_ELEMENTS or (last := _id_parts(page[-1][0])) == (MAX_ID_PART, MAX_ID_PART):
+        if len(page) < size or (last := _id_parts(page[-1][0])) == (MAX_ID_PART, MAX_ID_PART):
             return
         start = b"%d-%d" % ((last[0] + 1, 0) if last[1] == MAX_ID_PART else (last[0], last[1] + 1))
 

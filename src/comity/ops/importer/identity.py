@@ -1,0 +1,104 @@
+"""Recognizes an import whose source and destination are the same data, which it would truncate.
+
+Addresses do not tell: a server has many, a cluster has many nodes, and a proxy hides both. So the import
+writes a marker key to the destination, and looks for it in the source. The servers' IDs decide only where
+that is not possible.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+import secrets
+import time
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+import redis
+
+from comity.ops.importer.connection import is_error
+from comity.ops.importer.servers import SourceServers
+from comity.ops.importer.target import Target
+from comity.store.state.probe_keys import make_probe_key
+
+Call = Callable[..., Any]
+"""Sends a command, and returns its reply, which may be an error."""
+MARKER_TTL_MS = b"60000"
+"""The marker expires by itself if the import is killed before it deletes it."""
+MARKER_DELAY_S = 0.1
+"""The time that the marker has to reach a source that may be a replica."""
+ID_FIELDS = re.compile(rb"^(?:run_id|master_replid):(?!0+\s)(\w+)", re.MULTILINE)
+
+
+def first_selected_database(target: Target) -> int:
+    """Return the lowest number of a source's database that is selected."""
+    return next(number for number in count() if target.database_for(number) is not None)
+
+
+def require_other_data(servers: SourceServers, target: Target) -> None:
+    """Raise `ValueError` unless the source's selected data is known to be other than the destination's.
+
+    Another database of the same server is other data. A dry run may not write, so it is not checked.
+    """
+    if target.dry_run:
+        return
+    database = first_selected_database(target)
+
+    def destination(*args: bytes) -> Any:
+        try:
+            return target.client(database).execute_command(*args)
+        except redis.ResponseError as error:
+            return error
+
+    role = servers.connection(servers.masters[0]).info(b"replication").get("role")
+    delay_s = 0 if role == "master" and not servers.is_comity else MARKER_DELAY_S
+    is_same = _shows_marker(servers, database, destination, target.match, delay_s)
+    if is_same is None or (not is_same and role == "slave"):  # A replica may be far behind.
+        has_same_number = target.database_for(database) == database
+        by_ids = _has_same_ids(servers, destination) if has_same_number else False
+        is_same = is_same if by_ids is None else by_ids
+    if is_same:
+        raise ValueError("the source and the destination are the same data; name the destination with --url")
+    if is_same is None:
+        raise ValueError(
+            "cannot tell whether the source and the destination are the same data; permit INFO on both, "
+            "or SET of any key on the destination and GET on the source"
+        )
+
+
+def _shows_marker(
+    servers: SourceServers, database: int, destination: Call, match: bytes, delay_s: float
+) -> bool | None:
+    """Return whether a key that is written to the destination appears in the source, or None if unknown."""
+    stem = b"comity-import-" + secrets.token_hex(8).encode()
+    selected_prefix = re.split(rb"[*?\[\\]", match)[0]  # A user may be limited to the selected keys.
+    for prefix in dict.fromkeys((b"", selected_prefix)):
+        key = make_probe_key(prefix + stem)
+        if is_error(destination(b"SET", key, stem, b"PX", MARKER_TTL_MS)):
+            continue
+        try:
+            time.sleep(delay_s)
+            found = servers.call(servers.owner(key), database, (b"GET", key))
+        finally:
+            destination(b"DEL", key)
+        if not is_error(found):
+            return bool(found == stem)
+    return None
+
+
+def _has_same_ids(servers: SourceServers, destination: Call) -> bool | None:
+    """Return whether the destination has an ID of one of the source's masters, or None if unknown."""
+    sources = [_ids(servers.connection(master).call) for master in servers.masters]
+    ids = _ids(destination)
+    return any(ids & each for each in sources) if ids and all(sources) else None
+
+
+def _ids(call: Call) -> set[object]:
+    """Return values that a server shares only with the servers that have the same data."""
+    if isinstance(reply := call(b"COMITY.STATUS"), bytes):  # The run ID of comity is not random.
+        status = json.loads(reply)
+        return {(status["cluster"], node["peer"]) for node in status.get("addresses", {}).values()}
+    sections = [call(b"INFO", section) for section in (b"server", b"replication")]
+    text = b"\n".join(section for section in sections if isinstance(section, bytes))
+    return set() if b"comity_version" in text else set(ID_FIELDS.findall(text))

@@ -1,0 +1,236 @@
+"""An import harms neither side, and exits with code 0 only if everything arrived."""
+
+import random
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+from contextlib import closing, contextmanager
+
+import pytest
+import redis
+from tests.support.cli_output import run_cli
+from tests.support.import_sources import LIBRARY, contents, fill, raw_client, source_cluster, source_server
+from tests.support.real_nodes import free_ports, running_cluster
+from tests.support.reference_server import server_program
+from tests.support.waiting import until
+
+from comity.ops.importer.connection import BulkConnection
+from comity.security import users
+
+REDIS = server_program()
+pytestmark = [pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"), pytest.mark.slow]
+SETTING = "notify-keyspace-events"
+
+
+def url(port, login=""):
+    return f"redis://{login and f'{login}:pw@'}127.0.0.1:{port}"
+
+
+def hidden(*names):
+    return [f'rename-command {name} ""' for name in names]
+
+
+@pytest.fixture
+def new():
+    with source_server(REDIS) as port:
+        yield port
+
+
+@pytest.fixture
+def run_import(capsys, new):
+    """Return a function that gives the exit code and the error output of an import."""
+
+    def run(source, *options, destination=None):
+        code, _, err = run_cli(capsys, "import", source, "--url", destination or url(new), *options)
+        return code or 0, err
+
+    return run
+
+
+@pytest.mark.parametrize("missing", [(), ("DUMP", "MEMORY")], ids=["DUMP", "commands"])
+def test_nearly_full_source_evicts_nothing(run_import, new, missing):
+    with source_server(REDIS, "maxmemory-policy allkeys-lru", "rdbcompression no", *hidden(*missing)) as port:
+        source, value = raw_client(port=port), random.Random(1).randbytes(100_000)
+        for number in range(120):
+            source.set(f"string{number}", value)
+            source.hset(f"hash{number}", "field", value)
+        source.set("long", value * 150)
+        source.rpush("list", *[value[:25_000]] * 600)
+        source.hset("hash", mapping=dict.fromkeys(range(600), value[:25_000]))
+        with closing(BulkConnection({"port": port})) as connection:
+            source.execute_command("CLIENT", "KILL", "TYPE", "normal", "SKIPME", "no")  # Frees its buffer.
+            source.config_set("maxmemory", int(connection.info(b"memory")["used_memory"]) + (8 << 20))
+            assert run_import(url(port), "--dry-run") == run_import(url(port)) == (0, "")
+            assert connection.info(b"stats")["evicted_keys"] == "0"
+        source.config_set("maxmemory", 0)
+        assert contents(raw_client(port=new)) == contents(source)
+
+
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+def test_terminated_import_restores_the_notification_setting(new, number):
+    if signal.getsignal(number) == signal.SIG_IGN:
+        pytest.skip("the signal is ignored, as under nohup")
+    with source_server(REDIS, f"{SETTING} Kg") as port:
+        source = raw_client(port=port)
+        source.set("key", 1)
+        source.function_load(LIBRARY)
+        # The destination denies the marker key and never answers another write, so the import cannot end.
+        raw_client(port=new).execute_command("ACL", "SETUSER", "default", "-set")
+        raw_client(port=new).execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
+        before = source.config_get(SETTING)
+        command = [sys.executable, "-m", "comity", "import", url(port), "--url", url(new)]
+        with subprocess.Popen(command) as process:
+            try:
+                until("the setting changes", lambda: source.config_get(SETTING) != before)
+                process.send_signal(number)
+                assert process.wait(30) == 128 + number
+            finally:
+                process.kill()
+        assert source.config_get(SETTING) == before
+
+
+def test_server_is_not_imported_into_itself_but_into_another_of_its_databases(run_import, new):
+    server = raw_client(port=new)
+    fill(server)
+    server.execute_command("ACL", "SETUSER", "blind", "on", ">pw", "~*", "+@all", "-@dangerous")
+    server.execute_command("ACL", "SETUSER", "narrow", "on", ">pw", "~list*", "+@all")
+    server.execute_command("ACL", "SETUSER", "both", "on", ">pw", "~list*", "+@all", "-@dangerous")
+    before = contents(server)
+    with source_server(REDIS, f"replicaof 127.0.0.1 {new}") as replica:
+        server.config_set("repl-diskless-sync-delay", 0)
+        until("the replica is current", lambda: b"link_status:up" in raw_client(port=replica).info())
+        for source in (f"redis://localhost:{new}", url(new, "blind"), url(new, "narrow"), url(replica)):
+            code, err = run_import(source)
+            assert (code, "are the same data; name" in err) == (2, True), source
+    assert "cannot tell" in run_import(url(new, "both"))[1]
+    assert "are the same data; name" in run_import(url(new, "both"), "--match", "list*")[1]
+    assert run_import(f"{url(new)}/0", destination=f"{url(new)}/1")[0] == 0
+    assert contents(server) == contents(raw_client(port=new, db=1)) == before
+
+
+@pytest.mark.soak
+def test_comity_cluster_is_not_imported_into_another_of_its_nodes(run_import, tmp_path):
+    with running_cluster(tmp_path, 3) as cluster:
+        first, second, _ = cluster.all
+        code, err = run_import(url(first.port), destination=url(second.port))
+    assert (code, "are the same data; name" in err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("rules", "missing", "code", "message"),
+    [
+        ("+@all -@dangerous", (), 0, ""),
+        ("+@read +function|list", (), 1, "other databases may have keys"),
+        ("+@read +function|list +info", (), 2, "select"),
+        ("+@all -function", (), 1, "function libraries"),
+        ("+@all", ("FUNCTION",), 1, "function libraries"),
+        ("+@all", ("FUNCTION", "INFO"), 1, "function libraries"),
+        ("+@all -@dangerous -cluster", ("HELLO",), 0, ""),
+    ],
+)
+def test_denied_command_leaves_nothing_out_silently(run_import, new, rules, missing, code, message):
+    with source_server(
+        REDIS,
+        f"user reader on >pw ~* {rules}",
+        "rename-command FUNCTION F" * ("FUNCTION" in missing),
+        *hidden(*set(missing) - {"FUNCTION"}),
+    ) as port:
+        for number in (0, 5):
+            raw_client(port=port, db=number).set("key", number)
+        raw_client(port=port).execute_command("F" if "FUNCTION" in missing else "FUNCTION", "LOAD", LIBRARY)
+        found, err = run_import(url(port, "reader"))
+        assert (found, message in err) == (code, True), err
+        if not code:
+            assert raw_client(port=new, db=5).get("key") == b"5"
+        elif "databases" in message:
+            assert run_import(url(port, "reader"), "--database", "0")[0] == 0
+
+
+def test_cluster_whose_nodes_are_hidden_from_the_user_is_not_taken_for_one_server(run_import):
+    with source_cluster(REDIS) as ports:
+        raw_client(port=ports[0]).execute_command("ACL", "SETUSER", "reader", "on", ">pw", "~*", "+@read")
+        code, err = run_import(url(ports[0], "reader"))
+    assert (code, "part of a cluster" in err) == (2, True)
+
+
+def test_cluster_node_that_tells_nothing_is_recognized_by_its_slots(run_import):
+    with source_server(REDIS, "cluster-enabled yes", *hidden("INFO", "HELLO", "CLUSTER")) as port:
+        code, err = run_import(url(port))
+    assert (code, "may be part of a cluster" in err) == (2, True)
+
+
+def test_user_imports_through_a_sentinel_without_a_password(run_import, new):
+    with source_server(REDIS, "user reader on >pw ~* +@all") as port:
+        raw_client(port=port).set("key", 1)
+        with source_server(REDIS, f"sentinel monitor main 127.0.0.1 {port} 1", sentinel=True) as sentinel:
+            assert run_import(url(sentinel, "reader")) == (0, "")
+            assert run_import(url(sentinel, "unknown"))[0] == run_import(url(port, "unknown"))[0] == 2
+    assert raw_client(port=new).get("key") == b"1"
+
+
+def test_source_whose_replies_lack_fields_is_imported(run_import, new, monkeypatch):
+    receive = BulkConnection.receive
+
+    def without_fields(reply):
+        if not isinstance(reply, list):
+            return reply
+        for name in (b"groups", b"max-deleted-entry-id", b"entries-read"):
+            if name in reply:
+                del reply[reply.index(name) : reply.index(name) + 2]
+        return [without_fields(each) for each in reply]
+
+    monkeypatch.setattr(BulkConnection, "receive", lambda *args: map(without_fields, receive(*args)))
+    with source_server(REDIS, *hidden("DUMP")) as port:
+        fill(raw_client(port=port))
+        assert run_import(url(port)) == (0, "")
+    assert raw_client(port=new).xpending("stream", "group")[0] == 3
+
+
+@contextmanager
+def kvrocks():
+    (port,) = free_ports(1)
+    with tempfile.TemporaryDirectory() as directory:
+        command = ["kvrocks", "--bind", "127.0.0.1", "--port", str(port), "--dir", directory]
+        with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
+            try:
+                until("Kvrocks starts", lambda: _answers(port))
+                yield port
+            finally:
+                process.kill()
+
+
+def _answers(port):
+    try:
+        return raw_client(port=port, retry=None).ping()
+    except redis.ConnectionError:
+        return False
+
+
+@pytest.mark.skipif(shutil.which("kvrocks") is None, reason="Kvrocks is not installed")
+def test_kvrocks_is_imported_although_it_counts_no_keys_and_ignores_select(run_import, new):
+    with kvrocks() as port:
+        source, copy = raw_client(port=port), raw_client(port=new)
+        fill(source)
+        source.setbit("bitmap", 100, 1)
+        source.function_load(LIBRARY)
+        assert run_import(url(port)) == (0, "")
+        assert sorted(copy.keys()) == sorted(source.keys())
+        assert copy.xrange("stream") == source.xrange("stream")
+        assert (copy.getbit("bitmap", 100), copy.xpending("stream", "group")[0]) == (1, 3)
+        assert raw_client(port=new, db=1).dbsize() == 0
+        assert run_import(f"{url(port)}/0", destination=f"{url(port)}/1")[0] == 2
+
+
+@pytest.mark.parametrize("program", [REDIS, shutil.which("valkey-server")], ids=["Redis", "Valkey"])
+def test_acl_rules_may_name_every_command_of_the_source(program):
+    if program is None:
+        pytest.skip("valkey-server is not installed")
+    with source_server(program) as port:
+        names = raw_client(port=port).execute_command("COMMAND", "LIST")
+    for name in names:
+        users.serialize(users.read(b"+%b -%b" % (name, name)))
+    assert not users.read(b"+module|load").root.allowed_first_arguments()
+    with pytest.raises(users.RuleError):
+        users.read(b"-module|laod")
