@@ -216,6 +216,27 @@ class Feed(msgspec.Struct, frozen=True, array_like=True):
     """The first target of the latest migration whose targets were told to record."""
 
 
+class WriteState(msgspec.Struct, frozen=True, kw_only=True):
+    """Who may write. See `write_state`. Times are in Unix milliseconds."""
+
+    since: int = 0
+    """The catalogue version at which `is_blocked` or `follower` last changed."""
+    is_blocked: bool = False
+    follower: str = ""
+    """On a standby, the token of the only client that may write. Otherwise empty."""
+    source: str = ""
+    """What the cluster is or was a standby of."""
+    claimed_ms: int = 0
+    """When it became a standby."""
+    as_of_ms: int = 0
+    """It has every write that its source acknowledged before this time. 0 until the first copy is done."""
+    promoted_ms: int = 0
+
+    def lag_ms(self, wall_ms: int) -> int:
+        """Return how far a standby is behind its source, or 0 for any other cluster."""
+        return max(wall_ms - (self.as_of_ms or self.claimed_ms), 0) if self.follower else 0
+
+
 class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The cluster's metadata: keyspaces, shard maps, migrations, settings, users and alerts."""
 
@@ -294,6 +315,8 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The most recent flushes, swaps and drops. It is not stored until the first, from format 10 on."""
     feeds: dict[str, Feed] | msgspec.UnsetType = msgspec.field(name="feeds", default=msgspec.UNSET)
     """The change feeds, by keyspace. It is not stored until the first, from format 10 on."""
+    writes: WriteState | msgspec.UnsetType = msgspec.field(name="writes", default=msgspec.UNSET)
+    """Who may write. It is not stored until the first write block or standby, from format 10 on."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

@@ -54,6 +54,7 @@ from comity.node.commands.tracing import TraceCommands
 from comity.node.commands.upgrade import UpgradeCommands
 from comity.node.commands.users import UserCommands
 from comity.node.commands.wait import WaitCommands
+from comity.node.commands.writes import WriteCommands
 from comity.node.control.clock import ClusterClock
 from comity.node.control.cluster_slots import SlotMap
 from comity.node.control.database_creation import DatabaseCreator
@@ -374,6 +375,7 @@ class Components:
         statistics = Statistics(*common, self.traffic)
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
+        self.write_commands = WriteCommands(*common, updates, self.reconciler.write_drain)
         self.command_modules: tuple[Commands, ...] = (
             self.backup,
             saves,
@@ -392,6 +394,7 @@ class Components:
             DestructiveCommands(*common, control),
             ClockCommands(*common, self.clock),
             ScrubCommands(*common, self.scrubber),
+            self.write_commands,
             readers,
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,
@@ -515,6 +518,12 @@ class Components:
             messages.KIND_COPIES_REPORT: decoding_handler(messages.CopiesReport, self.waits.on_report),
             messages.KIND_ACCESS_REPORT: decoding_handler(
                 messages.AccessReport, keyspaces.memory_limits.access_reports.on_report
+            ),
+            messages.KIND_WRITE_DRAIN: decoding_handler(
+                messages.WriteDrainReport, keyspaces.write_drain.on_report
+            ),
+            messages.KIND_STANDBY_PROGRESS: decoding_handler(
+                messages.StandbyProgress, self.write_commands.on_progress
             ),
             messages.KIND_AUDIT: decoding_handler(messages.AuditHead, self.audit.on_peer_chain_head),
             messages.KIND_TIME: decoding_handler(messages.EventTime, self.context.events.on_time),

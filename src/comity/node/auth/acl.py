@@ -10,7 +10,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+from comity.keyspaces.catalogue import WriteState
 from comity.node.auth.acl_log import AUTH, READY_REPLY, SLOT, AclLog
+from comity.node.auth.write_gate import WriteGate
 from comity.node.clients.audit import DENIED
 from comity.node.clients.command_info import LOCAL, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
@@ -40,6 +42,8 @@ LEASE_EXPIRED = Denial(
 )
 AWAITS_LEASE = Denial(AUTH, b"", LEASE_EXPIRED.text)
 """Not a rejection: the command must wait, because long commands have delayed the renewal of the lease."""
+WRITE = "write"
+"""The `Denial.missing` of a command that the `WriteGate` rejects. It is not logged."""
 STATE_COMMANDS = frozenset(
     {"select", "multi", "discard", "unwatch", "readonly", "readwrite", "asking"}
     | {"unsubscribe", "punsubscribe", "sunsubscribe"}
@@ -75,6 +79,7 @@ class AccessControl:
         self.clients = clients
         self.router = router
         self.acl_log = acl_log
+        self.gate = WriteGate()
         # The end of the ACL lease. `NEVER` if no lease is needed, or if it has already expired.
         self.lease_until_ns = NEVER
         self._lease_was_held = False
@@ -172,7 +177,22 @@ class AccessControl:
         """
         rights = connection.permissions
         free = rights is not None and rights.unrestricted and not self.lease_expired
-        connection.needs_acl_check = not free or connection.on_cluster_port
+        is_gated = bool(self.gate.reason(connection))
+        connection.needs_acl_check = not free or connection.on_cluster_port or is_gated
+
+    # -- the write state
+
+    def set_write_state(self, state: WriteState) -> None:
+        """Replace the write state, and update all connections."""
+        before, self.gate.state = self.gate.state, state
+        if state.since != before.since:
+            for connection in self.clients.connections.values():
+                self._update_restricted(connection)
+
+    def set_follower(self, connection: Connection, token: str) -> None:
+        """Let a connection write only while the cluster is the standby of the follower with this token."""
+        connection.follower = token
+        self._update_restricted(connection)
 
     # -- commands
 
@@ -188,6 +208,9 @@ class AccessControl:
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
             return AWAITS_LEASE if self._awaits_lease else LEASE_EXPIRED
+        is_gated = denied is None and (self.gate.state.since or connection.follower)
+        if is_gated and (reason := self.gate.rejection(connection, info.kind, args)):
+            return Denial(WRITE, b"", reason)
         if denied is None and connection.on_cluster_port:
             return self.slot_redirection(connection, info, args)
         return denied
@@ -221,7 +244,7 @@ class AccessControl:
         once = info.name == "client" and [*map(bytes.upper, args[1::3])] == [b"ONCE", b"EXEC"]
         if info.name == "exec" or once:  # Clients take any reply to EXEC for the end of the transaction.
             connection.discard_transaction()
-        if rights is None or denied.missing in (AUTH, SLOT):
+        if rights is None or denied.missing in (AUTH, SLOT, WRITE):
             return replies.error(denied.text.encode())
         name = denied.name if denied.missing != COMMAND else name_of(info.command, args).encode()
         self._log_denial(connection, rights, denied.missing, where, name)

@@ -148,6 +148,8 @@ class Connection(msgspec.Struct, eq=False):
     """The permissions of the authenticated user, or None before authentication."""
     certificate_user: bytes = b""
     """The user named in the client's TLS certificate."""
+    follower: str = ""
+    """The token with which a standby's follower has marked its connection; see `WriteGate`."""
     needs_acl_check: bool = False
     """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
     on_cluster_port: bool = False

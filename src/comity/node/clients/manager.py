@@ -5,13 +5,14 @@ Groups and command handlers reply through it. The other direction is `comity.nod
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from itertools import filterfalse
 from operator import attrgetter
 
 from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.audit import AuditTrail
-from comity.node.clients.command_info import LOG, READ, CommandIndex, CommandInfo
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandIndex, CommandInfo
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
 from comity.node.clients.connection import (
     APPLIED,
@@ -56,6 +57,8 @@ UNCOUNTED_INPUT_BYTES = 64 << 10
 
 _NO_HISTOGRAM = Histogram()
 _is_plain = attrgetter("connection.is_plain")
+_LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace"})
+"""The node commands that may change data."""
 
 
 class ClientManager:
@@ -113,6 +116,8 @@ class ClientManager:
         `READ_BYTES_PER_TURN`.
         """
         self._connections_to_unpause: list[int] = []
+        self._departed: deque[tuple[int, Connection]] = deque()
+        """The `indirect_writers` that have disconnected, each with the deadline of its command."""
 
     # -- connections
 
@@ -148,6 +153,10 @@ class ClientManager:
         connection = self.connections.pop(number, None)
         if connection is not None:
             connection.closed = True
+            if connection.outstanding and self._writes_indirectly(connection):
+                self._departed.append((self.context.now_ns + self.context.request_timeout_ns, connection))
+                while self._departed[0][0] < self.context.now_ns:
+                    self._departed.popleft()
             self.rate_limiter.on_disconnect(connection.address)
             self.idle_reaper.cancel_login_timeout(number)
             if not connection.is_uncounted:
@@ -161,6 +170,19 @@ class ClientManager:
             self._deferred.pop(number, None)
             self._large_buffers.pop(number, None)
             self.output_room.waiting.pop(number, None)
+
+    def indirect_writers(self) -> list[Connection]:
+        """Return the clients with a command in progress that may write in several steps, such as a
+        transaction. They include those that have just disconnected.
+        """
+        departed = [each for until_ns, each in self._departed if until_ns >= self.context.now_ns]
+        connections = (*self.connections.values(), *departed)
+        return [each for each in connections if each.outstanding and self._writes_indirectly(each)]
+
+    def _writes_indirectly(self, connection: Connection) -> bool:
+        info = self.command_index.find(connection.last_command.encode())
+        # Even a read counts, because it may be the first command of a pipeline that runs in parallel.
+        return info is not None and not info.may_block and (info.kind != LOCAL or info.name in _LOCAL_WRITES)
 
     def close(self, connection: Connection) -> None:
         """Close a connection once its outstanding commands are answered. Queued commands are discarded."""

@@ -101,7 +101,7 @@ class ConnectionCommands(Commands):
             part(connection)
         connection.protocol, connection.suppressed_replies = 2, 0
         connection.name, connection.database = b"", 0
-        connection.level = ""
+        connection.level = connection.follower = ""
         connection.reads_replicas, connection.switches = False, frozenset()
         connection.has_node_scope = connection.on_cluster_port
         connection.session_tokens.clear()

@@ -12,11 +12,12 @@ from dataclasses import dataclass
 import msgspec
 
 from comity.formats import resp
+from comity.node.auth.write_gate import is_write
 from comity.node.clients.command_info import LOG
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.log.byzantine import ByzantineReplica
-from comity.node.groups.log.signed_requests import INVALID_SIGNATURE_REPLY
+from comity.node.groups.log.signed_requests import INVALID_SIGNATURE_REPLY, batch_of
 from comity.protocols.byzantine.charter import amended
 from comity.protocols.byzantine.client import COMMAND, REQUEST
 from comity.protocols.byzantine.mempool import is_allowed
@@ -55,6 +56,9 @@ class SignedCommands(Commands):
             return INVALID_SIGNATURE_REPLY
         if rejection := self.admission.rejection(log, write=False):
             return rejection
+        reason = self.admission.access.gate.reason(connection)
+        if reason and (batch := batch_of(request)) is not None and any(map(is_write, batch.commands)):
+            return resp.error(reason)
         connection.add_outstanding(LOG, NO_GROUP)
         info = self.admission.command_index.by_name[COMMAND]
         log.signed_requests.submit(

@@ -33,6 +33,7 @@ from comity.node.control.migration.worker import MigrationWorkers
 from comity.node.control.rebalancer import LoadMeter
 from comity.node.control.reconfiguration import follow_view
 from comity.node.control.static_keyspaces import StaticKeyspaces
+from comity.node.control.write_drain import WriteDrain
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
@@ -101,6 +102,7 @@ class CatalogueReconciler:
         self.cluster_key = ClusterKey(context, metadata, self.config.cluster_key)
         self.identities = DirectoryIdentities(context, metadata, self.peers)
         self.acl_lease = AclLease(context, metadata, self.access)
+        self.write_drain = WriteDrain(context, metadata, self.access, self.factory.jobs)
         self.cluster_version = ClusterVersion(context, metadata, self.disk.wal, self.peers)
         self._confirmations = Confirmations(context, metadata, self.peers, self.controller)
         self.confirmed_version = 0
@@ -301,6 +303,7 @@ class CatalogueReconciler:
             self.context.definitions_changed_ns = self.context.now_ns
             self.metadata.library_changes.record(before.libraries, catalogue.libraries)
         self.acl_lease.on_catalogue_changed()
+        self.write_drain.on_catalogue_changed()
         if before.users != catalogue.users and self.context.serving:
             self.factory.jobs.sync_soon()  # A lone survivor must know who may log in.
         self.identities.load_from_catalogue()

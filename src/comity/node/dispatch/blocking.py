@@ -434,8 +434,13 @@ class BlockedClients(Commands):
         if self._catalogue_version != self.context.catalogue_version:
             self._catalogue_version = self.context.catalogue_version
             # A key that does not exist moves to another group without any change in its old one.
+            # And a client that may no longer write is told at once.
             for waiter in list(self.waiters.values()):
-                if self._route(waiter).number != waiter.keys[0][0]:
+                request = waiter.request
+                is_gated = self.admission.access.gate.rejection(
+                    request.connection, request.info.kind, waiter.args
+                )
+                if is_gated or self._route(waiter).number != waiter.keys[0][0]:
                     self._retry(waiter)
         for number, (group, swap_epoch) in list(self._groups.items()):
             if self.router.serving_handle(number) is group and group.swap_epoch == swap_epoch:

@@ -32,11 +32,12 @@ NEEDS_LEASE = (
     *("function|load", "function|delete", "function|flush", "function|restore"),
     *("function|list", "function|dump"),
     *("config|set", "config|seton", "config|reset", "config|undo", "acl|setuser", "acl|deluser"),
+    *("comity.writes|block", "comity.writes|lift", "comity.writes|claim", "comity.writes|promote"),
 )
 """The node commands that fail without a lease. A change is among them because it may seem done already."""
 PREFERS_LEASE = (
     *("config|get", "config|describe", "config|history", "keyspace", "script|exists"),
-    "comity.destructive",
+    *("comity.destructive", "comity.writes|status", "comity.writes|report"),
     *("acl|users", "acl|list", "acl|getuser", "acl|dryrun"),
 )
 """The node commands that use this node's copy if it cannot get a lease, since operators need them then."""

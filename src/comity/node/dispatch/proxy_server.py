@@ -114,7 +114,7 @@ class ProxyServer(Commands):
         number, relay = relayed.group_id, relayed.relay
         connection = Connection(-self.context.next_request_id(), "", self._unused_parser, self.context.now_ns)
         connection.protocol, connection.database = relay.protocol, self.router.database_of(number)
-        connection.level = relay.level
+        connection.level, connection.follower = relay.level, relay.follower
         connection.read_quorum, connection.write_quorum = relay.quorums
         if relay.token:
             connection.session_tokens[number] = relay.token

@@ -135,6 +135,7 @@ class GroupProxy(RemoteGroup):
             inflight.may_decline,
             trace,
             inflight.swap_epoch,
+            connection.follower,
         )
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty_groups[self.key] = None

@@ -113,6 +113,10 @@ KIND_DIGEST_REPORT = 122
 """A `DigestReport`."""
 KIND_VERDICT = 123
 """The result of a comparison of replicas: a `scrub_messages.Verdict`."""
+KIND_WRITE_DRAIN = 140
+"""A `WriteDrainReport`. Since cluster format 10, like the next one."""
+KIND_STANDBY_PROGRESS = 141
+"""A `StandbyProgress`."""
 KIND_NOT_A_MEMBER = 6
 """A notice to a node that acts as a member of the metadata group but is not one: a `NotAMember`."""
 
@@ -282,6 +286,8 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     trace: Word = ""
     # The swap epoch of the group's database when the sender routed the commands.
     swap_epoch: int = 0
+    # The client's `Connection.follower`, which decides whether its scripts may write.
+    follower: Word = ""
 
 
 class Relayed(msgspec.Struct, frozen=True, array_like=True):
@@ -692,6 +698,22 @@ class DiskStall(msgspec.Struct, frozen=True, array_like=True):
     withdrawn: bool = False
 
 
+class WriteDrainReport(msgspec.Struct, frozen=True, array_like=True):
+    """The sender's stage with the write state of catalogue version `since`; see `WriteDrain`."""
+
+    since: Natural
+    stage: Natural
+    is_query: bool
+    """Whether the receiver is to report its own stage to all nodes."""
+
+
+class StandbyProgress(msgspec.Struct, frozen=True, array_like=True):
+    """A follower's token, and the Unix time up to which its standby has the source's data."""
+
+    follower: Word
+    as_of_ms: Natural
+
+
 class NotAMember(msgspec.Struct, frozen=True, array_like=True):
     """A notice that the receiver was removed from the cluster while it was down.
 
@@ -714,7 +736,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(SystemClockRequest, SystemClockReply),
         *(SubscriberUpdate, SubscriberAck, ClientQuery, ClientQueryResult, SentinelPorts),
         *(LargeRequest, AccessReport, DiskStall),
-        *(CopiesQuery, CopiesReport),
+        *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
         *(HistoryRequest, HistorySamples),

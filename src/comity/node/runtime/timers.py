@@ -56,6 +56,7 @@ class TimerId(IntEnum):
     SCRUB_PAUSE = auto()
     FEED_ACTIVATION = auto()
     FEED_READERS = auto()
+    WRITE_DRAIN = auto()
 
 
 class Timer:

@@ -13,6 +13,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS, WITH_DATABASES, WITH_TRANSACTIONS
+from comity.node.auth.write_gate import is_write
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.catalogue_lease import CatalogueLease
@@ -297,6 +298,9 @@ class ScriptRunner(Commands):
             owns_key = None if only is not None else lambda key: table.route_key(key) is group
             max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
+        gate = self.admission.access.gate
+        if (gate.state.since or connection.follower) and (reason := gate.reason(connection)):
+            run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
         if guarded or connection.tracking is not None or self.clients.monitor.monitors:
             run_command = partial(self._call_with_checks, run_command, connection, overlay, database)
         reply = lua.run(
@@ -380,3 +384,11 @@ class ScriptRunner(Commands):
         except ScriptError as error:
             return replies.error(error.text)
         return overlay.count_reply(self.evaluate(group, connection, script_call, overlay))
+
+
+def _call_unless_write(call: Call, overlay: Overlay, error: bytes, words: list[bytes]) -> Reply:
+    """Run a script's command, unless it is a write. That aborts the script, and any transaction around it."""
+    if not is_write(words):
+        return call(words)
+    overlay.abort_reason = overlay.abort_reason or error
+    return error

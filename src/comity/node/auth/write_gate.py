@@ -1,0 +1,61 @@
+"""Rejects clients' writes during a write block and on a standby; see `comity.keyspaces.write_state`.
+
+`AccessControl` consults the gate along with the ACLs, so it applies wherever they do, and costs nothing while
+it is open. The node's own writes, such as expiry and migrations, never pass through it.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from comity.keyspaces.catalogue import WriteState
+from comity.keyspaces.write_state import OPEN
+from comity.node.clients.command_info import LOCAL, without_once
+from comity.node.clients.connection import Connection
+from comity.store.command_table import find
+
+BLOCKED = (
+    "READONLY writes are blocked for a cutover: nothing was done; `comity cutover --lift` ends the block"
+)
+STANDBY = "READONLY this cluster is a standby: nothing was done; `comity promote` makes it writable"
+FENCED = "READONLY this follower was replaced, or its standby was promoted: nothing was done"
+
+_WRITING_SUBCOMMANDS = {
+    b"FUNCTION": (b"LOAD", b"DELETE", b"FLUSH", b"RESTORE"),
+    b"KEYSPACE": (b"DROP",),
+}
+"""The node commands that change data although they lack the flag `write`."""
+
+
+def is_write(args: list[bytes]) -> bool:
+    """Return whether a command changes data. A script does not count: each of its calls is checked."""
+    args = without_once(args)
+    if not args or (command := find(args[0])) is None:
+        return False
+    subcommands = _WRITING_SUBCOMMANDS.get(command.name, ())
+    return "write" in command.flags or (len(args) > 1 and args[1].upper() in subcommands)
+
+
+@dataclass(eq=False)
+class WriteGate:
+    """A node's copy of the write state, and the decisions that follow from it."""
+
+    state: WriteState = OPEN
+
+    def reason(self, connection: Connection) -> str:
+        """Return the error text for a connection's writes, or "" if it may write."""
+        if connection.follower != self.state.follower:
+            if connection.follower:
+                return FENCED
+            return BLOCKED if self.state.is_blocked else STANDBY
+        return BLOCKED if self.state.is_blocked else ""
+
+    def rejection(self, connection: Connection, kind: int, args: list[bytes]) -> str:
+        """Return the error text if a client may not run a command of this kind, or else ""."""
+        # A sub-request is part of a command that has passed already, and must not be left half done.
+        if connection.is_subrequest or not (reason := self.reason(connection)):
+            return ""
+        if kind == LOCAL and without_once(args)[0].upper() == b"EXEC":
+            writes = any(is_write(queued) for _, queued in connection.multi_commands or ())
+            return f"EXECABORT Transaction discarded because of: {reason}" if writes else ""
+        return reason if is_write(args) else ""

@@ -1,0 +1,197 @@
+"""COMITY.WRITES: blocks writes for a cutover, and makes a cluster a standby until it is promoted."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import msgspec
+from msgspec.structs import replace
+
+from comity.formats import resp
+from comity.formats.versions import WITH_WRITE_STATE
+from comity.keyspaces import write_state
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, WriteState
+from comity.keyspaces.write_state import state_of, with_state
+from comity.node.auth.write_gate import FENCED
+from comity.node.clients.connection import Connection
+from comity.node.commands.catalogue_updates import CatalogueUpdates
+from comity.node.control.write_drain import QUIET, SETTLED, WriteDrain
+from comity.node.dispatch.local import (
+    ADMIN_FLAGS,
+    CLIENT_FLAGS,
+    PER_SUBCOMMAND,
+    Commands,
+    NodeCommand,
+    subcommand,
+)
+from comity.node.runtime import messages
+from comity.store.compat.arguments import integer
+from comity.store.errors import CommandError
+from comity.units import SECOND_NS
+
+MAX_TEXT_BYTES = 512
+STORE_PROGRESS_MS = 60_000
+"""A standby's progress is stored this often. In between, the nodes have it only in memory."""
+OPENING_WAIT_NS = SECOND_NS
+"""How long a change other than a block waits for the connected nodes."""
+
+_FOLLOWER_FLAGS = f"dangerous {CLIENT_FLAGS}"
+"""These commands are not `admin`, because the follower sends them too often for the audit log."""
+
+
+@dataclass(eq=False)
+class WriteCommands(Commands):
+    """The subcommands of COMITY.WRITES."""
+
+    updates: CatalogueUpdates
+    drain: WriteDrain
+    _progress: tuple[str, int] = ("", 0)
+    """The follower that has last reported, and the time up to which it has delivered the data."""
+
+    def __post_init__(self) -> None:
+        self.declare(
+            NodeCommand("COMITY.WRITES", -2, "secret", None, "comity", "7.0.0",
+                "Block writes for a cutover, or manage a standby", complexity=PER_SUBCOMMAND,
+                min_format=WITH_WRITE_STATE),
+            subcommand("COMITY.WRITES STATUS", 2, _FOLLOWER_FLAGS, self._status, "7.0.0",
+                "Return who may write, and a standby's progress, as JSON"),
+            subcommand("COMITY.WRITES BLOCK", 2, ADMIN_FLAGS, self._block, "7.0.0",
+                "Reject writes on all nodes, and wait until earlier writes have ended"),
+            subcommand("COMITY.WRITES LIFT", 2, ADMIN_FLAGS, self._lift, "7.0.0", "End a write block"),
+            subcommand("COMITY.WRITES CLAIM token source", 4, ADMIN_FLAGS, self._claim, "7.0.0",
+                "Make the cluster a standby, to which only the follower with this token may write"),
+            subcommand("COMITY.WRITES FOLLOW token", 3, _FOLLOWER_FLAGS, self._follow, "7.0.0",
+                "Mark this connection as a follower's"),
+            subcommand("COMITY.WRITES REPORT token unix-time-milliseconds", 4, _FOLLOWER_FLAGS, self._report,
+                "7.0.0", "Record up to what time the standby has its source's data"),
+            subcommand("COMITY.WRITES PROMOTE [token unix-time-milliseconds]", -2, ADMIN_FLAGS, self._promote,
+                "7.0.0", "Open a standby to all writers but its follower"),
+            subcommand("COMITY.WRITES HELP", 2, "loading stale", None, "7.0.0", "List the subcommands"),
+        )  # fmt: skip
+
+    @property
+    def state(self) -> WriteState:
+        """The write state, with the latest progress that this node has heard of."""
+        return write_state.advanced(self.admission.access.gate.state, *self._progress)
+
+    def _status(self, _connection: Connection, _args: list[bytes]) -> bytes:
+        state = self.state
+        return resp.bulk(msgspec.json.encode(replace(state, follower="***" if state.follower else "")))
+
+    def _block(self, connection: Connection, _args: list[bytes]) -> bytes | None:
+        return self._change(connection, "the write block", partial(replace, is_blocked=True), SETTLED)
+
+    def _lift(self, connection: Connection, _args: list[bytes]) -> bytes | None:
+        return self._change(connection, "the end of the write block", partial(replace, is_blocked=False))
+
+    def _claim(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        follower, source, progress, wall_ms = (
+            _text(args[2]),
+            _text(args[3]),
+            self._progress,
+            self.context.wall_ms,
+        )
+        return self._change(
+            connection,
+            "the claim of the standby",
+            lambda state: write_state.claimed(
+                write_state.advanced(state, *progress), follower, source, wall_ms
+            ),
+        )
+
+    def _follow(self, connection: Connection, args: list[bytes]) -> bytes:
+        self.admission.access.set_follower(connection, _text(args[2]))
+        return resp.OK
+
+    def _promote(self, connection: Connection, args: list[bytes]) -> bytes | None:
+        if len(args) not in (2, 4):
+            return resp.error("ERR wrong number of arguments for 'comity.writes|promote' command")
+        follower, as_of_ms = (_text(args[2]), _time(args[3])) if args[2:] else ("", 0)
+        progress, wall_ms = self._progress, self.context.wall_ms
+
+        def promote(state: WriteState) -> WriteState:
+            if not (state.follower or state.promoted_ms):
+                raise KeyspaceError("this cluster is not a standby")
+            if follower and state.follower not in ("", follower):
+                raise KeyspaceError("another follower has claimed this standby")
+            return write_state.promoted(write_state.advanced(state, *progress), as_of_ms, wall_ms)
+
+        return self._change(connection, "the promotion", promote)
+
+    def _report(self, _connection: Connection, args: list[bytes]) -> bytes:
+        progress = messages.StandbyProgress(_text(args[2]), _time(args[3]))
+        stored, metadata = self.admission.access.gate.state, self.updates.control
+        if progress.follower != stored.follower:
+            return resp.error(FENCED)
+        self.on_progress(self.context.node, 0, progress)
+        for peer in sorted(self.context.connected_peers):
+            self.context.send(peer, 0, messages.KIND_STANDBY_PROGRESS, messages.encode(progress))
+        is_due = progress.as_of_ms >= stored.as_of_ms + STORE_PROGRESS_MS
+        if is_due and not self.admission.rejection_ignoring_scripts(self.router.default, write=True):
+            # After a conflict, the next report tries again.
+            metadata.propose(with_state(metadata.catalogue, self.state), lambda _: None)
+        return resp.OK
+
+    def on_progress(self, _peer: int, _group: int, progress: messages.StandbyProgress) -> None:
+        """Record a follower's report."""
+        if progress.follower == self.admission.access.gate.state.follower:
+            self._progress = progress.follower, max(progress.as_of_ms, self.state.as_of_ms)
+
+    def _change(
+        self,
+        connection: Connection,
+        what: str,
+        change: Callable[[WriteState], WriteState],
+        stage: int = QUIET,
+    ) -> bytes | None:
+        """Change the write state, and reply once the nodes have reached `stage`. `change` is idempotent."""
+        metadata = self.updates.control
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            return with_state(catalogue, change(state_of(catalogue)))
+
+        def holds(catalogue: Catalogue) -> bool:
+            try:
+                return edit(catalogue) is catalogue
+            except KeyspaceError:
+                return False
+
+        def begin(done: Callable[[bytes], None]) -> None:
+            def on_drained(behind: list[int]) -> None:
+                done(_unconfirmed_error(what, behind) if behind and stage == SETTLED else resp.OK)
+
+            def on_stored(reply: bytes) -> None:
+                if reply != resp.OK:
+                    done(reply)
+                elif stage == SETTLED:
+                    self.drain.wait(stage, self.context.request_timeout_ns, on_drained)
+                else:
+                    self.drain.wait(stage, OPENING_WAIT_NS, on_drained)
+
+            metadata.change(edit, what, holds, on_stored)
+
+        # A change of state adds no data, and must be possible on a nearly full disk.
+        return self.updates.answer_later(connection, begin, removes=True)
+
+
+def _unconfirmed_error(what: str, nodes: list[int]) -> bytes:
+    subject = f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
+    return resp.error(
+        f"INDETERMINATE {what} is stored, but not confirmed by {subject}, which may still be writing; every "
+        "member must be reachable or removed (see `comity status`)"
+    )
+
+
+def _text(word: bytes) -> str:
+    text = word.decode(errors="replace")
+    if not 0 < len(word) <= MAX_TEXT_BYTES or not text.isprintable():
+        raise CommandError(b"ERR a token or source must be 1 to %d printable bytes" % MAX_TEXT_BYTES)
+    return text
+
+
+def _time(word: bytes) -> int:
+    if not 0 <= (at_ms := integer(word)) < 1 << 47:
+        raise CommandError(b"ERR the time is out of range")
+    return at_ms

@@ -1,0 +1,52 @@
+"""The write block of a comity cluster, which lasts until it is lifted, also across restarts."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from comity.keyspaces.catalogue import WriteState
+from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.importer.connection import is_error
+
+Call = Callable[..., Any]
+"""Sends a command, given as bytes, to any node. It returns the reply, which may be an error."""
+WRITES = b"COMITY.WRITES"
+
+
+def write_state(call: Call) -> WriteState:
+    """Return who may write to a cluster. Raise an error reply."""
+    reply = call(WRITES, b"STATUS")
+    if is_error(reply):
+        raise reply
+    return msgspec.json.decode(reply, type=WriteState)
+
+
+def is_blocked(call: Call) -> bool:
+    """Return whether a cluster has a write block. A server that cannot tell counts as having none."""
+    reply = call(WRITES, b"STATUS")
+    return not is_error(reply) and msgspec.json.decode(reply, type=WriteState).is_blocked
+
+
+def block(call: Call) -> None:
+    """Block writes. Once this returns, a new recovery point has every write that will ever take effect.
+
+    Raises `WritesNotBlockedError`, after lifting the block unless it was there before.
+    """
+    was_blocked = is_blocked(call)
+    if not is_error(reply := call(WRITES, b"BLOCK")):
+        return
+    reason = str(reply)
+    if reason.startswith("INDETERMINATE") and not was_blocked and is_error(call(WRITES, b"LIFT")):
+        reason += "; writes may be blocked on some nodes until you run `comity cutover --lift`"
+    raise WritesNotBlockedError(reason.removeprefix("INDETERMINATE "))
+
+
+def lift(call: Call) -> bool:
+    """End a write block, and return whether there was one. Raise an error reply."""
+    was_blocked = write_state(call).is_blocked
+    if is_error(reply := call(WRITES, b"LIFT")):
+        raise reply
+    return was_blocked

@@ -1,0 +1,199 @@
+"""COMITY.WRITES: a write block, and a standby that accepts only its follower's writes."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+from comity.formats.versions import Formats
+from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
+
+BLOCK, LIFT = "COMITY.WRITES BLOCK", "COMITY.WRITES LIFT"
+LIBRARY = "#!lua name=l\nredis.register_function('f', function(k) return redis.call('incr', k[1]) end)"
+WRITING_SCRIPT = "redis.pcall('set', KEYS[1], 'x'); return 1"
+MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip")
+
+
+def with_keyspaces(**definitions):
+    cluster = started()
+    admin = Client(cluster, cluster.elect())
+    for name, words in definitions.items():
+        assert admin(f"KEYSPACE CREATE {name} {words}") == OK
+    cluster.run(1000)
+    return admin
+
+
+def other_node(client):
+    return client.node % 3 + 1
+
+
+def status(client):
+    return json.loads(client("COMITY.WRITES STATUS"))
+
+
+@pytest.fixture(scope="module")
+def blocked():
+    """A client of each node of a blocked cluster, in which only one node stores the keyspace `far`."""
+    admin = with_keyspaces(far="REPLICAS 1", **{mode: f"REPLICATION {mode}" for mode in MODES})
+    clients = [Client(admin.cluster, node) for node in (1, 2, 3)]
+    for key in ("k", "far:k", *(f"{mode}:k" for mode in MODES)):
+        assert [each(f"SET {key} 1") for each in clients] == [OK] * 3
+    assert admin(("FUNCTION", "LOAD", LIBRARY)) == b"l"
+    admin.cluster.run(500)
+    assert admin(BLOCK) == OK
+    return clients
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_block_rejects_writes_and_allows_reads_in_every_mode(blocked, mode):
+    get, write = f"GET {mode}:k", f"SET {mode}:k 2"
+    for client in blocked:
+        assert client(write) == BLOCKED
+        assert client.pipeline(get, write, "GET k", write, get) == [b"1", BLOCKED, b"1", BLOCKED, b"1"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("DEL k far:k", "MSET k 2 far:k 2", "EXPIRE k 1", "MOVE k 1", "BLPOP list 0", "FLUSHALL", "FLUSHDB"),
+        *("SWAPDB 1 2", "FUNCTION FLUSH", "FUNCTION DELETE l", "KEYSPACE DROP far DELETE", "FCALL f 1 k"),
+        *("CLIENT ONCE me 1 INCR k", "COMITY.AT linearizable INCR k", "FCALL f 1 far:k"),
+        ("EVAL", WRITING_SCRIPT, 1, "k"),
+        ("EVAL", WRITING_SCRIPT, 2, "k", "far:k"),
+        ("EVAL", "return redis.call('flushall')", 0),
+    ],
+)
+def test_block_rejects_every_kind_of_write(blocked, command):
+    for client in blocked:
+        assert client.pipeline(command, "MGET k far:k") == [BLOCKED, [b"1", b"1"]]
+
+
+def test_block_allows_reading_scripts_transactions_and_administration(blocked):
+    for client in blocked:
+        assert client(("EVAL", "return redis.call('get', KEYS[1])", 1, "far:k")) == b"1"
+        assert client.pipeline("MULTI", "TTL k", "GET far:k", "EXEC")[-1] == [-1, b"1"]
+        assert client.pipeline("PUBLISH news x", f"CONFIG SET timeout {900 + client.node}") == [0, OK]
+        assert client.pipeline("MULTI", ("EVAL", WRITING_SCRIPT, 1, "k"), "EXEC")[-1] == BLOCKED
+        assert client.pipeline("MULTI", "INCR k", "EXEC")[1] == BLOCKED
+        assert client.pipeline("GET k", "ACL LOG") == [b"1", []]
+
+
+def test_block_ends_open_transactions_and_blocked_consumers_but_not_expiry():
+    admin = with_keyspaces()
+    queued, consumer, reader = (Client(admin.cluster, other_node(admin)) for _ in range(3))
+    assert admin("SET brief x PX 500") == OK
+    queued.pipeline("MULTI", "GET k", "SET k 1")
+    consumer.send("BLPOP list 0")
+    reader.send("XREAD BLOCK 0 STREAMS s $")
+    admin.cluster.run(50)
+    assert admin(BLOCK) == OK
+    assert queued("EXEC") == f"EXECABORT Transaction discarded because of: {BLOCKED}"
+    assert consumer.receive() == [BLOCKED]
+    assert reader.receive(within_ms=1500) == []
+    assert admin("DBSIZE") == 0
+    assert admin(LIFT) == OK
+    assert queued.pipeline("SET k 2", "XADD s 1-1 f v") == [OK, b"1-1"]
+    assert len(reader.receive()) == 1
+    assert not any(
+        each.needs_acl_check for each in admin.cluster.hosts[queued.node].clients.connections.values()
+    )
+
+
+@pytest.mark.parametrize("disconnects", [False, True])
+@pytest.mark.parametrize("write", ["SET slow:k 1", "MSET k 1 slow:k 1", ("FCALL", "f", 1, "slow:k")])
+def test_block_waits_for_a_write_in_flight(write, disconnects):
+    admin = with_keyspaces(slow="REPLICAS 3")
+    cluster, writer = admin.cluster, Client(admin.cluster, other_node(admin))
+    assert admin(("FUNCTION", "LOAD", LIBRARY)) == b"l"
+    assert writer("FCALL f 1 slow:other") == 1
+    groups = [host.router.tables[0].route_key(b"slow:k") for host in cluster.hosts.values()]
+    for group in groups:
+        group.apply = lambda *_: False
+    writer.send(write)
+    cluster.run(20)
+    if disconnects:
+        cluster.hosts[writer.node].client_input.on_disconnect(writer.connection)
+    admin.send(BLOCK)
+    assert admin.receive(within_ms=300) == []
+    for group in groups:
+        del group.apply
+        group.context.dirty_groups[group.key] = None
+    assert admin.receive() == [OK]
+    assert not any(group.has_locks for group in groups)
+    at_block = admin("GET slow:k")
+    cluster.run(500)
+    assert admin("GET slow:k") == at_block
+    assert disconnects or at_block == b"1"
+
+
+def test_block_is_not_confirmed_while_a_node_that_is_cut_off_can_write():
+    admin = with_keyspaces(g="REPLICATION gossip")
+    cluster, lone = admin.cluster, Client(admin.cluster, other_node(admin))
+    cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, lone.node), (lone.node, node))}
+    reply = admin(BLOCK, within_ms=12_000)
+    assert reply.startswith(
+        f"INDETERMINATE the write block is stored, but not confirmed by node {lone.node},"
+    )
+    assert lone("SET g:k 1") == OK
+    cluster.cut.clear()
+    cluster.run(1000)
+    assert admin(BLOCK) == OK
+    assert lone("SET g:k 2") == BLOCKED
+
+
+def test_node_that_restarts_alone_is_still_blocked():
+    admin = with_keyspaces()
+    cluster = admin.cluster
+    assert admin(BLOCK) == OK
+    for node in (1, 2, 3):
+        cluster.kill(node)
+    for node in (1, 2, 3):
+        cluster.start(node)
+        assert Client(cluster, node)("SET k 1") == BLOCKED
+
+
+def test_block_needs_format_10():
+    client = Client(started(formats=Formats(1, 9)))
+    assert "upgrade finalize" in client(BLOCK)
+    assert client("SET k 1") == OK
+
+
+def test_standby_accepts_only_its_follower_until_it_is_promoted():
+    admin = with_keyspaces(far="REPLICAS 1")
+    followers, others = ([Client(admin.cluster, node) for node in (1, 2, 3)] for _ in range(2))
+    writes = "SET k 1", "MSET k 1 far:k 1", "DEL a far:a", ("EVAL", WRITING_SCRIPT, 1, "far:k")
+
+    def replies(clients):
+        return [each.pipeline(*writes) for each in clients]
+
+    assert admin("COMITY.WRITES CLAIM t east") == OK
+    assert [each("COMITY.WRITES FOLLOW t") for each in followers] == [OK] * 3
+    assert (replies(followers), replies(others)) == ([[OK, OK, 0, 1]] * 3, [[STANDBY] * 4] * 3)
+    assert admin("COMITY.WRITES PROMOTE t 5") == OK
+    assert (replies(followers), replies(others)) == ([[FENCED] * 4] * 3, [[OK, OK, 0, 1]] * 3)
+    assert followers[0]("COMITY.WRITES REPORT t 6") == FENCED
+    assert status(admin)["as_of_ms"] == 5
+    assert followers[0].pipeline("RESET", "SET k 1") == [b"RESET", OK]
+
+
+def test_new_claim_fences_the_earlier_follower_and_keeps_its_progress():
+    old = with_keyspaces()
+    assert old("COMITY.WRITES PROMOTE") == "ERR this cluster is not a standby"
+    assert old.pipeline("COMITY.WRITES CLAIM a east", "COMITY.WRITES FOLLOW a") == [OK, OK]
+    assert old("COMITY.WRITES REPORT a 7") == OK
+    new = Client(old.cluster, other_node(old))
+    assert new("COMITY.WRITES CLAIM b east") == OK
+    assert old("SET k 1") == FENCED
+    assert old("COMITY.WRITES PROMOTE a 9") == "ERR another follower has claimed this standby"
+    assert status(new)["as_of_ms"] == 7
+    assert new("COMITY.WRITES CLAIM c west") == OK
+    assert status(new)["as_of_ms"] == 0
+
+
+def test_standby_is_promoted_while_a_node_is_down():
+    admin = with_keyspaces()
+    admin.cluster.kill(other_node(admin))
+    assert admin.pipeline("COMITY.WRITES CLAIM a east", "SET k 1") == [OK, STANDBY]
+    assert admin.pipeline("COMITY.WRITES PROMOTE", "SET k 1") == [OK, OK]
