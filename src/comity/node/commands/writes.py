@@ -60,7 +60,7 @@ class WriteCommands(Commands):
             subcommand("COMITY.WRITES BLOCK", 2, ADMIN_FLAGS, self._block, "7.0.0",
                 "Reject writes on all nodes, and wait until earlier writes have ended"),
             subcommand("COMITY.WRITES LIFT", 2, ADMIN_FLAGS, self._lift, "7.0.0", "End a write block"),
-            subcommand("COMITY.WRITES CLAIM token source", 4, ADMIN_FLAGS, self._claim, "7.0.0",
+            subcommand("COMITY.WRITES CLAIM token source-name", 4, ADMIN_FLAGS, self._claim, "7.0.0",
                 "Make the cluster a standby, to which only the follower with this token may write"),
             subcommand("COMITY.WRITES FOLLOW token", 3, _FOLLOWER_FLAGS, self._follow, "7.0.0",
                 "Mark this connection as a follower's"),
