@@ -64,6 +64,7 @@ nav:
       - Dashboard and key browser: operating/dashboard.md
       - Runtime configuration: operating/runtime-configuration.md
       - Backup and point-in-time recovery: operating/backup.md
+      - Standby cluster: operating/standby.md
       - Exporting data: operating/exporting-data.md
       - Scaling: operating/scaling.md
       - Scrubbing and repair: operating/scrubbing-and-repair.md

@@ -167,8 +167,22 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
         for name, group in each.keyspaces.items()
         if group.get("space") and group.get("trouble")
     ]
+    notes += _write_notes([each.status for each in seen if each.status is not None])
     if any(each.status.get("insecure") for each in seen if each.status is not None):
         notes.append("insecure: a node runs with --insecure; see docs/operating/security.md")
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
     errors = {name: found["error"] for settings in wanted for name, found in settings.items()}
     return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items() if error]
+
+
+def _write_notes(statuses: Sequence[dict[str, Any]]) -> list[str]:
+    """Describe a write block or a standby."""
+    if any(status.get("writes") == "blocked" for status in statuses):
+        return ["writes are blocked for a cutover; `comity cutover --lift` ends the block"]
+    if not (standbys := [status for status in statuses if status.get("writes") == "standby"]):
+        return []
+    best = min(standbys, key=lambda status: status["standby_lag_ms"])
+    progress = (
+        f"{best['standby_lag_ms'] / 1000:,.1f} s behind" if best["standby_as_of_ms"] else "still loading"
+    )
+    return [f"standby of {best['standby_source']}, {progress}; only its follower may write"]

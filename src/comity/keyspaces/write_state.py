@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from comity.keyspaces.catalogue import Catalogue, WriteState
+from comity.keyspaces.catalogue import Catalogue, KeyspaceError, WriteState
 
 OPEN = WriteState()
 
@@ -27,11 +27,23 @@ def with_state(catalogue: Catalogue, state: WriteState) -> Catalogue:
     return replace(catalogue, writes=state)
 
 
+def blocked(state: WriteState) -> WriteState:
+    """Return the state with a write block. A promoted cluster may then become a standby again."""
+    return replace(state, is_blocked=True, promoted_ms=0)
+
+
 def claimed(state: WriteState, follower: str, source: str, wall_ms: int) -> WriteState:
-    """Return the state of a standby of `source`. A new follower of the same source keeps the progress."""
+    """Return the state of a standby of `source`. A new follower of the same source keeps the progress.
+
+    Raises `KeyspaceError` for a promoted cluster, whose writes a restarted follower would otherwise undo.
+    """
+    if state.promoted_ms:
+        raise KeyspaceError(
+            "this cluster was promoted; to discard its newer writes, first run COMITY.WRITES BLOCK"
+        )
     if state.follower and state.source == source:
-        return replace(state, follower=follower)
-    return replace(state, follower=follower, source=source, claimed_ms=wall_ms, as_of_ms=0, promoted_ms=0)
+        return replace(state, follower=follower, is_blocked=False)
+    return WriteState(since=state.since, follower=follower, source=source, claimed_ms=wall_ms)
 
 
 def advanced(state: WriteState, follower: str, as_of_ms: int) -> WriteState:

@@ -353,7 +353,13 @@ class Components:
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)
         self.alerts = AlertManager(
-            context, control, self.cluster_status, self.stalls, hooks.send_alert, self.history.tick
+            context,
+            control,
+            self.cluster_status,
+            self.stalls,
+            self.access.gate,
+            hooks.send_alert,
+            self.history.tick,
         )
 
     def _build_commands(self, upcalls: _Upcalls, process: ProcessInfo | None) -> None:

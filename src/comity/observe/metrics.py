@@ -314,6 +314,13 @@ class _Collector:
             "1 if the last backup verification failed.",
             value=bool(backup and backup.refuted),
         )
+        writes = host.access.gate.latest
+        yield GaugeMetricFamily(
+            "comity_standby_lag_seconds",
+            "How far a standby's data is behind its source; 0 on any other cluster.",
+            value=writes.lag_ms(host.context.wall_ms) / 1000,
+        )
+        yield GaugeMetricFamily("comity_writes_blocked", "1 during a write block.", value=writes.is_blocked)
         yield GaugeMetricFamily(
             "comity_ineffective_settings",
             "Settings that have no effect in the replication mode of a keyspace, counted per keyspace.",

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.keyspaces.catalogue import WriteState
-from comity.keyspaces.write_state import OPEN
+from comity.keyspaces.write_state import OPEN, advanced
 from comity.node.clients.command_info import LOCAL, without_once
 from comity.node.clients.connection import Connection
 from comity.store.command_table import find
@@ -41,6 +41,25 @@ class WriteGate:
     """A node's copy of the write state, and the decisions that follow from it."""
 
     state: WriteState = OPEN
+    progress: tuple[str, int] = ("", 0)
+    """The follower that has last reported, and the time up to which it has delivered the data."""
+
+    @property
+    def latest(self) -> WriteState:
+        """The state, with progress that is not stored yet."""
+        return advanced(self.state, *self.progress)
+
+    def status(self, wall_ms: int) -> dict[str, str | int]:
+        """Return the fields for INFO and the node's status."""
+        state = self.latest
+        if not state.follower:
+            return {"writes": "blocked" if state.is_blocked else "open"}
+        return {
+            "writes": "standby",
+            "standby_source": state.source,
+            "standby_as_of_ms": state.as_of_ms,
+            "standby_lag_ms": state.lag_ms(wall_ms),
+        }
 
     def reason(self, connection: Connection) -> str:
         """Return the error text for a connection's writes, or "" if it may write."""

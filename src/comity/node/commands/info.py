@@ -203,6 +203,7 @@ class InfoCommand(Commands):
             "applied": machine.applied,
             "durable": machine.durable,
             "flush_events": self.statistics.flush_events(),
+            **self.admission.access.gate.status(self.context.wall_ms),
             "keyspaces": ",".join(sorted({group.keyspace_name for group in self.router.replicas.values()})),
         }
 

@@ -47,10 +47,9 @@ class WriteCommands(Commands):
 
     updates: CatalogueUpdates
     drain: WriteDrain
-    _progress: tuple[str, int] = ("", 0)
-    """The follower that has last reported, and the time up to which it has delivered the data."""
 
     def __post_init__(self) -> None:
+        self.gate = self.admission.access.gate
         self.declare(
             NodeCommand("COMITY.WRITES", -2, "secret", None, "comity", "7.0.0",
                 "Block writes for a cutover, or manage a standby", complexity=PER_SUBCOMMAND,
@@ -71,17 +70,12 @@ class WriteCommands(Commands):
             subcommand("COMITY.WRITES HELP", 2, "loading stale", None, "7.0.0", "List the subcommands"),
         )  # fmt: skip
 
-    @property
-    def state(self) -> WriteState:
-        """The write state, with the latest progress that this node has heard of."""
-        return write_state.advanced(self.admission.access.gate.state, *self._progress)
-
     def _status(self, _connection: Connection, _args: list[bytes]) -> bytes:
-        state = self.state
+        state = self.gate.latest
         return resp.bulk(msgspec.json.encode(replace(state, follower="***" if state.follower else "")))
 
     def _block(self, connection: Connection, _args: list[bytes]) -> bytes | None:
-        return self._change(connection, "the write block", partial(replace, is_blocked=True), SETTLED)
+        return self._change(connection, "the write block", write_state.blocked, SETTLED)
 
     def _lift(self, connection: Connection, _args: list[bytes]) -> bytes | None:
         return self._change(connection, "the end of the write block", partial(replace, is_blocked=False))
@@ -90,7 +84,7 @@ class WriteCommands(Commands):
         follower, source, progress, wall_ms = (
             _text(args[2]),
             _text(args[3]),
-            self._progress,
+            self.gate.progress,
             self.context.wall_ms,
         )
         return self._change(
@@ -109,7 +103,7 @@ class WriteCommands(Commands):
         if len(args) not in (2, 4):
             return resp.error("ERR wrong number of arguments for 'comity.writes|promote' command")
         follower, as_of_ms = (_text(args[2]), _time(args[3])) if args[2:] else ("", 0)
-        progress, wall_ms = self._progress, self.context.wall_ms
+        progress, wall_ms = self.gate.progress, self.context.wall_ms
 
         def promote(state: WriteState) -> WriteState:
             if not (state.follower or state.promoted_ms):
@@ -122,7 +116,7 @@ class WriteCommands(Commands):
 
     def _report(self, _connection: Connection, args: list[bytes]) -> bytes:
         progress = messages.StandbyProgress(_text(args[2]), _time(args[3]))
-        stored, metadata = self.admission.access.gate.state, self.updates.control
+        stored, metadata = self.gate.state, self.updates.control
         if progress.follower != stored.follower:
             return resp.error(FENCED)
         self.on_progress(self.context.node, 0, progress)
@@ -131,13 +125,13 @@ class WriteCommands(Commands):
         is_due = progress.as_of_ms >= stored.as_of_ms + STORE_PROGRESS_MS
         if is_due and not self.admission.rejection_ignoring_scripts(self.router.default, write=True):
             # After a conflict, the next report tries again.
-            metadata.propose(with_state(metadata.catalogue, self.state), lambda _: None)
+            metadata.propose(with_state(metadata.catalogue, self.gate.latest), lambda _: None)
         return resp.OK
 
     def on_progress(self, _peer: int, _group: int, progress: messages.StandbyProgress) -> None:
         """Record a follower's report."""
-        if progress.follower == self.admission.access.gate.state.follower:
-            self._progress = progress.follower, max(progress.as_of_ms, self.state.as_of_ms)
+        if progress.follower == self.gate.state.follower:
+            self.gate.progress = progress.follower, max(progress.as_of_ms, self.gate.latest.as_of_ms)
 
     def _change(
         self,

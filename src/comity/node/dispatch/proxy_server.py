@@ -114,12 +114,15 @@ class ProxyServer(Commands):
         number, relay = relayed.group_id, relayed.relay
         connection = Connection(-self.context.next_request_id(), "", self._unused_parser, self.context.now_ns)
         connection.protocol, connection.database = relay.protocol, self.router.database_of(number)
-        connection.level, connection.follower = relay.level, relay.follower
+        connection.level = relay.level
         connection.read_quorum, connection.write_quorum = relay.quorums
         if relay.token:
             connection.session_tokens[number] = relay.token
         if relay.user:
-            connection.permissions = self.admission.access.users.get(relay.user, NO_PERMISSIONS)
+            user, _, follower = relay.user.partition(b" ")
+            connection.follower = follower.decode(errors="replace")
+            if user:
+                connection.permissions = self.admission.access.users.get(user, NO_PERMISSIONS)
         connection.queue = deque(relay.commands)
         connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
         connection.proxied_group = number

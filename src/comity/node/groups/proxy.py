@@ -122,6 +122,7 @@ class GroupProxy(RemoteGroup):
                 "proxy", run.trace.context, keyspace=self.name, to=inflight.target
             )
             trace = inflight.trace.context.traceparent()
+        user = connection.permissions.name if connection.needs_acl_check and connection.permissions else b""
         relay = messages.Relay(
             context.incarnation,
             request,
@@ -130,12 +131,11 @@ class GroupProxy(RemoteGroup):
             connection.session_tokens.get(self.number, b""),
             inflight.commands,
             (connection.read_quorum, connection.write_quorum),
-            connection.permissions.name if connection.needs_acl_check and connection.permissions else b"",
+            b"%b %b" % (user, connection.follower.encode()) if connection.follower else user,
             connection.is_internal,
             inflight.may_decline,
             trace,
             inflight.swap_epoch,
-            connection.follower,
         )
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty_groups[self.key] = None

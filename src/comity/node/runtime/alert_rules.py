@@ -38,6 +38,7 @@ MAX_RESENT_BATCHES_PER_S = 0.2
 MAX_DIGITS = 15
 """The end time of a silenced alert must have fewer digits than this."""
 MAX_BACKUP_AGE_S = 30
+MAX_STANDBY_LAG_S = 60
 VERDICT_MAX_AGE_S = 3600
 """Consistency probe verdicts older than this are ignored."""
 
@@ -62,6 +63,7 @@ class AlertInput(NamedTuple):
     """By keyspace, a sentence for each setting that has no effect there."""
     disk_stalls: Mapping[int, str] = {}
     """By node, the description of a recent disk stall. A node that sends no status may still have one."""
+    standby_lag_ms: int = 0
 
 
 Findings = dict[str, str]
@@ -248,6 +250,12 @@ def hot_shard(cluster: AlertInput) -> Findings:
                 f"receives {count / new.total():.0%} of the commands on node {node}, whose CPU is saturated"
             )
     return found
+
+
+def standby_behind(cluster: AlertInput) -> Findings:
+    """Report a standby whose data is too old."""
+    lag_s = cluster.standby_lag_ms // 1000
+    return {"cluster": f"the standby is {lag_s:,} s behind its source"} if lag_s > MAX_STANDBY_LAG_S else {}
 
 
 def backup_old(cluster: AlertInput) -> Findings:
@@ -450,6 +458,14 @@ RULES = (
         f"min(comity_backup_age_seconds > 0) > {MAX_BACKUP_AGE_S}",
         backup_old,
         0,
+    ),
+    Rule(
+        "standby-behind",
+        f"A standby is more than {MAX_STANDBY_LAG_S} s behind its source.",
+        "Check that its [follower](../operating/standby.md) runs and reaches the source.",
+        # A node that has missed the follower's reports shows a larger lag.
+        f"min(comity_standby_lag_seconds > 0) > {MAX_STANDBY_LAG_S}",
+        standby_behind,
     ),
     Rule(
         "backup-unverified",

@@ -277,6 +277,7 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     # The read and write quorums, or 0 for the keyspace's default.
     quorums: tuple[int, int] = (0, 0)
     # The user whose permissions apply inside scripts, if any. The sender has checked all other permissions.
+    # From format 10 on, a space and the client's `Connection.follower` can follow.
     user: bytes = b""
     # Whether these are internal commands, such as those that copy migrating keys.
     importing: bool = False
@@ -286,8 +287,6 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     trace: Word = ""
     # The swap epoch of the group's database when the sender routed the commands.
     swap_epoch: int = 0
-    # The client's `Connection.follower`, which decides whether its scripts may write.
-    follower: Word = ""
 
 
 class Relayed(msgspec.Struct, frozen=True, array_like=True):

@@ -15,6 +15,7 @@ from functools import partial
 
 from comity.formats import resp
 from comity.keyspaces.catalogue import Alert, with_alerts
+from comity.node.auth.write_gate import WriteGate
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, RULES, AlertInput
@@ -43,6 +44,7 @@ class AlertManager:
     metadata: MetadataGroup
     cluster_status: ClusterStatus
     stalls: DiskStalls
+    gate: WriteGate
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
     on_tick: Callable[[], None] = lambda: None
@@ -206,6 +208,7 @@ class AlertManager:
             commands_waiting=self.context.bounds.commands_waiting,
             ineffective_settings=self.cluster_status.ineffective_settings(),
             disk_stalls={node: stall.text for node, stall in self.stalls.recent(STALL_MEMORY_NS).items()},
+            standby_lag_ms=self.gate.latest.lag_ms(self.context.wall_ms),
         )
 
     def _evaluate_rules(self, rule_input: AlertInput) -> dict[str, str]:

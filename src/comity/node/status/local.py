@@ -130,6 +130,7 @@ class LocalStatus:
             "connections": len(self.clients.connections),
             "commands": self.clients.command_index.total_calls(),
             "disk": self.disk.write_rejection_reason or "ok",
+            **self.access.gate.status(context.wall_ms),
             "disk_stalls": {node: stall.text for node, stall in self.stalls.recent(SHOWN_STALL_NS).items()},
             "integrity": msgspec.to_builtins(self.integrity.status()),
             "journal": {

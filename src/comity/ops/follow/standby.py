@@ -1,0 +1,116 @@
+"""A follower's hold on its standby: it claims the cluster, copies definitions, reports progress and promotes.
+
+The nodes enforce the claim; see `comity.keyspaces.write_state`.
+"""
+
+from __future__ import annotations
+
+import secrets
+import time
+from collections.abc import Callable
+from typing import Any
+
+from comity.keyspaces.catalogue import Catalogue
+from comity.ops.follow.comity_block import WRITES, Call, write_state
+from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_keyspaces, mirror_settings, mirror_users
+from comity.ops.importer.connection import is_error
+
+REPORT_INTERVAL_S = 0.5
+RECHECK_S, RETRY_S = 60.0, 5.0
+"""How often unchanged definitions are compared again: normally, and after a problem."""
+
+
+class StandbyError(Exception):
+    """The destination is not, or no longer, this follower's standby. The message says why."""
+
+
+class Standby:
+    """The destination of a follower that only this follower may write to.
+
+    Every connection of the follower must first send `handshake`. `replace` lets it take over a cluster whose
+    writes are blocked, or the standby of another source.
+    """
+
+    def __init__(
+        self, call: Call, source_name: str, replace: bool, clock: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._call, self._source_name, self._replace, self._clock = call, source_name, replace, clock
+        self._token = secrets.token_hex(16).encode()
+        self.handshake = (WRITES, b"FOLLOW", self._token)
+        self._catalogue: Catalogue | None = None
+        self._problems: list[str] = []
+        self._next_check_s = self._next_report_s = float("-inf")
+
+    def claim(self) -> None:
+        """Make the destination reject all other writers, including an earlier follower."""
+        if is_error(reply := self._call(WRITES, b"STATUS")):
+            raise StandbyError(
+                f"the destination cannot be a standby, which needs comity in format 10: {reply}"
+            )
+        state = write_state(self._call)
+        if state.is_blocked and not self._replace:
+            raise StandbyError(
+                "the destination's writes are blocked; --replace-all makes it a standby anyway"
+            )
+        if state.follower and state.source != self._source_name and not self._replace:
+            raise StandbyError(f"the destination is a standby of {state.source}; --replace-all takes it over")
+        _require(self._call(WRITES, b"CLAIM", self._token, self._source_name.encode()))
+
+    def mirror(self, catalogue: Catalogue) -> list[str]:
+        """Copy the source's keyspaces, users and settings if they have changed. Return the new problems."""
+        before, self._catalogue = self._catalogue, catalogue
+        is_same = before is catalogue or (
+            before is not None and _definitions(before) == _definitions(catalogue)
+        )
+        if is_same and self._clock() < self._next_check_s:
+            return []
+        # `databases` must be raised before a keyspace is created, and that before it gets settings.
+        known, self._problems = self._problems, [
+            *mirror_settings(self._call, catalogue, lambda name: ":" not in name and not _is_limiting(name)),
+            *mirror_keyspaces(self._call, catalogue, exactly=True),
+            *mirror_settings(self._call, catalogue, lambda name: ":" in name and not _is_limiting(name)),
+            *mirror_users(self._call, catalogue),
+        ]  # fmt: skip
+        self._next_check_s = self._clock() + (RETRY_S if self._problems else RECHECK_S)
+        return [problem for problem in self._problems if problem not in known]
+
+    def report(self, as_of_ms: int) -> None:
+        """Tell the nodes that they have every write that the source acknowledged before a Unix time."""
+        if self._clock() >= self._next_report_s:
+            self._next_report_s = self._clock() + REPORT_INTERVAL_S
+            reply = self._call(WRITES, b"REPORT", self._token, b"%d" % as_of_ms)
+            if is_error(reply) and "this follower" in str(reply):  # After any other error, the lag grows.
+                raise StandbyError("the standby was promoted, or another follower has claimed it")
+
+    def promote(self, as_of_ms: int) -> list[str]:
+        """Open the standby to all writers but this follower. Return the definitions that were not copied."""
+        problems = self._problems
+        if self._catalogue is not None:
+            problems = [*problems, *mirror_settings(self._call, self._catalogue, _is_limiting)]
+        _require(self._call(WRITES, b"PROMOTE", self._token, b"%d" % as_of_ms))
+        return problems
+
+
+def promote(call: Call) -> int:
+    """Promote a standby without its follower, and return the Unix time up to which it has the data.
+
+    It may also have parts of later transactions.
+    """
+    _require(call(WRITES, b"PROMOTE"))
+    return write_state(call).as_of_ms
+
+
+def _require(reply: Any) -> None:
+    if is_error(reply):
+        raise StandbyError(str(reply))
+
+
+def _is_limiting(name: str) -> bool:
+    return name.rpartition(":")[2] in LIMITING_SETTINGS
+
+
+def _definitions(catalogue: Catalogue) -> object:
+    """Return the parts of a catalogue that are copied. It also changes with every failover and alert."""
+    groups = [(each.name, each.level, each.replicas) for each in catalogue.keyspaces.values()]
+    placement = catalogue.shards, catalogue.desired, catalogue.dropped_with_keys, catalogue.databases
+    return groups, placement, catalogue.users, catalogue.settings

@@ -1,0 +1,172 @@
+"""A follower's use of a comity cluster: the write block, and a standby with its definitions and lag."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+import redis
+from tests.support.memory_client import OK, Client, started
+
+from comity.node.auth.write_gate import STANDBY
+from comity.ops.follow import comity_block
+from comity.ops.follow.mirror import mirror_keyspaces
+from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.follow.standby import Standby, StandbyError, promote
+
+
+def caller(client):
+    def call(*words):
+        reply = client(words, within_ms=15_000)
+        return redis.ResponseError(reply.removeprefix("ERR ")) if isinstance(reply, str) else reply
+
+    return call
+
+
+def admin_of(nodes=1):
+    cluster = started(nodes)
+    return Client(cluster, cluster.elect())
+
+
+def catalogue(client):
+    client.cluster.run(1000)
+    return client.cluster.hosts[client.node].metadata_group.catalogue
+
+
+def claimed(admin, source="east", replace=False, login=()):
+    client = Client(admin.cluster, admin.node)
+    standby = Standby(caller(client), source, replace, lambda: admin.cluster.now_ns / 1e9)
+    assert set(client.pipeline(*login, standby.handshake)) == {OK}
+    standby.claim()
+    return standby
+
+
+def setting(client, name):
+    return client(f"CONFIG GET {name}")[1].decode()
+
+
+def run(client, *commands):
+    for command in commands:
+        assert client(command) in (OK, 1), command
+
+
+def test_block_that_a_node_does_not_confirm_is_lifted_again():
+    admin = admin_of(3)
+    call, other = caller(admin), admin.node % 3 + 1
+    admin.cluster.kill(other)
+    with pytest.raises(WritesNotBlockedError, match=f"node {other}"):
+        comity_block.block(call)
+    assert admin("SET k 1") == OK
+    admin.cluster.start(other)
+    comity_block.block(call)
+    assert comity_block.is_blocked(call)
+    assert b"writes:blocked" in admin("INFO comity")
+    assert (comity_block.lift(call), comity_block.lift(call)) == (True, False)
+
+
+def test_standby_follows_changes_of_keyspaces_and_settings():
+    source, admin = admin_of(3), admin_of()
+    run(
+        source,
+        "CONFIG SET databases 30 timeout 900 comity-allow 10.0.0.0/8 comity-requests-per-user 5000",
+        "KEYSPACE CREATE orders SHARDS 2",
+        "KEYSPACE CREATE cache REPLICATION gossip",
+        "KEYSPACE CREATE :db20 REPLICATION chain",
+        "CONFIG SET orders:comity-changes yes orders:maxmemory 1gb",
+        "COMITY.WRITES BLOCK",
+    )
+    run(admin, "CONFIG SET comity-alerts-off slow-disk slowlog-max-len 5")
+    standby = claimed(admin)
+    assert standby.mirror(catalogue(source)) == []
+    assert admin("KEYSPACE LIST") == source("KEYSPACE LIST")
+    assert len(json.loads(admin("KEYSPACE INFO orders"))["shards"]) == 2
+    names = "timeout", "slowlog-max-len", "orders:comity-changes", "comity-allow", "comity-alerts-off"
+    assert [setting(admin, name) for name in names] == ["900", "128", "yes", "", "slow-disk"]
+    assert (setting(admin, "comity-requests-per-user"), admin("SET k 1")) == ("0", STANDBY)
+
+    version = catalogue(admin).version
+    admin.cluster.run(1)
+    standby._next_check_s = 0
+    assert (standby.mirror(catalogue(source)), catalogue(admin).version) == ([], version)
+
+    run(source, "COMITY.WRITES LIFT", "KEYSPACE DROP cache DELETE", "CONFIG SET timeout 0")
+    run(source, "KEYSPACE ALTER orders SHARDS 3 CONSISTENCY sequential", "KEYSPACE ALTER default SHARDS 2")
+    assert standby.mirror(catalogue(source)) == []
+    shard_maps = catalogue(admin).shard_maps()
+    assert admin("KEYSPACE LIST") == source("KEYSPACE LIST")
+    assert [len(shard_maps[name].groups) for name in ("orders", "default")] == [3, 2]
+    assert standby.promote(5) == []
+    names = "timeout", "comity-requests-per-user", "orders:maxmemory"
+    assert [setting(admin, name) for name in names] == ["0", "5000", str(1 << 30)]
+    assert admin("SET k 1") == OK
+
+
+def test_plain_follow_creates_keyspaces_by_database_and_keeps_the_others():
+    source, admin = admin_of(), admin_of()
+    run(source, "KEYSPACE CREATE :db1 REPLICATION chain", "SWAPDB 1 2")
+    run(admin, "KEYSPACE CREATE own")
+    assert mirror_keyspaces(caller(admin), catalogue(source)) == []
+    modes = {name: mode for name, mode, _, _ in admin("KEYSPACE LIST")}
+    assert modes == {b"default": b"raft", b"own": b"raft", b":db1": b"raft", b":db2": b"chain"}
+
+
+def test_standby_gets_the_users_of_its_source_without_locking_out_the_follower():
+    source, admin = admin_of(), admin_of()
+    run(admin, "ACL SETUSER follower on >here ~* +@all", "ACL SETUSER stale on >x")
+    standby = claimed(admin, login=["AUTH follower here"])
+    assert (standby.mirror(catalogue(source)), len(admin("ACL USERS"))) == ([], 3)
+    run(
+        source,
+        ("ACL", "SETUSER", "app", "on", ">secret", "~app:*", "+get", "(~other:* +set)"),
+        "ACL SETUSER follower off",
+        "ACL SETUSER default resetpass >root",
+    )
+    (problem,) = standby.mirror(catalogue(source))
+    assert "'follower' differs" in problem
+    assert admin("ACL USERS") == [b"app", b"default", b"follower"]
+    assert [admin(f"ACL GETUSER {name}") == source(f"ACL GETUSER {name}") for name in ("app", "default")] == [
+        True
+    ] * 2
+    assert Client(admin.cluster)("AUTH follower here") == OK
+    run(source, "ACL DELUSER app")
+    assert (standby.mirror(catalogue(source)), admin("ACL USERS")) == ([], [b"default", b"follower"])
+
+
+def test_promoted_cluster_rejects_a_restarted_follower_until_it_is_blocked():
+    admin = admin_of()
+    standby = claimed(admin)
+    standby.report(7)
+    with pytest.raises(StandbyError, match="standby of east"):
+        claimed(admin, "west")
+    assert promote(caller(admin)) == 7
+    admin.cluster.run(600)
+    with pytest.raises(StandbyError, match="promoted"):
+        standby.report(8)
+    with pytest.raises(StandbyError, match="promoted"):
+        claimed(admin, replace=True)
+    comity_block.block(caller(admin))
+    with pytest.raises(StandbyError, match="blocked"):
+        claimed(admin)
+    claimed(admin, replace=True)
+    assert admin("SET k 1") == STANDBY
+
+
+def test_lag_grows_and_alerts_on_every_node_after_the_follower_stops():
+    admin = admin_of(3)
+    cluster, standby = admin.cluster, claimed(admin)
+
+    def lags_s():
+        return [host.status()["standby_lag_ms"] // 1000 for host in cluster.hosts.values()]
+
+    standby.report(cluster.hosts[1].context.wall_ms - 50_000)
+    cluster.run(600)
+    standby.report(cluster.hosts[1].context.wall_ms - 40_000)
+    assert lags_s() == [40] * 3
+    cluster.wall_ms += 30_000
+    cluster.run(21_000)
+    assert lags_s() == [91] * 3
+    assert "standby-behind cluster" in catalogue(admin).alerts
+    cluster.kill(1)
+    cluster.start(1)
+    cluster.run(3000)
+    assert 95 <= lags_s()[-1] <= 106  # Only the first report was stored.
