@@ -82,6 +82,11 @@ groups:
         for: 0s
         annotations:
           summary: "The latest complete recovery point is more than 30 s old. Run `comity backup status` for the cause. Usually the backup process stopped, the target rejects writes, or a keyspace is unavailable."
+      - alert: ComityStandbyBehind
+        expr: "min(comity_standby_lag_seconds > 0) > 60"
+        for: 15s
+        annotations:
+          summary: "A standby is more than 60 s behind its source. Check that its follower runs and reaches the source."
       - alert: ComityBackupUnverified
         expr: "max(comity_backup_unverified) > 0"
         for: 0s

@@ -12,7 +12,7 @@ from comity.node.auth.write_gate import STANDBY
 from comity.ops.follow import comity_block
 from comity.ops.follow.mirror import mirror_keyspaces
 from comity.ops.follow.source import WritesNotBlockedError
-from comity.ops.follow.standby import Standby, StandbyError, promote
+from comity.ops.follow.standby import RECHECK_S, Standby, StandbyError, promote
 
 
 def caller(client):
@@ -85,8 +85,7 @@ def test_standby_follows_changes_of_keyspaces_and_settings():
     assert (setting(admin, "comity-requests-per-user"), admin("SET k 1")) == ("0", STANDBY)
 
     version = catalogue(admin).version
-    admin.cluster.run(1)
-    standby._next_check_s = 0
+    admin.cluster.now_ns += int(RECHECK_S * 1e9)
     assert (standby.mirror(catalogue(source)), catalogue(admin).version) == ([], version)
 
     run(source, "COMITY.WRITES LIFT", "KEYSPACE DROP cache DELETE", "CONFIG SET timeout 0")
@@ -155,6 +154,9 @@ def test_lag_grows_and_alerts_on_every_node_after_the_follower_stops():
     admin = admin_of(3)
     cluster, standby = admin.cluster, claimed(admin)
 
+    for host in cluster.hosts.values():
+        host.alerts.start()
+
     def lags_s():
         return [host.status()["standby_lag_ms"] // 1000 for host in cluster.hosts.values()]
 
@@ -163,10 +165,10 @@ def test_lag_grows_and_alerts_on_every_node_after_the_follower_stops():
     standby.report(cluster.hosts[1].context.wall_ms - 40_000)
     assert lags_s() == [40] * 3
     cluster.wall_ms += 30_000
-    cluster.run(21_000)
-    assert lags_s() == [91] * 3
+    cluster.run(26_000)
+    assert lags_s() == [96] * 3
     assert "standby-behind cluster" in catalogue(admin).alerts
     cluster.kill(1)
     cluster.start(1)
     cluster.run(3000)
-    assert 95 <= lags_s()[-1] <= 106  # Only the first report was stored.
+    assert lags_s()[-1] > lags_s()[0] + 9  # Only the first report was stored.
