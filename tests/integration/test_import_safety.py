@@ -18,6 +18,8 @@ from tests.support.waiting import until
 
 from comity.ops.importer.connection import BulkConnection
 from comity.security import users
+from comity.security.names import ALL_ACL_NAMES, DROPPED_FROM_RULES
+from comity.store.introspection.categories import CATEGORIES
 
 REDIS = server_program()
 pytestmark = [pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"), pytest.mark.slow]
@@ -231,6 +233,7 @@ def test_acl_rules_may_name_every_command_of_the_source(program):
         names = raw_client(port=port).execute_command("COMMAND", "LIST")
     for name in names:
         users.serialize(users.read(b"+%b -%b" % (name, name)))
-    assert not users.read(b"+module|load").root.allowed_first_arguments()
+    assert users.read(b"+@all -module|load -@json") == users.read(b"+@all")
+    assert not DROPPED_FROM_RULES & ALL_ACL_NAMES.union(f"@{name}" for name in CATEGORIES)
     with pytest.raises(users.RuleError):
         users.read(b"-module|laod")

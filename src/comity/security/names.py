@@ -25,15 +25,21 @@ _UNIMPLEMENTED_SUBCOMMANDS = {
         delslotsrange failover flushslot flushslots forget getslotmigrations links meet migrateslots migration
         replicas replicate reset saveconfig set-config-epoch setslot slaves slot-stats syncslots""",
     "commandlog": "get help len reset",
+    "hotkeys": "get help reset start stop",
     "latency": "graph",
     "module": "load loadex unload",
     "script": "debug show",
 }
-IGNORED_IN_RULES = UNIMPLEMENTED.union(
-    ("clusterscan", "commandlog"),
-    [f"{name}|{part}" for name, parts in _UNIMPLEMENTED_SUBCOMMANDS.items() for part in parts.split()],
+_OTHER_UNIMPLEMENTED = """@array @cms @cuckoo @json @search @tdigest @timeseries @topk arcount ardel
+ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring
+arscan arseek arset clusterscan commandlog hotkeys trimslots vadd vcard vdim vemb vgetattr vinfo vismember
+vlinks vrandmember vrange vrem vsetattr vsim xcfgset xidmprecord xnack"""
+DROPPED_FROM_RULES = frozenset(_OTHER_UNIMPLEMENTED.split()).union(
+    f"{name}|{part}" for name, parts in _UNIMPLEMENTED_SUBCOMMANDS.items() for part in parts.split()
 )
-"""All commands and subcommands of Redis and Valkey that a rule may name although comity lacks them."""
+"""Further names of Redis and Valkey that comity lacks. A rule that names one is accepted but not stored,
+because a node of an earlier release could not read it.
+"""
 
 
 def _subcommand_names() -> dict[str, frozenset[str]]:

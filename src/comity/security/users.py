@@ -14,7 +14,7 @@ import msgspec
 from comity.security.names import (
     ALL_ACL_NAMES,
     COMMANDS,
-    IGNORED_IN_RULES,
+    DROPPED_FROM_RULES,
     SUBCOMMANDS,
     UNIMPLEMENTED,
     commands_in_category,
@@ -82,7 +82,7 @@ class Selector(msgspec.Struct, frozen=True, kw_only=True):
             name = rule[1:]
             if rule[0] == "-":
                 found -= {each for each in found if each.partition("|")[0] in _commands_named_by(name)}
-            elif "|" in name and name not in ALL_ACL_NAMES and name not in IGNORED_IN_RULES:
+            elif "|" in name and name not in ALL_ACL_NAMES:
                 found.add(name)
         return frozenset(found)
 
@@ -219,6 +219,8 @@ def _apply_selector_rule(selector: Selector, rule: bytes) -> Selector:
         return replace(selector, channels=tuple(dict.fromkeys((*selector.channels, rule[1:]))))
     if rule[:1] in b"+-" and len(rule) > 1:
         name = word[1:].decode("latin-1")
+        if name in DROPPED_FROM_RULES:
+            return selector
         _check_name(rule[:1].decode(), name)
         kept = [
             each for each in selector.commands if each[1:] != name and not each[1:].startswith(f"{name}|")
@@ -283,7 +285,7 @@ def _check_name(sign: str, name: str) -> None:
         if commands_in_category(name[1:]) is None:
             raise RuleError(UNKNOWN_COMMAND_ERROR)
         return
-    if name in ALL_ACL_NAMES or name in IGNORED_IN_RULES:
+    if name in ALL_ACL_NAMES or name in UNIMPLEMENTED:
         return
     before, bar, argument = name.rpartition("|")
     if before in ALL_ACL_NAMES and "|" in before and sign == "+":
