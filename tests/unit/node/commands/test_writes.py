@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import json
+import random
 
 import pytest
-from tests.support.memory_client import OK, Client, started
+from tests.support.backup_cluster import BackupHarness, image_contents
+from tests.support.byzantine_cluster import ByzantineCluster
+from tests.support.memory_client import OK, Client, parse_all, started
 
+from comity.backup.bootstrap import restored_catalogue
 from comity.formats.versions import Formats
+from comity.keyspaces.write_state import OPEN, state_of
 from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
 
 BLOCK, LIFT = "COMITY.WRITES BLOCK", "COMITY.WRITES LIFT"
@@ -152,6 +157,51 @@ def test_node_that_restarts_alone_is_still_blocked():
     for node in (1, 2, 3):
         cluster.start(node)
         assert Client(cluster, node)("SET k 1") == BLOCKED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_recovery_point_after_a_block_has_exactly_the_acknowledged_writes_and_restores_open(seed):
+    admin = with_keyspaces(far="REPLICAS 1", **{mode: f"REPLICATION {mode}" for mode in MODES})
+    cluster, draw = admin.cluster, random.Random(seed)
+    backup, sent = BackupHarness(cluster), {Client(cluster, node): [] for node in (1, 2, 3) * 4}
+    backup.moment()
+    block_at = draw.randrange(20, 40)
+    for step in range(block_at + 40):
+        for number, (client, keys) in enumerate(sent.items()):
+            key, pair = f"{draw.choice(MODES)}:{number}.{step}", [f"far:{number}.{step}", f"{number}.{step}"]
+            script = "redis.call('set', KEYS[1], 1); return redis.call('set', KEYS[2], 1)"
+            kind = draw.randrange(3)
+            client.send([f"SET {key} 1", ("MSET", pair[0], 1, pair[1], 1), ("EVAL", script, 2, *pair)][kind])
+            keys.append(pair if kind else [key])
+        if step == block_at:
+            admin.send(BLOCK)
+        cluster.run(1)
+    assert admin.receive() == [OK]
+    image = backup.image(backup.moment())
+    cluster.run(1000)
+    outcomes = [
+        outcome
+        for client, keys in sent.items()
+        for outcome in zip(keys, parse_all(cluster.received(client.node, client.connection)), strict=True)
+    ]
+    assert {reply for _, reply in outcomes} == {OK, BLOCKED}
+    assert set(image_contents(image)) == {
+        key.encode() for keys, reply in outcomes if reply == OK for key in keys
+    }
+    assert state_of(image.catalogue).is_blocked
+    assert state_of(restored_catalogue(image, 1, 1000)) == OPEN
+
+
+@pytest.mark.slow
+def test_block_rejects_signed_writes_to_a_byzantine_keyspace():
+    cluster = ByzantineCluster()
+    cluster.run(2000)
+    admin = Client(cluster)
+    assert cluster.order("SET vault:k 1") == b"+OK\r\n"
+    assert admin(BLOCK) == OK
+    assert admin(cluster.session(b"other").order([[b"SET", b"vault:k", b"2"]])) == BLOCKED
+    assert cluster.order("GET vault:k") == b"$1\r\n1\r\n"
 
 
 def test_block_needs_format_10():
