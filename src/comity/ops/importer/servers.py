@@ -71,7 +71,7 @@ class SourceServers:
         """The open connections, by address, database and whether the connection is the spare one."""
         self._without_password: set[Address] = set()
         """The servers that rejected the login because they have no password."""
-        self._owners: list[Address | None] = []
+        self.owners: list[Address | None] = []
         """The master of each hash slot. Empty unless the source is a Redis Cluster."""
         self.masters: list[Address] = []
         self.layout: object = None
@@ -131,7 +131,7 @@ class SourceServers:
 
     def owner(self, key: bytes) -> Address:
         """Return the master that had a key's slot at the last discovery."""
-        return (self._owners and self._owners[key_slot(key)]) or self.masters[0]
+        return (self.owners and self.owners[key_slot(key)]) or self.masters[0]
 
     def databases(self) -> list[int]:
         """Return the numbers of the databases that have keys, and set `unlisted_databases`."""
@@ -173,7 +173,7 @@ class SourceServers:
 
     def _entry(self) -> Address:
         """Return the given address or, if that node of a cluster has failed, another one."""
-        for address in [self.seed, *self.masters] if self._owners else []:
+        for address in [self.seed, *self.masters] if self.owners else []:
             with suppress(redis.ConnectionError, redis.TimeoutError):
                 self.connection(address).call(b"PING")
                 return address
@@ -228,7 +228,7 @@ class SourceServers:
                         owners[slot] = address
         if not any(owners):
             raise ValueError("the source is a cluster in which no master has slots")
-        self.masters, self._owners = sorted(masters), owners
+        self.masters, self.owners = sorted(masters), owners
         self.layout = self.masters, owners
 
     def _databases_of(self, master: Address) -> Iterator[int]:

@@ -89,6 +89,8 @@ class RdbFile:
         self.version = int(header[1] or header[2])
         self.is_preamble = False
         """Whether the fields read so far say that the file belongs to an AOF."""
+        self.stream_database = 0
+        """The database in which the replication stream continues after the file."""
 
     def verify(self) -> None:
         """Read to the end, checking the structure and the checksum. The reader must compute the checksum."""
@@ -183,6 +185,8 @@ class RdbFile:
         if opcode == AUX:
             name, value = reader.string(), reader.string()
             self.is_preamble |= name in (b"aof-preamble", b"aof-base") and value != b"0"
+            if name == b"repl-stream-db" and value.isdigit():
+                self.stream_database = int(value)
         elif opcode in _NUMBERS_BY_OPCODE:
             for _ in range(_NUMBERS_BY_OPCODE[opcode]):
                 reader.number()

@@ -117,7 +117,7 @@ class Replay:
         args = in_standard_form(args)
         database = self.store.database(self._selected_database)
         if entry.group == "stream" and arity_fits(entry, len(args)) and (keys := keys_of(entry, args)):
-            return execute_at(database, args, keys[0], self._start_ms)
+            return execute_at(database, args, keys[0], max(self._start_ms, self._now_ms))
         return database.execute(with_absolute_expiry(args, self._now_ms))
 
     # -- databases

@@ -1,13 +1,18 @@
-"""The temporary store in which an AOF is replayed: one state machine for each database, on disk."""
+"""The temporary store in which commands are replayed: one state machine for each database, on disk."""
 
 from __future__ import annotations
 
+import copy
 import os
 from collections.abc import Iterable, Iterator
 from itertools import count
 
 from comity.ops.importer.connection import Command
 from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
+from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher
+from comity.store.command_table import arity_fits, find, keys_of
+from comity.store.engines import Engine
+from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.engines.rocksdb import RocksEngine
 from comity.store.errors import CommandError
@@ -37,13 +42,20 @@ _LIMITS = StoreLimits(cache_bytes=CACHE_BYTES, replicated=ReplicatedLimits().for
 _EMPTY_ENTRY = encode_proposal(REPLAY_CLOCK_MS, [])
 
 
+def temporary_cipher() -> Cipher:
+    """Return a cipher with new keys, for files that only this process will read."""
+    return Cipher({1: os.urandom(KEY_BYTES)}, os.urandom(2 * KEY_BYTES), bytes(NONCE_PREFIX_BYTES))
+
+
 class ScratchDatabase:
     """One database. It executes commands directly, and applies empty log entries to make flushes possible."""
 
-    def __init__(self, group: int, engine: RocksEngine) -> None:
+    def __init__(self, group: int, engine: Engine) -> None:
         self.machine = StateMachine(group, engine, _LIMITS)
         self._commands_left = self._bytes_left = 0
         """The commands and argument bytes that may still be executed before the next empty log entry."""
+        self.changed_keys: set[bytes] | None = None
+        """The keys that commands may have written, if they are tracked."""
 
     def execute(self, args: list[bytes], now_ms: int = REPLAY_CLOCK_MS) -> bytes:
         """Execute a command at the time `now_ms`, and return its reply."""
@@ -51,6 +63,10 @@ class ScratchDatabase:
             self._start_entry()
         self._commands_left -= 1
         self._bytes_left -= sum(map(len, args))
+        if self.changed_keys is not None:
+            entry = find(args[0])
+            if entry is not None and "readonly" not in entry.flags and arity_fits(entry, len(args)):
+                self.changed_keys.update(keys_of(entry, args))
         context = self.machine.context
         context.now_ms, context.reply_budget = now_ms, _LIMITS.replicated.answer_bytes
         reply = execute(context, args)
@@ -88,14 +104,40 @@ class ScratchStore:
     overwrite or delete it like any other key, and only what remains at the end is reported.
     """
 
-    def __init__(self, directory: str) -> None:
-        self._engine = RocksEngine(directory, ENGINE_MEMORY_BYTES, ENGINE_MEMORY_BYTES)
+    def __init__(self, directory: str, *, encrypted: bool = False) -> None:
+        engine = RocksEngine(directory, ENGINE_MEMORY_BYTES, ENGINE_MEMORY_BYTES)
+        self._engine: Engine = EncryptedEngine(engine, temporary_cipher()) if encrypted else engine
         self._group_ids = count(1)
         self._marker = os.urandom(16)
         """The random prefix of a string that stands for a rejected key."""
         self.databases: dict[int, ScratchDatabase] = {}
         self.libraries: dict[bytes, bytes] = {}
         """The source code of each library, by name."""
+        self._tracked: dict[int, ScratchDatabase] | None = None
+        """The database that had each number when changes were last taken, or that was first to have it."""
+
+    def sibling(self) -> ScratchStore:
+        """Return an empty store that shares this one's engine, and so needs no closing."""
+        other = copy.copy(self)
+        other.databases, other.libraries, other._tracked = {}, {}, None  # noqa: SLF001
+        return other
+
+    def track_changes(self) -> None:
+        """Record changes from now on, and forget earlier ones."""
+        self._tracked = dict(self.databases)
+        for database in self.databases.values():
+            database.changed_keys = set()
+
+    def take_changes(self) -> tuple[set[tuple[int, bytes]], set[int]]:
+        """Return the (database, key) pairs written since the last call, and the databases that were flushed
+        or swapped.
+        """
+        assert self._tracked is not None
+        databases = self.databases
+        keys = {(number, key) for number, found in databases.items() for key in found.changed_keys or ()}
+        replaced = {number for number, old in self._tracked.items() if databases.get(number) is not old}
+        self.track_changes()
+        return keys, replaced
 
     def new_database(self) -> ScratchDatabase:
         """Return an empty database that has no number."""
@@ -104,7 +146,10 @@ class ScratchStore:
     def database(self, number: int) -> ScratchDatabase:
         """Return a database, creating it if needed."""
         if number not in self.databases:
-            self.databases[number] = self.new_database()
+            self.databases[number] = database = self.new_database()
+            if self._tracked is not None:
+                database.changed_keys = set()
+                self._tracked.setdefault(number, database)
         return self.databases[number]
 
     def flush_database(self, number: int) -> None:
@@ -161,7 +206,9 @@ class ScratchStore:
 
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload."""
-        self.put_commands(database, key, expires_ms, [(b"RESTORE", key, b"0", dump)])
+        restore = [b"RESTORE", key, b"%d" % expires_ms, dump, b"REPLACE", b"ABSTTL"]
+        if self.database(database).execute(restore).startswith(b"-"):
+            self.put_commands(database, key, expires_ms, [restore])  # This marks the key with the error.
 
     def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]) -> None:
         """Replace a key with the value that the commands build."""

@@ -1,0 +1,334 @@
+"""The `Source` for a Redis or Valkey server, Sentinel deployment or cluster that permits PSYNC.
+
+Each master has a copy of its own, and a key is read from the copy of the master that owns its slot. Thus the
+deletion with which a key leaves its old master cannot overtake its arrival on the new one.
+"""
+
+from __future__ import annotations
+
+import re
+import threading
+import time
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import redis
+from redis.crc import key_slot
+
+from comity.ops.follow import redis_block
+from comity.ops.follow.psync.link import Link, PsyncForbiddenError
+from comity.ops.follow.psync.replica import now_ms
+from comity.ops.follow.psync.shard import Probe, Shard
+from comity.ops.follow.psync.spool import SpoolError
+from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError
+from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.report import NO_DATABASE
+from comity.ops.importer.servers import Address, SourceServers
+from comity.store.errors import StoreError
+
+__all__ = ["PsyncForbiddenError", "PsyncSource"]
+
+SLICE_S = 0.05
+"""How long one call of `advance` works."""
+PROBE_INTERVAL_S, DISCOVERY_INTERVAL_S = 0.1, 1.0
+END_WAIT_S = 0.5
+TIMEOUTS = {"socket_connect_timeout": 3.0, "socket_timeout": 10.0}
+"""These are short, because a server that has failed holds up the search for its successor."""
+UNAVAILABLE = (OSError, ValueError, redis.RedisError)
+COUNTED_AS_REPLICA = (
+    "the source counts this import as a replica for min-replicas-to-write: raise that setting by 1 meanwhile"
+)
+
+Holders = tuple[Shard, ...]
+"""The shard that owns a slot, and then any to which its keys are moving."""
+
+
+class PsyncSource:
+    """A local copy that is kept by replication. `options` come from `source_options`.
+
+    The constructor raises `PsyncForbiddenError`, or the error with which the source cannot be reached.
+    """
+
+    def __init__(self, options: dict[str, Any], master_name: str = "") -> None:
+        self._servers = SourceServers(TIMEOUTS | options, master_name)
+        self._arrived = threading.Event()
+        self._shards: dict[Address, Shard] = {}
+        self._retired: list[Shard] = []
+        """The shards whose master has left. They stay readable until the others are complete."""
+        self._holders: list[Holders] = []
+        """The holders of each slot, as last reported. A source that is no cluster has one slot."""
+        self._discovered: list[Holders] = []
+        """The holders of each slot at the last discovery."""
+        self._changes = Changes()
+        self._losses: dict[tuple[int, bytes, str], None] = {}
+        self._problem = ""
+        self._probe_at = self._discover_at = 0.0
+        self._end: dict[Shard, Probe] | None = None
+        """Where each stream ended at the mark. None until the servers have told."""
+        self.warnings: list[str] = []
+        """What the operator should know about the import's effect on the source."""
+        with ExitStack() as stack:
+            directory = stack.enter_context(TemporaryDirectory(prefix="comity-follow-"))
+            self._root = ScratchStore(directory, encrypted=True)
+            stack.callback(self._root.close)
+            stack.callback(self._disconnect)
+            self._connect()
+            self._resources = stack.pop_all()
+
+    def advance(self, wait_s: float) -> Changes:
+        """Apply a bounded amount of what has arrived, waiting up to `wait_s` if nothing has."""
+        if time.monotonic() >= self._probe_at:
+            self._observe(discovers=time.monotonic() >= self._discover_at)
+        self._work(wait_s)
+        if not self._is_complete():
+            return Changes()
+        changes, self._changes = self._changes, Changes()
+        changes.losses, self._losses = list(self._losses), {}
+        return changes
+
+    def position(self) -> Position:
+        """Return how current the copy is."""
+        shards = self._shards.values()
+        problems = [
+            f"{host}:{port}: {s.link.problem}" for (host, port), s in self._shards.items() if s.link.problem
+        ]
+        replicas = [] if self._is_complete() else [shard.loading or shard.replica for shard in shards]
+        return Position(
+            as_of_ms=min(shard.as_of_ms for shard in shards),
+            loaded_bytes=sum(replica.loaded_bytes for replica in replicas if replica),
+            is_loading=not self._is_complete(),
+            problem=problems[0] if problems else self._problem,
+        )
+
+    def databases(self) -> Collection[int]:
+        """Return the numbers of the databases that may have keys."""
+        return sorted({number for _, store in self._stores() for number in store.databases})
+
+    def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
+        """Yield each key of a database once."""
+        for shard, store in self._stores():
+            if (found := store.databases.get(database)) is None:
+                continue
+            context = found.machine.context
+            for key, cell in found.cells():
+                holders = self._holders_of(key)
+                if shard in holders and not _find(holders[: holders.index(shard)], database, key):
+                    yield key, Stored(context, cell, store.rejection(cell))
+
+    def find(self, database: int, key: bytes) -> Stored | None:
+        """Return a key's value, which may have expired, or None."""
+        return _find(self._holders_of(key), database, key)
+
+    def libraries(self) -> dict[bytes, bytes]:
+        """Return the code of each function library that any master has, by name."""
+        return {name: code for _, store in self._stores() for name, code in store.libraries.items()}
+
+    def block_writes(self) -> None:
+        """Make every node reject writes until the operator lifts the block."""
+        redis_block.block(self._servers)
+
+    def mark_end(self) -> None:
+        """Note where the source's changes end."""
+        self._end = None
+        self._try_to_mark()
+
+    def is_at_end(self) -> bool:
+        """Return whether `advance` has reported every change up to the mark, and none but expiries follow."""
+        self._check_for_late_writes()
+        end = self._end or self._try_to_mark()
+        changes = self._changes
+        if not end or changes.keys or changes.databases or changes.everything or self._losses:
+            return False
+        if not (all(shard.has_reached(probe) for shard, probe in end.items()) or self._has_failed_over(end)):
+            return False
+        latest = self._observe(discovers=True)
+        deadline = time.monotonic() + END_WAIT_S
+        has_same_layout = self._holders is self._discovered and not self._has_failed_over(end)
+        while latest and time.monotonic() < deadline:
+            self._work(0.001)
+            self._check_for_late_writes()
+            if all(shard.has_reached(probe) for shard, probe in latest.items()):
+                # Unless the masters have changed, the keys that have changed since the mark have expired.
+                return not (changes.everything or changes.databases or (changes.keys and not has_same_layout))
+        return False
+
+    def close(self) -> None:
+        """Disconnect, and delete the copy."""
+        self._resources.close()
+
+    # -- the copies
+
+    def _is_complete(self) -> bool:
+        return all(shard.is_complete for shard in self._shards.values())
+
+    def _stores(self) -> list[tuple[Shard, ScratchStore]]:
+        shards = [*self._shards.values(), *self._retired]
+        return [(shard, shard.replica.store) for shard in shards if shard.replica]
+
+    def _holders_of(self, key: bytes) -> Holders:
+        if len(self._holders) > 1:
+            return self._holders[key_slot(key)]
+        return self._holders[0] if self._holders else ()
+
+    def _report_loss(self, database: int | None, name: bytes, reason: str) -> None:
+        self._losses[NO_DATABASE if database is None else database, name, reason] = None
+
+    def _work(self, wait_s: float) -> None:
+        """Apply what has arrived for up to `SLICE_S`, and collect the changes."""
+        self._arrived.wait(min(wait_s, PROBE_INTERVAL_S))
+        self._arrived.clear()
+        try:
+            for shard in self._shards.values():
+                before = shard.replica
+                if shard.advance(time.monotonic() + SLICE_S / len(self._shards)):
+                    self._arrived.set()
+                self._changes.everything |= shard.replica is not before
+                if shard.replica:
+                    keys, databases = shard.replica.store.take_changes()
+                    self._changes.databases |= databases
+                    for database, key in keys:
+                        self._changes.add(database, key)
+            if self._holders is not self._discovered and self._is_complete():
+                self._adopt_layout()
+        except SpoolError as error:
+            raise OSError(str(error)) from error
+        except StoreError as error:
+            raise OSError(f"cannot keep a copy in a temporary directory (see TMPDIR): {error}") from error
+
+    def _adopt_layout(self) -> None:
+        """Read each slot from its new holders, and report the keys whose value that may change."""
+        old, new = self._holders, self._discovered
+        self._changes.everything |= len(old) != len(new) or len(new) == 1
+        if not self._changes.everything:
+            slots = {slot for slot, holders in enumerate(new) if holders != old[slot]}
+            for shard, store in self._stores():
+                if not any(shard in old[slot] or shard in new[slot] for slot in slots):
+                    continue
+                for number, database in store.databases.items():
+                    for key, _ in database.cells():
+                        if key_slot(key) in slots:
+                            self._changes.add(number, key)
+        self._holders = new
+        while self._retired:
+            self._retired.pop().close()
+
+    # -- the end
+
+    def _try_to_mark(self) -> dict[Shard, Probe] | None:
+        self._end = self._observe(discovers=True)
+        for shard, probe in (self._end or {}).items():
+            shard.mark_end(probe)
+        return self._end
+
+    def _has_failed_over(self, end: dict[Shard, Probe]) -> bool:
+        """Return whether the mark may be out of reach, because a stream is no longer the marked one."""
+        return any(
+            shard not in self._shards.values()
+            or (shard.link.history and shard.link.history.replication_id != probe.replication_id)
+            for shard, probe in end.items()
+        )
+
+    def _check_for_late_writes(self) -> None:
+        for (host, port), shard in self._shards.items():
+            if shard.replica and shard.replica.has_late_writes:
+                raise WritesNotBlockedError(f"clients are still writing to {host}:{port}")
+
+    # -- the servers
+
+    def _connect(self) -> None:
+        servers = self._servers
+        servers.discover()
+        for address in servers.masters:
+            connection = servers.connection(address)
+            if servers.is_comity or "master_replid" not in connection.info(b"replication"):
+                raise PsyncForbiddenError("the source does not tell its replication offset in INFO")
+            if connection.setting(redis_block.REPLICAS) not in (None, b"0"):
+                self.warnings = [] if redis_block.is_blocked(connection) else [COUNTED_AS_REPLICA]
+        self._discover()
+        for shard in self._shards.values():
+            shard.link.answered.wait()
+            if shard.link.failure:
+                raise shard.link.failure
+
+    def _disconnect(self) -> None:
+        for shard in [*self._shards.values(), *self._retired]:
+            shard.close()
+        self._servers.close()
+
+    def _observe(self, *, discovers: bool) -> dict[Shard, Probe] | None:
+        """Ask each master where its stream ends. Return None, and note the problem, if that fails."""
+        probes = None
+        try:
+            if discovers:
+                self._discover_at = time.monotonic() + DISCOVERY_INTERVAL_S
+                self._discover()
+            probes = {shard: self._probe(address) for address, shard in self._shards.items()}
+            for shard, probe in probes.items():
+                shard.add_probe(probe)
+            self._problem = ""
+        except UNAVAILABLE as error:
+            self._problem = str(error)
+            self._servers.close()
+        self._probe_at = time.monotonic() + (PROBE_INTERVAL_S if probes else DISCOVERY_INTERVAL_S)
+        return probes
+
+    def _probe(self, address: Address) -> Probe:
+        at_ms = now_ms()
+        _, info = redis_block.find_master(self._servers, address)
+        if "master_replid" not in info:
+            raise ValueError("the source does not tell its replication offset in INFO")
+        return Probe(at_ms, info["master_replid"], int(info["master_repl_offset"]))
+
+    def _discover(self) -> None:
+        """Give each master a shard, and find the holders of each slot."""
+        servers = self._servers
+        servers.discover()
+        owners = servers.owners or servers.masters[:1]
+        for address in servers.masters:
+            if address not in self._shards:
+                self._shards[address] = self._shard_for(address, owners)
+        for address in self._shards.keys() - servers.masters:
+            self._retired.append(self._shards.pop(address))
+            self._retired[-1].link.close()
+        alone: dict[Address | None, Holders] = {address: (shard,) for address, shard in self._shards.items()}
+        holders = [
+            alone.get(owner) or (self._discovered[slot][:1] if len(self._discovered) == len(owners) else ())
+            for slot, owner in enumerate(owners)
+        ]
+        try:
+            for address in servers.masters if servers.owners else ():
+                for slot in self._arriving_slots(address):
+                    holders[slot] += alone[address]
+        finally:
+            if holders != self._discovered:
+                self._discovered = holders
+
+    def _arriving_slots(self, address: Address) -> list[int]:
+        """Return the slots that are moving to a master key by key. Only that master lists them."""
+        nodes = self._servers.connection(address).call(b"CLUSTER", b"NODES")
+        if not isinstance(nodes, bytes):
+            raise ValueError(f"CLUSTER NODES failed: {nodes}")
+        return [int(slot) for slot in re.findall(rb"\[(\d+)-<-", nodes)]
+
+    def _shard_for(self, address: Address, owners: Sequence[Address | None]) -> Shard:
+        """Return the shard of the master that `address` replaces, which may continue there, or a new one."""
+        options = self._servers.options_for(address)
+        slots = zip(owners, self._discovered, strict=False)
+        previous = {holders[0] for owner, holders in slots if owner == address and holders}
+        for old_address, shard in self._shards.items():
+            if shard in previous and old_address not in self._servers.masters:
+                shard.link.options = options
+                return self._shards.pop(old_address)
+        link = Link(options, self._arrived, must_connect=not self._discovered)
+        return Shard(link, self._root, self._report_loss)
+
+
+def _find(holders: Holders, database: int, key: bytes) -> Stored | None:
+    """Return a key's value from the first shard that has it."""
+    for shard in holders:
+        store = shard.replica and shard.replica.store
+        if store and (found := store.databases.get(database)) and (cell := found.cell(key)):
+            return Stored(found.machine.context, cell, store.rejection(cell))
+    return None

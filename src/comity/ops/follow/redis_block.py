@@ -1,0 +1,139 @@
+"""Blocks writes on Redis or Valkey by demanding more replicas than any server has.
+
+Writers get NOREPLICAS, so they know that nothing was done. CLIENT PAUSE would instead hold their writes and
+execute them when it ends, after the cutover. It would also hold Sentinel's messages, and cause a failover.
+
+The blocking value encodes the settings that it replaces, so that any process can lift the block.
+"""
+
+from __future__ import annotations
+
+import re
+from contextlib import closing
+
+import redis
+
+from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.importer.connection import BulkConnection, is_error
+from comity.ops.importer.servers import Address, SourceServers
+
+REPLICAS, MAX_LAG = b"min-replicas-to-write", b"min-replicas-max-lag"
+BLOCKING = 2_000_000_000
+"""What the block adds to `min-replicas-to-write`."""
+HAD_NO_LAG = 1_000_000
+"""What it also adds if it had to change `min-replicas-max-lag` from 0, which turns the demand off."""
+MAX_CHAIN = 8
+_FAILURES = (OSError, ValueError, redis.RedisError)
+
+
+def block(servers: SourceServers) -> None:
+    """Block writes on every master and replica, or raise `WritesNotBlockedError` and change nothing."""
+    changed: list[Address] = []
+    where = "the source"
+    try:
+        servers.discover()
+        for address in _nodes(servers):
+            where = _name(address)
+            with closing(_connect(servers, address)) as connection:
+                replicas = _setting(connection, REPLICAS)
+                if replicas >= BLOCKING:
+                    continue
+                has_no_lag = not _setting(connection, MAX_LAG)
+                changed.append(address)
+                _set(connection, REPLICAS, BLOCKING + HAD_NO_LAG * has_no_lag + replicas)
+                if has_no_lag:
+                    _set(connection, MAX_LAG, 1)
+    except _FAILURES as error:
+        _, failures = _lift_each(servers, changed)
+        remains = f"; the block may remain on {failures}" if failures else ""
+        raise WritesNotBlockedError(f"cannot block writes on {where}: {error}{remains}") from None
+
+
+def lift(servers: SourceServers) -> list[Address]:
+    """Lift the block, and return the nodes that had it.
+
+    If a node fails, the others are still tried, and then `redis.RedisError` is raised.
+    """
+    servers.discover()
+    lifted, failures = _lift_each(servers, _nodes(servers, skips_unreachable=True))
+    if failures:
+        raise redis.RedisError(f"cannot lift the block on {failures}")
+    return lifted
+
+
+def is_blocked(connection: BulkConnection) -> bool:
+    """Return whether a server is known to have the block."""
+    return int(connection.setting(REPLICAS) or 0) >= BLOCKING
+
+
+def find_master(servers: SourceServers, address: Address) -> tuple[Address, dict[str, str]]:
+    """Return the server that accepts the writes that reach `address`, and its INFO about replication."""
+    info = servers.connection(address).info(b"replication")
+    for _ in range(MAX_CHAIN):
+        if "master_host" not in info:
+            return address, info
+        address = info["master_host"], int(info["master_port"])
+        with closing(_connect(servers, address)) as connection:
+            info = connection.info(b"replication")
+    raise ValueError("the source is a replica, and no master was found")
+
+
+def _nodes(servers: SourceServers, *, skips_unreachable: bool = False) -> list[Address]:
+    """Return the replicas and then the masters, so that a failover meanwhile cannot undo a block."""
+    nodes = [find_master(servers, address)[0] for address in servers.masters]
+    for address in nodes:  # The list grows, to include replicas of replicas.
+        try:
+            with closing(_connect(servers, address)) as connection:
+                info = connection.info(b"replication")
+        except _FAILURES:
+            if skips_unreachable:
+                continue
+            raise
+        for text in info.values():
+            # A client that only reads the stream, as the import does, has port 0.
+            if (match := re.match(r"ip=(.+?),port=([1-9]\d*)", text)) and (
+                match[1],
+                int(match[2]),
+            ) not in nodes:
+                nodes.append((match[1], int(match[2])))
+    return nodes[::-1]
+
+
+def _lift_each(servers: SourceServers, nodes: list[Address]) -> tuple[list[Address], str]:
+    """Return the nodes whose block was lifted, and a description of those that failed."""
+    lifted, failures = [], []
+    for address in nodes:
+        try:
+            with closing(_connect(servers, address)) as connection:
+                if (value := _setting(connection, REPLICAS)) >= BLOCKING:
+                    had_no_lag, replicas = divmod(value - BLOCKING, HAD_NO_LAG)
+                    if had_no_lag:
+                        _set(connection, MAX_LAG, 0)
+                    _set(connection, REPLICAS, replicas)
+                    lifted.append(address)
+        except _FAILURES as error:
+            failures.append(f"{_name(address)} ({error})")
+    return lifted, ", ".join(failures)
+
+
+def _connect(servers: SourceServers, address: Address) -> BulkConnection:
+    options = servers.options_for(address)
+    if "path" in options and address != servers.seed:  # The socket leads to only one of the nodes.
+        del options["path"], options["connection_class"]
+        options["host"], options["port"] = address
+    return BulkConnection(options)
+
+
+def _setting(connection: BulkConnection, name: bytes) -> int:
+    if (value := connection.setting(name)) is None:
+        raise redis.ResponseError(f"CONFIG GET {name.decode()} is not permitted")
+    return int(value)
+
+
+def _set(connection: BulkConnection, name: bytes, value: int) -> None:
+    if is_error(reply := connection.call(b"CONFIG", b"SET", name, b"%d" % value)):
+        raise reply
+
+
+def _name(address: Address) -> str:
+    return f"{address[0]}:{address[1]}"
