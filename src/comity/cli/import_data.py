@@ -184,7 +184,7 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
     if as_json:
         counts = {"refused": report.rejected_count, "different": len(report.different)}
         listed = [
-            {"database": None if number == NO_DATABASE else number, "key": _decode_key(key), "reason": reason}
+            {"database": None if number == NO_DATABASE else number, "key": decode_key(key), "reason": reason}
             for number, key, reason in islice(report.rejections(), MAX_JSON_REJECTIONS)
         ]
         result = {"keys": report.keys, "seconds": round(seconds, 1), **counts, "changing": report.changing}
@@ -197,9 +197,9 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
     else:
         typer.echo(f"imported {pluralize(report.keys, 'key')} in {seconds:.0f} s")
     for number, key, reason in report.rejections():
-        typer.echo(f"rejected: {_key_label(number, key)}: {reason}", err=True)
+        typer.echo(f"rejected: {key_label(number, key)}: {reason}", err=True)
     for number, key in report.different:
-        typer.echo(f"differs from the source: {_key_label(number, key)}", err=True)
+        typer.echo(f"differs from the source: {key_label(number, key)}", err=True)
     if report.skipped_databases:
         numbers = ", ".join(map(str, sorted(report.skipped_databases)))
         typer.echo(
@@ -220,11 +220,12 @@ def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: 
         )
 
 
-def _decode_key(key: bytes) -> str:
+def decode_key(key: bytes) -> str:
+    """Return a key as text, with escapes for what is not UTF-8."""
     return key.decode("utf-8", "backslashreplace")
 
 
-def _key_label(database: int, key: bytes) -> str:
+def key_label(database: int, key: bytes) -> str:
     """Return a key for one line of output, with control characters escaped."""
-    text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in _decode_key(key))
+    text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in decode_key(key))
     return f"{text} (database {database})" if database > 0 else text

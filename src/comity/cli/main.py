@@ -56,6 +56,7 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "explain": ("comity.cli.explain", "Describe the guarantees of a keyspace."),
         "changes": ("comity.cli.changes", "Print every change to a keyspace as JSON lines."),
         "import": ("comity.cli.import_data", "Import data from a Redis server or its files."),
+        "diff": ("comity.cli.diff", "Compare the data of two running servers."),
         "export": ("comity.cli.export", "Export all data as an RDB file for Redis or Valkey."),
         "backup": ("comity.cli.backup", "Run, inspect or verify a continuous backup."),
         "restore": ("comity.cli.restore", "Restore a cluster or keyspace to a point in time."),

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import re
+from collections.abc import Callable
 from typing import Any
 
 from comity.ops.importer.connection import BulkConnection, is_error
-from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.servers import Address, parse_address
 from comity.ops.importer.target import Target
 from comity.store.leaderless.scan import keyspace_of_pattern
@@ -41,18 +41,23 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
 
 
 def keyspace_scans(
-    source: BulkConnection, entry: Address, database: int, target: Target
+    source: BulkConnection,
+    entry: Address,
+    database: int,
+    match: bytes,
+    incomplete: Callable[[bytes, str], None],
 ) -> list[tuple[Address, bytes]]:
-    """Return the nodes and patterns to scan, in addition to the target's pattern on the `entry` node.
+    """Return the nodes and patterns to scan, in addition to `match` on the `entry` node.
 
     A node lists only its own keys of a `gossip` keyspace. In earlier releases that holds for all leaderless
-    modes, and a pattern that names no keyspace covers only `default`.
+    modes, and a pattern that names no keyspace covers only `default`. `incomplete` gets what cannot be
+    listed, and why.
     """
     status = json.loads(_call(source, b"COMITY.STATUS"))
     is_current = "databases" in status
     addresses = status.get("addresses", {}).values()
     nodes = [parse_address(node["redis"], entry[0]) for node in addresses if node["redis"]]
-    scans, match = [], target.match
+    scans = []
     for name, mode, _, _ in _call(source, b"KEYSPACE", b"LIST"):
         is_named = name != b"default" and not name.startswith(DATABASE_PREFIX)
         if _database_of(name) != database or (is_named and keyspace_of_pattern(match) not in (None, name)):
@@ -60,7 +65,7 @@ def keyspace_scans(
         pattern = name + b":*" if is_named else match
         if mode in LEADERLESS_MODES and not addresses:
             reason = "this release lists only one node's keys, so some may be missing; upgrade the source"
-            target.report.reject(NO_DATABASE, b"keyspace " + name, reason)
+            incomplete(b"keyspace " + name, reason)
         if len(nodes) > 1 and (mode == b"gossip" or (mode in LEADERLESS_MODES and not is_current)):
             scans += [(node, pattern) for node in nodes]
         elif is_named and not is_current:

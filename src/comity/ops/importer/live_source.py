@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from functools import partial
 
 import redis
 
@@ -120,7 +121,10 @@ class LiveImport:
             scans = [(master, target.match) for master in servers.masters]
             if servers.is_comity:
                 entry = servers.masters[0]
-                scans += comity_source.keyspace_scans(servers.connection(entry), entry, database, target)
+                reject = partial(target.report.reject, NO_DATABASE)
+                scans += comity_source.keyspace_scans(
+                    servers.connection(entry), entry, database, target.match, reject
+                )
             yield from ((database, address, pattern) for address, pattern in scans)
 
     def _copy_libraries(self) -> int:

@@ -54,7 +54,7 @@ class SourceScanner:
         """Copy what a SCAN of each (database, server, pattern) lists, and delete the keys that are gone."""
         self._scan += 1
         for database, address, pattern in scans:
-            for keys in self._scan_keys(address, database, pattern):
+            for keys in self.scan_keys(address, database, pattern):
                 self._copy(address, database, keys, once_per_scan=True)
                 yield len(keys)
         yield from self._copy_named(self.ledger.missed_by(self._scan))
@@ -86,7 +86,7 @@ class SourceScanner:
             return number != "0"
         return not (is_unknown_command(error) and is_unknown_command(connection.call(b"FCALL")))
 
-    def _scan_keys(self, address: Address, database: int, pattern: bytes) -> Iterator[list[bytes]]:
+    def scan_keys(self, address: Address, database: int, pattern: bytes) -> Iterator[list[bytes]]:
         """Yield, in batches that may be empty, the selected keys that a SCAN of one server finds."""
         cursor = b"0"
         while True:

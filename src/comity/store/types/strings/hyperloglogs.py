@@ -22,6 +22,7 @@ from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import check_count
 from comity.store.types.strings.sparse_registers import CORRUPTED, EMPTY, REGISTERS, SparseRegisters
+from comity.store.values.paged_string import String
 
 INDEX_BITS = 14
 """The number of hash bits that select a register."""
@@ -72,14 +73,21 @@ def register_and_rank(element: bytes) -> tuple[int, int]:
 def _get_hll(ctx: CommandContext, key: bytes) -> bytes | None:
     """Return the HyperLogLog at a key, or None if it is missing. Raise WRONGTYPE for any other value."""
     data = ctx.get(key)
-    if data is None:
-        return None
+    return None if data is None else _checked(data)
+
+
+def _checked(data: String) -> bytes:
     header = data[:HEADER_BYTES]
     if header[:4] != b"HYLL" or len(header) < HEADER_BYTES or header[4] not in (DENSE, SPARSE):
         raise CommandError(NOT_A_HYPERLOGLOG)
     if header[4] == DENSE and len(data) != DENSE_BYTES:
         raise CommandError(NOT_A_HYPERLOGLOG)
     return bytes(data)
+
+
+def checked_registers(data: bytes) -> bytearray:
+    """Return one byte per register, or raise `CommandError` if a string is not a valid HyperLogLog."""
+    return _registers(_checked(data))
 
 
 def _registers(data: bytes) -> bytearray:
