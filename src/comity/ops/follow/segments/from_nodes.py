@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import random
+from collections import Counter
 from collections.abc import Collection
 
 from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
 from comity.backup.errors import BackupError
-from comity.backup.format import WHOLE, Pack, Packer, PackName
+from comity.backup.format import WHOLE, Chunk, Pack, Packer, PackName
 from comity.backup.node_client import Nodes
 from comity.backup.service import RETRY_S
 from comity.node.runtime.backup_messages import EXPORT_RUN, Progress
-from comity.ops.export.snapshot import QUICK_RETRY_WINDOW_S, SEGMENT_BYTES
+from comity.ops.export.snapshot import MAX_SNAPSHOT_ATTEMPTS, QUICK_RETRY_WINDOW_S, SEGMENT_BYTES
 from comity.ops.follow.segments.inbox import Inbox
 
 CAPTURE_INTERVAL_S = 0.4
@@ -31,13 +32,20 @@ class NodesOrigin:
         self._progress_s = nodes.now_s()
         """The monotonic time of the last complete recovery point or piece of a snapshot."""
         self._marked_s = -QUICK_RETRY_WINDOW_S
+        self._snapshot_attempts: Counter[int] = Counter()
+        """How often each group's snapshot has begun since the last complete recovery point."""
 
     def _store(self, name: PackName, pack: Pack) -> None:
         assert self._inbox is not None
+        attempts = self._snapshot_attempts
+        attempts.update(each.group for each in pack.pieces if isinstance(each, Chunk) and not each.cursor)
+        if max(attempts.values(), default=0) > MAX_SNAPSHOT_ATTEMPTS:  # Each one takes more disk space.
+            raise BackupError("the source changes faster than it can be copied; raise its bounds.backup_bytes")
         self._inbox.add(name, pack)
         if name.kind == WHOLE and pack.moment is not None:
             self._inbox.deliver(name, pack.moment)
             self._progress_s = self._nodes.now_s()
+            attempts.clear()
 
     def receive(self, inbox: Inbox) -> float:
         """Attempt a recovery point and continue the snapshots. Return the pause until the next call."""
