@@ -40,7 +40,9 @@ class NodesOrigin:
         attempts = self._snapshot_attempts
         attempts.update(each.group for each in pack.pieces if isinstance(each, Chunk) and not each.cursor)
         if max(attempts.values(), default=0) > MAX_SNAPSHOT_ATTEMPTS:  # Each one takes more disk space.
-            raise BackupError("the source changes faster than it can be copied; raise its bounds.backup_bytes")
+            raise BackupError(
+                "the source changes faster than it can be copied; raise its bounds.backup_bytes"
+            )
         self._inbox.add(name, pack)
         if name.kind == WHOLE and pack.moment is not None:
             self._inbox.deliver(name, pack.moment)

@@ -134,8 +134,13 @@ class SegmentSource:
     def position(self) -> Position:
         """Return the time at which the copy's recovery point began."""
         point = self._copy.point
-        loaded_bytes = self._inbox.received_bytes - self._applied_bytes if self._load or not point else 0
-        return Position(point.since_ms if point else 0, loaded_bytes, problem=self._origin.problem)
+        is_loading = point is None or self._load is not None
+        return Position(
+            point.since_ms if point else 0,
+            self._inbox.received_bytes - self._applied_bytes if is_loading else 0,
+            problem=self._origin.problem,
+            is_loading=is_loading,
+        )
 
     def catalogue(self) -> Catalogue | None:
         """Return the keyspaces, users and settings at the copy's recovery point, or None before the first."""
@@ -152,12 +157,10 @@ class SegmentSource:
 
     def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
         """Yield each key of a database once."""
-        self._continue_load()
         return self._copy.keys(database)
 
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, or None."""
-        self._continue_load()
         return self._copy.find(database, key)
 
     def libraries(self) -> dict[bytes, bytes]:

@@ -1,0 +1,130 @@
+"""Opens a comity source, from a cluster's address or from its backup."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import closing
+from functools import partial
+from typing import Any
+
+import msgspec
+import redis
+
+from comity.backup.errors import BackupError
+from comity.backup.node_client import RespNodes
+from comity.node.runtime.backup_messages import Progress
+from comity.ops.backup.common import archive_at
+from comity.ops.follow import comity_block
+from comity.ops.follow.segments.from_nodes import NodesOrigin
+from comity.ops.follow.segments.from_target import TargetOrigin
+from comity.ops.follow.segments.source import SegmentSource
+from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.importer.connection import BulkConnection, connection_pool, is_error
+from comity.ops.importer.servers import parse_address
+
+Options = Mapping[str, Any]
+"""redis-py's connection options, from `source_options`."""
+TIMEOUTS = {"socket_connect_timeout": 2.0, "socket_timeout": 2.0}
+REPORT_DELAY_MS = 100
+"""An allowance for the time that the backup's status takes to reach a node."""
+
+
+class _Cluster:
+    """Sends single commands to whichever node of a cluster can be reached."""
+
+    def __init__(self, options: Options) -> None:
+        self._options = {**options, "db": 0}
+        host, port = options.get("host", "localhost"), options.get("port", 6379)
+        self.seed = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        self._addresses = {self.seed: None}
+        """The addresses that have been connected to, as an ordered set."""
+
+    def _options_for(self, address: str) -> dict[str, Any]:
+        if address == self.seed:
+            return self._options
+        host, port = parse_address(address, self._options.get("host", "localhost"))
+        options = {name: value for name, value in self._options.items() if name != "path"}
+        if "path" in self._options:
+            del options["connection_class"]
+        return options | {"host": host, "port": port}
+
+    def connect(self, address: str) -> Any:
+        """Open a redis-py connection to a node."""
+        connection = connection_pool(self._options_for(address) | TIMEOUTS).make_connection()
+        connection.connect()
+        self._addresses[address] = None
+        return connection
+
+    def call(self, *args: bytes) -> Any:
+        """Send a command that is safe to repeat, and return its reply, which may be an error."""
+        *others, last = list(self._addresses)
+        for address in others:
+            try:
+                return self._call_at(address, args)
+            except (redis.ConnectionError, redis.TimeoutError):
+                continue
+        return self._call_at(last, args)
+
+    def _call_at(self, address: str, args: tuple[bytes, ...]) -> Any:
+        with closing(BulkConnection(self._options_for(address))) as connection:
+            return connection.call(*args)
+
+    def backup_progress(self) -> Progress | None:
+        """Return the status of the cluster's backup, if it has one. Raise an error reply."""
+        if is_error(reply := self.call(b"COMITY.BACKUP")):
+            raise reply
+        progress: Progress | None = msgspec.json.decode(reply, type=Progress | None)
+        return progress
+
+    def block(self) -> None:
+        """Block writes. Raises `WritesNotBlockedError`."""
+        try:
+            comity_block.block(self.call)
+        except redis.RedisError as error:
+            raise WritesNotBlockedError(str(error)) from None
+
+
+def from_cluster(options: Options) -> SegmentSource:
+    """Follow a running cluster. Raise `BackupError` if the user may not, or an error of redis-py."""
+    cluster = _Cluster(options)
+    try:
+        cluster.backup_progress()
+    except redis.ResponseError as error:
+        raise BackupError(f"following a comity cluster needs the command COMITY.BACKUP: {error}") from None
+    return SegmentSource(NodesOrigin(RespNodes(cluster.connect), [cluster.seed]), cluster.block)
+
+
+def from_backup(url: str, encryption_key: str, primary: Options | None = None) -> SegmentSource:
+    """Follow the backup at a URL. Only a cutover contacts the `primary`. Raises `BackupError`."""
+    archive = archive_at(url, encryption_key)
+    archive.list_objects()  # This reports a wrong URL or key at once.
+    if primary is None:
+        return SegmentSource(TargetOrigin(archive), _refuse_block)
+    cluster = _Cluster(primary)
+
+    def block() -> None:
+        _progress_for_cutover(cluster, archive.url)
+        cluster.block()
+
+    return SegmentSource(TargetOrigin(archive, partial(_backup_clock_ms, cluster, archive.url)), block)
+
+
+def _refuse_block() -> None:
+    raise WritesNotBlockedError("the import reads a backup, and was started without --primary")
+
+
+def _progress_for_cutover(cluster: _Cluster, url: str) -> Progress:
+    """Return the status of the primary's backup, if that can deliver a final recovery point to `url`."""
+    try:
+        progress = cluster.backup_progress()
+    except redis.RedisError as error:
+        raise WritesNotBlockedError(f"{error}; if the primary is lost, run `comity promote`") from None
+    if progress is None or not progress.for_standby or not progress.newest_ms:
+        raise WritesNotBlockedError(f"the primary needs a running `comity backup start {url} --for-standby`")
+    return progress
+
+
+def _backup_clock_ms(cluster: _Cluster, url: str) -> int:
+    """Return the present time by the clock of the backup process, which may differ from this machine's."""
+    progress = _progress_for_cutover(cluster, url)
+    return progress.newest_ms + progress.age_ms + REPORT_DELAY_MS
