@@ -42,7 +42,7 @@ class Commands:
             (command.title.split(), parse(command.syntax))
             for entry in TABLE.values()
             for command in (entry, *entry.subcommands)
-            if command.name not in FLUSH_COMMANDS
+            if command.name not in FLUSH_COMMANDS and entry.name != b"COMITY.WRITES"  # It would stop writes.
         ]
 
     def one(self) -> list[bytes]:

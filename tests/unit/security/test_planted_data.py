@@ -30,7 +30,7 @@ SAMPLES = 6
 CHANGES_THE_SETUP = (
     "-acl|setuser -acl|deluser -comity.token -config|set -config|seton -config|reset -config|undo "
     "-config|resetstat -keyspace|alter -keyspace|create -keyspace|drop -client|kill -client|pause "
-    "-slowlog|reset -flushall -swapdb"
+    "-slowlog|reset -flushall -swapdb -comity.writes|block -comity.writes|claim -comity.writes|follow"
 )
 """These would grant the user more permissions, or remove what the other commands must not show."""
 WORDS = {
