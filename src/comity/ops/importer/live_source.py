@@ -81,7 +81,9 @@ class LiveImport:
         if not self._needs_scan and (changes := self._copy_notified()):
             return changes
         layout = self._servers.layout
-        changes = self._copy_libraries() + self._run(self._scanner.copy_all(self._scans()))
+        changes = self._copy_libraries() + self._run(
+            self._scanner.copy_all(selected_scans(self._servers, self._target))
+        )
         self._needs_scan = False
         if not changes:
             changes = self._copy_notified()
@@ -107,26 +109,6 @@ class LiveImport:
         is_probe = self._servers.is_comity and comity_source.RELEASED_PROBE_KEY.fullmatch(key)
         return self._target.wants(database, key) and not is_probe
 
-    def _scans(self) -> Iterator[tuple[int, Address, bytes]]:
-        """Yield the database, server and key pattern of each SCAN that lists selected keys."""
-        servers, target = self._servers, self._target
-        databases = set(servers.databases())
-        if servers.unlisted_databases:
-            target.report.unlisted_databases = servers.unlisted_databases
-            databases.add(first_selected_database(target))
-        for database in sorted(databases):
-            if target.database_for(database) is None:
-                target.report.skipped_databases.add(database)
-                continue
-            scans = [(master, target.match) for master in servers.masters]
-            if servers.is_comity:
-                entry = servers.masters[0]
-                reject = partial(target.report.reject, NO_DATABASE)
-                scans += comity_source.keyspace_scans(
-                    servers.connection(entry), entry, database, target.match, reject
-                )
-            yield from ((database, address, pattern) for address, pattern in scans)
-
     def _copy_libraries(self) -> int:
         """Load the function libraries that are new or changed, and return their number."""
         found, failure = self._scanner.read_libraries()
@@ -136,3 +118,23 @@ class LiveImport:
         for code in sorted(changed):
             self._target.load_library(code)
         return len(changed)
+
+
+def selected_scans(servers: SourceServers, target: Target) -> Iterator[tuple[int, Address, bytes]]:
+    """Yield the database, server and key pattern of each SCAN that lists selected keys."""
+    databases = set(servers.databases())
+    if servers.unlisted_databases:
+        target.report.unlisted_databases = servers.unlisted_databases
+        databases.add(first_selected_database(target))
+    for database in sorted(databases):
+        if target.database_for(database) is None:
+            target.report.skipped_databases.add(database)
+            continue
+        scans = [(master, target.match) for master in servers.masters]
+        if servers.is_comity:
+            entry = servers.masters[0]
+            reject = partial(target.report.reject, NO_DATABASE)
+            scans += comity_source.keyspace_scans(
+                servers.connection(entry), entry, database, target.match, reject
+            )
+        yield from ((database, address, pattern) for address, pattern in scans)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import time
 from collections.abc import Iterable, Iterator
 from itertools import count
 
@@ -215,7 +216,9 @@ class ScratchStore:
         run = self.database(database).execute
         run([b"DEL", key])
         for command in commands:
-            if (reply := run(list(command))).startswith(b"-"):
+            # XCLAIM would reduce a delivery time to the present. The key has no TTL yet.
+            now_ms = int(time.time() * 1000) if command[0] == b"XCLAIM" else REPLAY_CLOCK_MS
+            if (reply := run(list(command), now_ms)).startswith(b"-"):
                 self.reject(database, key, reply[1:-2].decode(errors="replace"))
                 break
         if expires_ms:
