@@ -220,7 +220,7 @@ class WriteState(msgspec.Struct, frozen=True, kw_only=True):
     """Who may write. See `write_state`. Times are in Unix milliseconds."""
 
     since: int = 0
-    """The catalogue version at which `is_blocked` or `follower` last changed."""
+    """The catalogue version at which `is_blocked` or `follower` last changed, or a block was prepared."""
     is_blocked: bool = False
     follower: str = ""
     """On a standby, the token of the only client that may write. Otherwise empty."""

@@ -17,7 +17,7 @@ from comity.keyspaces.write_state import state_of, with_state
 from comity.node.auth.write_gate import FENCED
 from comity.node.clients.connection import Connection
 from comity.node.commands.catalogue_updates import CatalogueUpdates
-from comity.node.control.write_drain import QUIET, SETTLED, WriteDrain
+from comity.node.control.write_drain import DURABLE, QUIET, SETTLED, WriteDrain
 from comity.node.dispatch.local import (
     ADMIN_FLAGS,
     CLIENT_FLAGS,
@@ -36,6 +36,10 @@ STORE_PROGRESS_MS = 60_000
 """A standby's progress is stored this often. In between, the nodes have it only in memory."""
 OPENING_WAIT_NS = SECOND_NS
 """How long a change other than a block waits for the connected nodes."""
+SYNC_WAIT_NS = 15 * SECOND_NS
+
+Change = Callable[[WriteState], WriteState]
+"""An idempotent edit of the write state."""
 
 _FOLLOWER_FLAGS = f"dangerous {CLIENT_FLAGS}"
 """These commands are not `admin`, because the follower sends them too often for the audit log."""
@@ -75,10 +79,35 @@ class WriteCommands(Commands):
         return resp.bulk(msgspec.json.encode(replace(state, follower="***" if state.follower else "")))
 
     def _block(self, connection: Connection, _args: list[bytes]) -> bytes | None:
-        return self._change(connection, "the write block", write_state.blocked, SETTLED)
+        """Block writes in two steps. The first changes only `since`, which makes every node sync its storage
+        engine while clients still write. So the sync of the block is brief, and a dead node stops no writer.
+        """
+        if nodes := self.drain.disconnected():
+            return _unreachable_error(nodes)
+        since, timeout_ns = self.updates.control.catalogue.version + 1, self.context.request_timeout_ns
+
+        def prepare(state: WriteState) -> WriteState:
+            return replace(state, since=max(state.since, since))
+
+        def begin(done: Callable[[bytes], None]) -> None:
+            def on_blocked(behind: list[int]) -> None:
+                done(_unconfirmed_error(behind) if behind else resp.OK)
+
+            def on_prepared(behind: list[int]) -> None:
+                if behind:
+                    done(_unreachable_error(behind))
+                else:
+                    facts = QUIET | SETTLED | DURABLE
+                    self._store(
+                        write_state.blocked, done, partial(self.drain.wait, facts, timeout_ns, on_blocked)
+                    )
+
+            self._store(prepare, done, partial(self.drain.wait, DURABLE, SYNC_WAIT_NS, on_prepared))
+
+        return self.updates.answer_later(connection, begin, removes=True)
 
     def _lift(self, connection: Connection, _args: list[bytes]) -> bytes | None:
-        return self._change(connection, "the end of the write block", partial(replace, is_blocked=False))
+        return self._change(connection, partial(replace, is_blocked=False))
 
     def _claim(self, connection: Connection, args: list[bytes]) -> bytes | None:
         follower, source, progress, wall_ms = (
@@ -89,7 +118,6 @@ class WriteCommands(Commands):
         )
         return self._change(
             connection,
-            "the claim of the standby",
             lambda state: write_state.claimed(
                 write_state.advanced(state, *progress), follower, source, wall_ms
             ),
@@ -112,7 +140,7 @@ class WriteCommands(Commands):
                 raise KeyspaceError("another follower has claimed this standby")
             return write_state.promoted(write_state.advanced(state, *progress), as_of_ms, wall_ms)
 
-        return self._change(connection, "the promotion", promote)
+        return self._change(connection, promote)
 
     def _report(self, _connection: Connection, args: list[bytes]) -> bytes:
         progress = messages.StandbyProgress(_text(args[2]), _time(args[3]))
@@ -133,16 +161,18 @@ class WriteCommands(Commands):
         if progress.follower == self.gate.state.follower:
             self.gate.progress = progress.follower, max(progress.as_of_ms, self.gate.latest.as_of_ms)
 
-    def _change(
-        self,
-        connection: Connection,
-        what: str,
-        change: Callable[[WriteState], WriteState],
-        stage: int = QUIET,
-    ) -> bytes | None:
-        """Change the write state, and reply once the nodes have reached `stage`. `change` is idempotent."""
-        metadata = self.updates.control
+    def _change(self, connection: Connection, change: Change) -> bytes | None:
+        """Change the write state, and reply once the connected nodes have done so, or have had time to."""
 
+        def begin(done: Callable[[bytes], None]) -> None:
+            self._store(
+                change, done, partial(self.drain.wait, QUIET, OPENING_WAIT_NS, lambda _: done(resp.OK))
+            )
+
+        # A change of state adds no data, and must be possible on a nearly full disk.
+        return self.updates.answer_later(connection, begin, removes=True)
+
+    def _store(self, change: Change, on_error: Callable[[bytes], None], then: Callable[[], None]) -> None:
         def edit(catalogue: Catalogue) -> Catalogue:
             return with_state(catalogue, change(state_of(catalogue)))
 
@@ -152,30 +182,28 @@ class WriteCommands(Commands):
             except KeyspaceError:
                 return False
 
-        def begin(done: Callable[[bytes], None]) -> None:
-            def on_drained(behind: list[int]) -> None:
-                done(_unconfirmed_error(what, behind) if behind and stage == SETTLED else resp.OK)
+        def on_reply(reply: bytes) -> None:
+            return then() if reply == resp.OK else on_error(reply)
 
-            def on_stored(reply: bytes) -> None:
-                if reply != resp.OK:
-                    done(reply)
-                elif stage == SETTLED:
-                    self.drain.wait(stage, self.context.request_timeout_ns, on_drained)
-                else:
-                    self.drain.wait(stage, OPENING_WAIT_NS, on_drained)
-
-            metadata.change(edit, what, holds, on_stored)
-
-        # A change of state adds no data, and must be possible on a nearly full disk.
-        return self.updates.answer_later(connection, begin, removes=True)
+        self.updates.control.change(edit, "the change of who may write", holds, on_reply)
 
 
-def _unconfirmed_error(what: str, nodes: list[int]) -> bytes:
-    subject = f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
+def _unreachable_error(nodes: list[int]) -> bytes:
     return resp.error(
-        f"INDETERMINATE {what} is stored, but not confirmed by {subject}, which may still be writing; every "
-        "member must be reachable or removed (see `comity status`)"
+        f"ERR a write block needs every member, and has no answer from {_named(nodes)}: nothing was done; "
+        "see `comity status`"
     )
+
+
+def _unconfirmed_error(nodes: list[int]) -> bytes:
+    return resp.error(
+        f"INDETERMINATE the write block is stored, but not confirmed by {_named(nodes)}, where writes may "
+        "still take effect"
+    )
+
+
+def _named(nodes: list[int]) -> str:
+    return f"node{'s' * (len(nodes) > 1)} {', '.join(map(str, nodes))}"
 
 
 def _text(word: bytes) -> str:

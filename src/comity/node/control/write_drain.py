@@ -1,13 +1,14 @@
 """Finds out when a change of the write state is in effect on every node.
 
 No lease can do this without slowing all writes, and a `gossip` replica accepts writes on its own. So every
-member must confirm a block, in two stages:
+member must confirm a block, by reporting three facts:
 
-1. `QUIET`: it rejects writes, and has answered those that its clients had sent before.
-2. `SETTLED`: every member has told it directly that it is quiet, so the writes that they had passed on have
-   arrived. Those have ended too, no transaction is undecided, and the state would survive a crash.
+- `QUIET`: it rejects writes, and has answered those that its clients had sent before.
+- `SETTLED`: every member has told it directly that it is quiet, so the writes that they had passed on have
+  arrived. Those have ended too, and no transaction is undecided.
+- `DURABLE`: it would restart with the state, even without a quorum.
 
-The node that waits keeps asking, and each node that is asked tells its stage to all others.
+The node that waits keeps asking, and each node that is asked tells its facts to all others.
 """
 
 from __future__ import annotations
@@ -28,13 +29,14 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 
-DRAINING, QUIET, SETTLED = 0, 1, 2
+QUIET, SETTLED, DURABLE = 1, 2, 4
+"""The facts, as bits."""
 POLL_NS = 10 * MILLISECOND_NS
 
 
 class _Waiter(NamedTuple):
     since: int
-    stage: int
+    facts: int
     until_ns: int
     done: Callable[[list[int]], None]
 
@@ -48,8 +50,8 @@ class WriteDrain:
     access: AccessControl
     jobs: StorageJobs
     _waiters: list[_Waiter] = field(default_factory=list)
-    _stages: dict[int, int] = field(default_factory=dict)
-    """The stage that each node has reached with the current state."""
+    _facts: dict[int, int] = field(default_factory=dict)
+    """What each node has reported for the current state."""
     _unfinished: list[tuple[Connection, int]] = field(default_factory=list)
     """The clients whose earlier commands may still write, each with its count of replies after those."""
     _locked: set[int] = field(default_factory=set)
@@ -66,7 +68,7 @@ class WriteDrain:
         self.access.set_write_state(state)
         if state.since == before.since:
             return
-        self._stages, self._all_quiet_ns = {}, NEVER
+        self._facts, self._all_quiet_ns = {}, NEVER
         self._adopted_ns = self.context.now_ns
         self._adopted_index = self.metadata.router.default.machine.applied
         writers = self.access.clients.indirect_writers()
@@ -74,52 +76,57 @@ class WriteDrain:
         if self.context.serving:
             self.jobs.sync_soon()
 
-    def wait(self, stage: int, timeout_ns: int, done: Callable[[list[int]], None]) -> None:
-        """Call `done` once the nodes have reached `stage` with this node's write state, or after the timeout.
-        It receives the nodes that hold things up. Only `SETTLED` waits for disconnected nodes.
+    def wait(self, facts: int, timeout_ns: int, done: Callable[[list[int]], None]) -> None:
+        """Call `done` once the nodes have reported `facts` for this node's write state, or after the timeout.
+        It receives the nodes that hold things up. `QUIET` alone does not wait for disconnected nodes.
         """
-        self._waiters.append(
-            _Waiter(self.access.gate.state.since, stage, self.context.now_ns + timeout_ns, done)
-        )
-        self._timer.advance(self.context.now_ns)
+        now_ns = self.context.now_ns
+        self._waiters.append(_Waiter(self.access.gate.state.since, facts, now_ns + timeout_ns, done))
+        self._timer.advance(now_ns)
+
+    def disconnected(self) -> list[int]:
+        """Return the members to which this node has no connection."""
+        connected = {self.context.node, *self.context.connected_peers}
+        return sorted(set(self.metadata.members.everyone()) - connected)
 
     def on_report(self, peer: int, _group: int, report: messages.WriteDrainReport) -> None:
-        """Record a peer's stage, and tell this node's if the peer asks."""
+        """Record a peer's facts, and tell this node's if the peer asks."""
         if report.since == self.access.gate.state.since:
-            self._stages[peer] = report.stage
+            self._facts[peer] = report.facts
             if report.is_query:
                 self._announce(is_query=False)
 
     def _poll(self) -> None:
         self._announce(is_query=True)
-        context, members = self.context, self.metadata.members.everyone()
-        connected = [node for node in members if node == context.node or node in context.connected_peers]
+        now_ns, members = self.context.now_ns, set(self.metadata.members.everyone())
         waiters, self._waiters = self._waiters, []
         for each in waiters:
-            nodes = members if each.stage == SETTLED else connected
-            is_current = each.since == self.access.gate.state.since
-            behind = self._behind(nodes, QUIET) or self._behind(nodes, each.stage)
-            if not is_current:
+            nodes = members.difference(self.disconnected()) if each.facts == QUIET else members
+            # No node settles before all are quiet, so those that are not get the blame.
+            behind = self._behind(nodes, each.facts & QUIET) or self._behind(nodes, each.facts)
+            if each.since != self.access.gate.state.since:
                 each.done(sorted(nodes))
-            elif not behind or context.now_ns >= each.until_ns:
+            elif not behind or now_ns >= each.until_ns:
                 each.done(behind)
             else:
                 self._waiters.append(each)
-        self._timer.set(context.now_ns + POLL_NS if self._waiters else NEVER)
+        self._timer.set(now_ns + POLL_NS if self._waiters else NEVER)
 
-    def _behind(self, nodes: Collection[int], stage: int) -> list[int]:
-        return sorted(node for node in nodes if self._stages.get(node, DRAINING) < stage)
+    def _behind(self, nodes: Collection[int], facts: int) -> list[int]:
+        return sorted(node for node in nodes if facts & ~self._facts.get(node, 0))
 
     def _announce(self, is_query: bool) -> None:
-        context = self.context
-        if self._behind([context.node], QUIET) and self._is_quiet():
-            self._stages[context.node] = QUIET
-        if self._stages.get(context.node) == QUIET and self._is_settled():
-            self._stages[context.node] = SETTLED
-        stage = self._stages.get(context.node, DRAINING)
-        body = messages.encode(messages.WriteDrainReport(self.access.gate.state.since, stage, is_query))
+        context, facts = self.context, self._facts
+        facts.setdefault(context.node, 0)
+        if not facts[context.node] & QUIET and self._is_quiet():
+            facts[context.node] |= QUIET
+        if not facts[context.node] & SETTLED and self._is_settled():
+            facts[context.node] |= SETTLED
+        if self.metadata.router.default.machine.durable >= self._adopted_index:
+            facts[context.node] |= DURABLE
+        report = messages.WriteDrainReport(self.access.gate.state.since, facts[context.node], is_query)
         for peer in sorted(context.connected_peers):
-            context.send(peer, 0, messages.KIND_WRITE_DRAIN, body)
+            context.send(peer, 0, messages.KIND_WRITE_DRAIN, messages.encode(report))
 
     def _is_quiet(self) -> bool:
         now_ns, timeout_ns = self.context.now_ns, self.context.request_timeout_ns
@@ -150,7 +157,6 @@ class WriteDrain:
             not (self._locked or self.context.script_rejections)
             and self._has_answered(self._all_quiet_ns)
             and all(batch.closed_ns > self._all_quiet_ns for batch in batches)  # Even if it has timed out.
-            and router.default.machine.durable >= self._adopted_index
         )
 
     def _has_answered(self, until_ns: int) -> bool:

@@ -698,12 +698,12 @@ class DiskStall(msgspec.Struct, frozen=True, array_like=True):
 
 
 class WriteDrainReport(msgspec.Struct, frozen=True, array_like=True):
-    """The sender's stage with the write state of catalogue version `since`; see `WriteDrain`."""
+    """What the sender confirms of the write state of catalogue version `since`; see `WriteDrain`."""
 
     since: Natural
-    stage: Natural
+    facts: Natural
     is_query: bool
-    """Whether the receiver is to report its own stage to all nodes."""
+    """Whether the receiver is to report its own facts to all nodes."""
 
 
 class StandbyProgress(msgspec.Struct, frozen=True, array_like=True):

@@ -12,6 +12,7 @@ from tests.support.memory_client import OK, Client, parse_all, started
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.formats.versions import Formats
+from comity.keyspaces import write_state
 from comity.keyspaces.write_state import OPEN, state_of
 from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
 
@@ -133,15 +134,25 @@ def test_block_waits_for_a_write_in_flight(write, disconnects):
     assert disconnects or at_block == b"1"
 
 
-def test_block_is_not_confirmed_while_a_node_that_is_cut_off_can_write():
+@pytest.mark.slow
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_block_fails_while_a_node_that_is_cut_off_can_write(is_prepared):
     admin = with_keyspaces(g="REPLICATION gossip")
     cluster, lone = admin.cluster, Client(admin.cluster, other_node(admin))
-    cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, lone.node), (lone.node, node))}
-    reply = admin(BLOCK, within_ms=12_000)
-    assert reply.startswith(
-        f"INDETERMINATE the write block is stored, but not confirmed by node {lone.node},"
-    )
-    assert lone("SET g:k 1") == OK
+    commands = cluster.hosts[admin.node].write_commands
+    store = commands._store
+
+    def cut_off_and_store(change, *callbacks):
+        if (change is write_state.blocked) == is_prepared:
+            cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, lone.node), (lone.node, node))}
+        store(change, *callbacks)
+
+    commands._store = cut_off_and_store
+    reply = admin(BLOCK, within_ms=20_000)
+    assert reply.startswith("INDETERMINATE" if is_prepared else "ERR")
+    assert f" node {lone.node}" in reply
+    assert (admin("SET k 1"), lone("SET g:k 1")) == (BLOCKED if is_prepared else OK, OK)
+    del commands._store
     cluster.cut.clear()
     cluster.run(1000)
     assert admin(BLOCK) == OK

@@ -50,11 +50,15 @@ def run(client, *commands):
         assert client(command) in (OK, 1), command
 
 
+@pytest.mark.slow
 def test_block_that_a_node_does_not_confirm_is_lifted_again():
     admin = admin_of(3)
     call, other = caller(admin), admin.node % 3 + 1
+    admin.cluster.hosts[other].reconciler.write_drain._is_quiet = lambda: False
+    with pytest.raises(WritesNotBlockedError, match=f"not confirmed by node {other}"):
+        comity_block.block(call)
     admin.cluster.kill(other)
-    with pytest.raises(WritesNotBlockedError, match=f"node {other}"):
+    with pytest.raises(WritesNotBlockedError, match=f"no answer from node {other}"):
         comity_block.block(call)
     assert admin("SET k 1") == OK
     admin.cluster.start(other)
@@ -64,6 +68,7 @@ def test_block_that_a_node_does_not_confirm_is_lifted_again():
     assert (comity_block.lift(call), comity_block.lift(call)) == (True, False)
 
 
+@pytest.mark.slow
 def test_standby_follows_changes_of_keyspaces_and_settings():
     source, admin = admin_of(3), admin_of()
     run(
@@ -150,6 +155,7 @@ def test_promoted_cluster_rejects_a_restarted_follower_until_it_is_blocked():
     assert admin("SET k 1") == STANDBY
 
 
+@pytest.mark.slow
 def test_lag_grows_and_alerts_on_every_node_after_the_follower_stops():
     admin = admin_of(3)
     cluster, standby = admin.cluster, claimed(admin)
