@@ -198,11 +198,11 @@ def test_writes_to_one_key_take_effect_in_call_order(store):
         target.put_commands(0, b"key", 0, [(b"RPUSH", b"key", b"old")])
         target.delete(0, b"key")
         target.put_commands(0, b"key", 0, [(b"RPUSH", b"key", b"a")])
-        target.execute(0, [b"RPUSH", b"key", b"b"], b"key")
-        target.execute(0, [b"INCR", b"key"], b"key")
-        assert target.client(0).lrange("key", 0, -1) == [b"a", b"b"]
-        assert "WRONGTYPE" in next(target.report.rejections()).reason
-        assert not target.report.is_complete
+        replies = []
+        target.edit(0, b"key", [(b"RPUSH", b"key", b"b"), (b"INCR", b"key")], replies.extend)
+        assert target.call(0, b"LRANGE", b"key", b"0", b"-1") == [b"a", b"b"]
+        assert replies[0] == 2
+        assert "WRONGTYPE" in str(replies[1])
 
 
 @pytest.mark.parametrize(

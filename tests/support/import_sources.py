@@ -29,9 +29,10 @@ def _answers(port):
 
 
 @contextmanager
-def source_server(program, *lines, sentinel=False):
+def source_server(program, *lines, sentinel=False, port=None):
     """Start a server with these lines of configuration, and yield its port."""
-    port, bus_port = free_ports(2)
+    free_port, bus_port = free_ports(2)
+    port = port or free_port
     with tempfile.TemporaryDirectory() as directory:
         settings = [f"port {port}", "bind 127.0.0.1", f"dir {directory}", *lines]
         settings += [] if sentinel else ['save ""', f"cluster-port {bus_port}"]

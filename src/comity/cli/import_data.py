@@ -21,8 +21,7 @@ from comity.cli.progress import pluralize
 from comity.cli.signals import exit_on_termination
 from comity.formats.errors import FormatError
 from comity.ops.importer.report import NO_DATABASE, ImportReport
-from comity.ops.login import current
-from comity.ops.redis_connection import database_in, resolve_url
+from comity.ops.redis_connection import database_in
 from comity.security.redaction import redact_url
 
 if TYPE_CHECKING:
@@ -56,6 +55,7 @@ def import_(
         bool, typer.Option("--dry-run", help="Report what would not arrive, and write nothing.")
     ] = False,
     master: Annotated[str, typer.Option(help="The master to import, if the sentinel monitors several.")] = "",
+    url_master: Annotated[str, typer.Option(help="Like --master, for a sentinel in --url.")] = "",
 ) -> None:
     """Import keys from a running Redis, Valkey or comity deployment, or from a file.
 
@@ -75,6 +75,7 @@ def import_(
     """
     import redis
 
+    from comity.ops.importer.destination import open_target
     from comity.ops.importer.servers import SourceServers, source_options
 
     began, servers = time.monotonic(), None
@@ -87,7 +88,9 @@ def import_(
         else:
             _require_file(source)
         databases = _selected_databases(database, database_in(url), all_databases)
-        with exit_on_termination(), closing(_connect(url, match, databases, dry_run)) as target:
+        pattern = match.encode(errors="surrogateescape")
+        target = open_target(url, master=url_master, match=pattern, databases=databases, dry_run=dry_run)
+        with exit_on_termination(), closing(target):
             if servers is None:
                 _copy_file(Path(source), target)
             else:
@@ -124,27 +127,6 @@ def _selected_databases(source: int | None, target: int, all_databases: bool) ->
     if all_databases and (source or target):
         raise ValueError("--all-databases keeps every number, so name no database in --database or a URL")
     return None if all_databases or (source is None and not target) else {source or 0: target}
-
-
-def _connect(url: str, match: str, databases: dict[int, int] | None, dry_run: bool) -> Target:
-    """Connect to the first node of --url that is reachable."""
-    import redis
-
-    from comity.ops.importer.target import Target
-
-    errors = []
-    for address in resolve_url(url):
-        host, _, port = address.rpartition(":")
-        options = {"host": host.strip("[]"), "port": int(port), **current().for_redis}
-        options |= current().connection_options
-        if options.pop("ssl", False):
-            options["connection_class"] = redis.SSLConnection
-        try:
-            pattern = match.encode(errors="surrogateescape")
-            return Target(options, match=pattern, databases=databases, dry_run=dry_run)
-        except (redis.ConnectionError, redis.TimeoutError) as error:
-            errors.append(error)
-    raise errors[0]
 
 
 def _progress_bar() -> Any:

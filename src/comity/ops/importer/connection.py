@@ -35,6 +35,12 @@ def is_unknown_command(reply: object) -> bool:
     return is_error(reply) and any(sign in str(reply).lower() for sign in signs)
 
 
+def info_fields(reply: Any) -> dict[str, str]:
+    """Return the fields in a reply to INFO, or none if it is an error."""
+    lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
+    return {name: value for name, colon, value in (line.partition(":") for line in lines) if colon}
+
+
 class BulkConnection:
     """One connection to one database. It connects on first use, and again after a failure."""
 
@@ -65,9 +71,7 @@ class BulkConnection:
 
     def info(self, section: bytes) -> dict[str, str]:
         """Return the fields of a section of INFO, or none if the server does not permit INFO."""
-        reply = self.call(b"INFO", section)
-        lines = reply.decode(errors="replace").splitlines() if isinstance(reply, bytes) else []
-        return {name: value for name, colon, value in (line.partition(":") for line in lines) if colon}
+        return info_fields(self.call(b"INFO", section))
 
     def hello(self) -> dict[bytes, Any]:
         """Return the fields of HELLO, which every user may run, or none if the server lacks it."""

@@ -12,10 +12,9 @@ import re
 import secrets
 import time
 from collections.abc import Callable
+from functools import partial
 from itertools import count
 from typing import Any
-
-import redis
 
 from comity.ops.importer.connection import is_error
 from comity.ops.importer.servers import SourceServers
@@ -44,13 +43,7 @@ def require_other_data(servers: SourceServers, target: Target) -> None:
     if target.dry_run:
         return
     database = first_selected_database(target)
-
-    def destination(*args: bytes) -> Any:
-        try:
-            return target.client(database).execute_command(*args)
-        except redis.ResponseError as error:
-            return error
-
+    destination = partial(target.call, database)
     role = servers.connection(servers.masters[0]).info(b"replication").get("role")
     delay_s = 0 if role == "master" and not servers.is_comity else MARKER_DELAY_S
     is_same = _shows_marker(servers, database, destination, target.match, delay_s)

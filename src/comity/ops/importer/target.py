@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -12,7 +12,8 @@ from typing import Any
 import redis
 
 from comity.formats.errors import FormatError
-from comity.ops.importer.connection import Command, connection_pool, is_error
+from comity.formats.resp import as_mapping
+from comity.ops.importer.connection import Command, is_error
 from comity.ops.importer.payloads import (
     canonical_value,
     is_portable,
@@ -21,10 +22,11 @@ from comity.ops.importer.payloads import (
 )
 from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.importer.sample import WrittenSample
+from comity.ops.importer.servers import SourceServers
 from comity.ops.importer.target_limits import TargetLimits
+from comity.ops.importer.target_links import TargetLinks, TargetUnreachableError, is_unknown
 from comity.ops.importer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.compat.glob import matcher
-from comity.store.rdb.crc64 import crc64
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.types.data_type import replacing
 
@@ -34,6 +36,12 @@ ZERO_CHECKSUM = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
 CLOCK_MARGIN_MS = 5000
 """A key that expires this soon is not read back, because the destination's clock may be ahead."""
+SCAN_KEYS = 1000
+REPEATABLE_COMMANDS = frozenset({b"DEL", b"SET", b"SADD", b"HSET", b"ZADD", b"PEXPIREAT", b"HPEXPIREAT"})
+"""The commands with which a part of a large value can be written twice."""
+
+Commands = Iterable[Command] | Callable[[], Iterable[Command]]
+"""The commands that build a value, or a function that returns them each time the value must be written."""
 
 
 class Target:
@@ -44,30 +52,47 @@ class Target:
 
     def __init__(
         self,
-        options: Mapping[str, Any],
+        options: Mapping[str, Any] | Sequence[Mapping[str, Any]],
         *,
         match: bytes = b"*",
         databases: Mapping[int, int] | None = None,
         dry_run: bool = False,
+        master_name: str = "",
+        waiting: Callable[[str], None] | None = None,
     ) -> None:
-        """Connect with redis-py's connection `options`.
+        """Connect with redis-py's connection `options`, or with the first of several sets that works.
 
         `databases` maps the source's numbers to the destination's. None selects all, with their own numbers.
+        With `waiting`, calls wait for an unavailable destination without limit, and pass it the reason about
+        ten times a second. It may raise to give up, and must not call the target.
         """
         self.match, self.dry_run = match, dry_run
         self.report = ImportReport()
-        self._options, self._databases, self._matches = options, databases, matcher(match)
-        self._writer = PipelinedWriter(options)
-        self.limits = TargetLimits(self._writer.connection(0))
+        self._databases, self._matches = databases, matcher(match)
+        self._links = TargetLinks(
+            [options] if isinstance(options, Mapping) else options, master_name, waiting
+        )
+        self.limits = TargetLimits(self._links)
+        self._writer = PipelinedWriter(self._links, self.limits.supports_once)
+        self._is_following = waiting is not None
+        self._history = self.limits.history()
         self._evicted_before = self.limits.evicted_keys()
         """The destination's count of evicted keys before the import."""
-        self._sample: WrittenSample | None = WrittenSample()
-        """The values to read back. None after `execute`, whose commands may have changed them."""
+        self._sample = WrittenSample()
         self._database_errors: dict[int, str] = {}
         """The result of `_database_error` for each database that was tried, by the destination's number."""
         self._bytes_by_keyspace: Counter[bytes] = Counter()
         """The bytes that a dry run would have written, by keyspace."""
-        self._clients: dict[int, Any] = {}
+
+    @property
+    def servers(self) -> SourceServers:
+        """The destination's masters."""
+        return self._links.servers
+
+    def greet(self, command: Command) -> None:
+        """Begin every connection to the destination with a command."""
+        self.flush()
+        self._links.greet(command)
 
     # -- selection
 
@@ -91,14 +116,11 @@ class Target:
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
         restorable = self.limits.supports_restore(keyspace) and len(dump) <= MAX_RESTORE_BYTES
-        if not is_portable(dump) or (not needs_restore(dump) and (self.dry_run or not restorable)):
+        wants_restore = self.limits.is_comity if needs_restore(dump) else restorable and not self.dry_run
+        if not wants_restore or not is_portable(dump):
             self._put_decoded(database, key, expires_ms, dump)
             return
-        if self.limits.is_comity:
-            payload = dump[:-8] + ZERO_CHECKSUM
-        else:
-            payload = dump if any(dump[-8:]) else dump[:-8] + crc64(dump[:-8]).to_bytes(8, "little")
-        command = (b"RESTORE", key, b"%d" % expires_ms, payload, b"REPLACE", b"ABSTTL")
+        command = (b"RESTORE", key, b"%d" % expires_ms, dump[:-8] + ZERO_CHECKSUM, b"REPLACE", b"ABSTTL")
         if objection := self.limits.objection(keyspace, command, len(dump)):
             self.reject(database, key, objection)
         elif self.dry_run:
@@ -106,12 +128,12 @@ class Target:
             self._record(database, key, "")
         else:
             done = partial(self._restored, database, key, expires_ms, dump)
-            self._writer.add(number, Write(key, [command], done), len(dump))
+            self._queue(database, key, [command], done, len(dump))
 
-    def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]) -> None:
+    def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Commands) -> None:
         """Replace a key with the value that the commands build."""
         if self._admits(database, key, expires_ms):
-            self._replace(database, key, replacing(key, expires_ms, commands))
+            self._replace(database, key, expires_ms, commands)
 
     def delete(self, database: int, key: bytes) -> None:
         """Delete a key."""
@@ -121,27 +143,23 @@ class Target:
         if self.dry_run or self._database_error(database):
             done("")
         else:
-            self._writer.add(self._number(database), Write(key, [(b"DEL", key)], done), len(key))
+            self._queue(database, key, [(b"DEL", key)], done, len(key))
 
-    def execute(self, database: int, args: Command, key: bytes = b"") -> None:
-        """Queue any command, unless its database or `key` is not selected or this is a dry run. An error is
-        reported under `key`, or else under the command's name.
+    def edit(
+        self, database: int, key: bytes, commands: Sequence[Command], done: Callable[[list[Any] | None], None]
+    ) -> None:
+        """Queue commands that change a key, to be sent at most once.
+
+        `done` gets the replies, or None if the outcome is unknown. After None or an error, write the whole
+        key again. `done` must not call the target.
         """
-        if not self.wants(database, key) if key else self.database_for(database) is None:
-            return
-        self._sample = None
+        self._sample.discard(database, key)
 
-        def done(error: str) -> None:
-            if error:
-                self.report.reject(database, key or args[0], error)
+        def finish(replies: list[Any]) -> None:
+            done(None if any(map(is_unknown, replies)) else replies)
 
-        size = max(map(len, args))
-        if error := self._database_error(database):
-            done(error)
-        elif size > self.limits.argument_bytes:
-            done(f"value too large: {size:,} bytes (proto-max-bulk-len is {self.limits.argument_bytes:,})")
-        elif not self.dry_run:
-            self._writer.add(self._number(database), Write(None, [args], done), sum(map(len, args)))
+        size = sum(len(word) for command in commands for word in command)
+        self._writer.add(self._number(database), Write(key, commands, finish, is_repeatable=False), size)
 
     def load_library(self, code: bytes) -> None:
         """Load a function library, replacing one of the same name."""
@@ -152,13 +170,20 @@ class Target:
             error = self.administer(b"FUNCTION", b"LOAD", b"REPLACE", code)
         if error:
             self.report.reject(NO_DATABASE, header, error)
+        else:
+            self.report.withdraw_rejection(NO_DATABASE, header)
+
+    def delete_library(self, name: bytes) -> None:
+        """Delete a function library from the masters that have it."""
+        if (error := self.administer(b"FUNCTION", b"DELETE", name)) and name in self.libraries():
+            self.report.reject(NO_DATABASE, b"library " + name, error)
 
     def administer(self, *args: bytes) -> str:
-        """Wait for pending writes, then execute an idempotent command unless this is a dry run. Return its
-        error message, or "" if there is none.
+        """Wait for pending writes, then execute an idempotent command on every master, unless this is a dry
+        run. Return the first error message, or "" if there is none.
         """
         self.flush()
-        return "" if self.dry_run else self._writer.run(0, [args], repeatable=True)
+        return "" if self.dry_run else _first_error(self._links.on_masters(0, args).values())
 
     def reject(self, database: int, key: bytes, reason: str) -> None:
         """Report a key that cannot be imported."""
@@ -178,15 +203,80 @@ class Target:
         """Wait until all writes are done."""
         self._writer.flush()
 
-    def client(self, database: int) -> Any:
-        """Wait for all writes, and return a redis-py client for a database that returns raw replies."""
+    # -- reading, which first waits for all writes
+
+    def call(self, database: int, *args: bytes) -> Any:
+        """Return the reply to an idempotent command. Database 0 may be named even if it is not selected."""
         self.flush()
-        number = self._number(database)
-        if number not in self._clients:
-            client = redis.Redis(connection_pool=connection_pool({**self._options, "db": number}))
-            client.response_callbacks.clear()
-            self._clients[number] = client
-        return self._clients[number]
+        return self._links.call(self.database_for(database) or 0, args)
+
+    def key_databases(self) -> list[int]:
+        """Return the selected databases that have keys in the destination."""
+        self.flush()
+        numbers = self._links.databases()
+        if self._databases is None:
+            return numbers
+        return [database for database, number in self._databases.items() if number in numbers]
+
+    def keys(self, database: int) -> Iterator[list[bytes]]:
+        """Yield the selected keys of all masters, in batches. A key may come more than once."""
+        if self._database_error(database):
+            return
+        links, number = self._links, self._number(database)
+        seen_interruptions, cursors = -1, {self.servers.masters[0]: b"0"}
+        while cursors:
+            self.flush()
+            if seen_interruptions != links.interruptions:  # A cursor is valid only on its own server.
+                seen_interruptions, cursors = links.interruptions, dict.fromkeys(self.servers.masters, b"0")
+            master, cursor = next(iter(cursors.items()))
+            scan = b"SCAN", cursor, b"MATCH", self.match, b"COUNT", b"%d" % SCAN_KEYS
+            (reply,) = links.repeat(number, [scan], master)
+            if seen_interruptions != links.interruptions:
+                continue
+            if is_error(reply):
+                raise reply
+            cursors[master] = reply[0]
+            if reply[0] == b"0":
+                del cursors[master]
+            if batch := [key for key in reply[1] if not is_probe_key(key)]:
+                yield batch
+
+    def holds(self, database: int, values: Sequence[tuple[bytes, int, bytes]]) -> list[bool]:
+        """Return for each key, expiry time and DUMP payload whether the destination is known to have them.
+
+        Such a key counts as arrived, so an earlier rejection of it is withdrawn.
+        """
+        found: list[bool] = []
+        if self._database_error(database):
+            return [False] * len(values)
+        for (key, expires_ms, dump), (expiry, other) in zip(
+            values, self._read(database, values), strict=True
+        ):
+            is_equal = expiry == (expires_ms or -1) and isinstance(other, bytes) and _is_same(dump, other)
+            if is_equal:
+                self.report.withdraw_rejection(database, key)
+            found.append(is_equal)
+        return found
+
+    def libraries(self) -> dict[bytes, bytes]:
+        """Return the code of each function library, by name. It is empty if the masters disagree."""
+        self.flush()
+        lists = []
+        for reply in self._links.on_masters(0, (b"FUNCTION", b"LIST", b"WITHCODE")).values():
+            rows = () if is_error(reply) else map(as_mapping, reply)
+            lists.append({row[b"library_name"]: row[b"library_code"] for row in rows})
+        merged = {name: code for each in lists for name, code in each.items()}
+        return {name: code * all(each.get(name) == code for each in lists) for name, code in merged.items()}
+
+    def has_lost_writes(self) -> bool:
+        """Return whether writes may have been lost or overtaken since the last call, because an asynchronous
+        destination has restarted or failed over, or an unknown outcome could not be fenced off.
+        """
+        self.flush()
+        before, self._history = self._history, self.limits.history()
+        is_unfenced, self._links.has_unfenced_writes = self._links.has_unfenced_writes, False
+        has_changed = any(before.get(part, value) != value for part, value in self._history.items())
+        return has_changed or (is_unfenced and self._is_following)
 
     # -- finishing
 
@@ -205,20 +295,22 @@ class Target:
         if (evicted := self.limits.evicted_keys() - self._evicted_before) > 0:
             reason = f"the destination evicted {evicted:,} keys during the import"
             self.report.reject(NO_DATABASE, b"maxmemory", reason)
-        for database, key, expires_ms, dump in self._sample or ():
-            found = self._writer.connection(self._number(database)).call(b"DUMP", key)
-            horizon_ms = time.time() * 1000 + CLOCK_MARGIN_MS
-            if is_error(found) or 0 < expires_ms <= horizon_ms:
-                continue
-            if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
-                self.report.add_difference(database, key)
+        if not self._is_following and self.has_lost_writes():
+            reason = "it restarted or changed its masters, and may have lost keys; import again"
+            self.report.reject(NO_DATABASE, b"destination", reason)
+        for database in {value[0] for value in self._sample}:
+            values = [value[1:] for value in self._sample if value[0] == database]
+            for (key, expires_ms, dump), (_, found) in zip(values, self._read(database, values), strict=True):
+                horizon_ms = time.time() * 1000 + CLOCK_MARGIN_MS
+                if is_error(found) or 0 < expires_ms <= horizon_ms:
+                    continue
+                if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
+                    self.report.add_difference(database, key)
 
     def close(self) -> None:
         """Close the connections and the report."""
-        self._writer.close()
+        self._links.close()
         self.report.close()
-        for client in self._clients.values():
-            client.connection_pool.disconnect()
 
     # -- internals
 
@@ -232,7 +324,7 @@ class Target:
         if number not in self._database_errors:
             self.flush()
             try:
-                self._writer.connection(number).call(b"PING")
+                self._links.call(number, (b"PING",))
                 self._database_errors[number] = ""
             except redis.ResponseError as error:
                 self._database_errors[number] = f"the destination has no database {number}: {error}"
@@ -250,8 +342,7 @@ class Target:
 
     def _record(self, database: int, key: bytes, error: str, keys: int = 1) -> None:
         """Record the outcome of a write: a rejection if `error` is set, or else `keys` more imported keys."""
-        if self._sample is not None:
-            self._sample.discard(database, key)
+        self._sample.discard(database, key)
         if error:
             self.report.reject(database, key, error)
         else:
@@ -264,12 +355,12 @@ class Target:
         """
         if error and not needs_restore(dump):
             try:
-                commands = replacing(key, expires_ms, payload_commands(key, dump))
-                error = self._write_in_chunks(database, key, commands)
+                commands = payload_commands(key, dump)
+                error = self._write_in_chunks(database, key, expires_ms, lambda: commands)
             except FormatError as cause:
                 error = str(cause)
         self._record(database, key, error)
-        if not error and self._sample is not None:
+        if not error:
             self._sample.offer(database, key, expires_ms, dump)
 
     def _put_decoded(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
@@ -279,15 +370,21 @@ class Target:
         except FormatError as error:
             self.reject(database, key, str(error))
         else:
-            self._replace(database, key, replacing(key, expires_ms, commands))
+            self._replace(database, key, expires_ms, lambda: commands)
 
-    def _replace(self, database: int, key: bytes, commands: Iterator[Command]) -> None:
+    def _queue(
+        self, database: int, key: bytes, commands: list[Command], done: Callable[[str], None], size: int
+    ) -> None:
+        write = Write(key, commands, lambda replies: done(_first_error(replies)))
+        self._writer.add(self._number(database), write, size)
+
+    def _replace(self, database: int, key: bytes, expires_ms: int, commands: Commands) -> None:
         """Queue the commands if they are few, and otherwise write them now, in chunks."""
-        number = self._number(database)
-        keyspace = self.limits.keyspace_of(number, key)
+        keyspace = self.limits.keyspace_of(self._number(database), key)
+        rest = self._replacing(key, expires_ms, commands)
         first: list[Command] = []
         size = 0
-        for command in commands:
+        for command in rest:
             first.append(command)
             size += sum(map(len, command))
             if objection := self.limits.objection(keyspace, command, size):
@@ -295,30 +392,85 @@ class Target:
                 return
             if self.dry_run or size >= BATCH_BYTES or len(first) >= BATCH_COMMANDS:
                 self.flush()
-                self._record(database, key, self._write_in_chunks(database, key, chain(first, commands)))
+                error = self._write_in_chunks(database, key, expires_ms, commands, chain(first, rest))
+                self._record(database, key, error)
                 return
-        self._writer.add(number, Write(key, first, partial(self._record, database, key)), size)
+        self._queue(database, key, first, partial(self._record, database, key), size)
 
-    def _write_in_chunks(self, database: int, key: bytes, commands: Iterable[Command]) -> str:
-        """Write a value of any size while no batch is in flight. Return the error message, or ""."""
+    def _replacing(self, key: bytes, expires_ms: int, commands: Commands) -> Iterator[Command]:
+        """Return the commands that replace a key, in the form that the destination reads."""
+        found = replacing(key, expires_ms, commands() if callable(commands) else commands)
+        return found if self.limits.is_comity else map(self.limits.adapted, found)
+
+    def _write_in_chunks(
+        self, database: int, key: bytes, expires_ms: int, commands: Commands, begun: Iterable[Command] = ()
+    ) -> str:
+        """Write a value of any size while no batch is in flight. Return the error message, or "".
+
+        `begun` is the first attempt, if the caller has started to read the commands.
+        """
+        if begun and not self._links.is_transient(error := self._write_once(database, key, begun)):
+            return str(error)
+        if not callable(commands):
+            raise TargetUnreachableError(f"lost the destination halfway through a large value: {error}")
+        patience = self._links.patience()
+        while True:
+            error = self._write_once(database, key, self._replacing(key, expires_ms, commands))
+            if not self._links.is_transient(error):
+                return str(error)
+            patience.pause(error)
+
+    def _write_once(
+        self, database: int, key: bytes, commands: Iterable[Command]
+    ) -> str | redis.ResponseError:
+        """Write a value group by group. Return the first error or objection, or ""."""
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
-        size, error, is_partial = 0, "", False
+        error: str | redis.ResponseError = ""
+        size, is_partial = 0, False
         for group in _groups(commands):
             for command in group:
                 size += sum(map(len, command[2:]))
                 error = error or self.limits.objection(keyspace, command, size)
             if not error and not self.dry_run:
-                repeatable = all(command[0] not in (b"RPUSH", b"XADD", b"XGROUP") for command in group)
-                error = self._writer.run(number, group, repeatable=repeatable)
-                is_partial = is_partial or not error
+                repeatable = all(command[0] in REPEATABLE_COMMANDS for command in group)
+                replies = self._writer.run(number, key, group, repeatable=repeatable)
+                error = next(chain(filter(self._links.is_transient, replies), filter(is_error, replies)), "")
+                is_partial = is_partial or not all(map(is_error, replies))
             if error:
                 break
         if error and is_partial:
-            self._writer.run(number, [(b"DEL", key)], repeatable=True)
+            self._writer.run(number, key, [(b"DEL", key)], repeatable=True)
         elif not error and self.dry_run:
             self._bytes_by_keyspace[keyspace] += len(key) + size
         return error
+
+    def _read(self, database: int, values: Sequence[tuple[bytes, int, bytes]]) -> Iterator[tuple[Any, Any]]:
+        """Yield the replies to PEXPIRETIME and DUMP for the keys, expecting payloads of the given sizes."""
+        self.flush()
+        commands: list[Command] = []
+        size = 0
+        for index, (key, _, dump) in enumerate(values, 1):
+            commands += (b"PEXPIRETIME", key), (b"DUMP", key)
+            size += len(dump)
+            if size >= BATCH_BYTES or len(commands) >= BATCH_COMMANDS or index == len(values):
+                replies = self._links.repeat(self._number(database), commands)
+                yield from zip(replies[::2], replies[1::2], strict=True)
+                commands, size = [], 0
+
+
+def _first_error(replies: Iterable[Any]) -> str:
+    return str(next(filter(is_error, replies), ""))
+
+
+def _is_same(dump: bytes, other: bytes) -> bool:
+    """Return whether two payloads are known to have the same value."""
+    if dump[:-8] == other[:-8]:
+        return True
+    try:  # The canonical form of a stream leaves out its contents.
+        return not needs_restore(dump) and canonical_value(dump, 0) == canonical_value(other, 0)
+    except FormatError:
+        return False
 
 
 def _groups(commands: Iterable[Command]) -> Iterator[list[Command]]:

@@ -2,7 +2,12 @@
 
 from __future__ import annotations
 
-from comity.ops.importer.connection import BulkConnection, Command, is_error
+import json
+
+from comity.formats.resp import as_mapping
+from comity.ops.importer.connection import Command, is_error, is_unknown_command
+from comity.ops.importer.older_streams import older_stream
+from comity.ops.importer.target_links import TargetLinks
 from comity.store.command_table import TABLE
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.types.bloom_filters.scalable import MAX_LEADERLESS_BYTES
@@ -16,6 +21,7 @@ WRITES_BY_MODE = {
     "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},
 }
 """The commands that can rebuild a value, for the replication modes that do not support RESTORE."""
+MODES_WITHOUT_ONCE = ("paxos", "quorum", "gossip", "engine")
 
 
 def _feature(command: Command) -> str:
@@ -28,16 +34,24 @@ def _feature(command: Command) -> str:
 class TargetLimits:
     """The limits and keyspaces of the destination, as it reports them."""
 
-    def __init__(self, connection: BulkConnection) -> None:
-        self._connection = connection
-        self.is_comity = "comity_version" in connection.info(b"server")
-        self.argument_bytes = int(connection.setting(b"proto-max-bulk-len") or 0) or MAX_STRING_BYTES
+    def __init__(self, links: TargetLinks) -> None:
+        self._links = links
+        self.is_comity = links.servers.is_comity
+        self.argument_bytes = self._number_setting(b"proto-max-bulk-len") or MAX_STRING_BYTES
         """The size limit of one argument (`proto-max-bulk-len`)."""
         self._modes: dict[bytes, str] = {}
         """The replication mode of each keyspace. It is "" for one that could not be created."""
         self._closed: dict[bytes, str] = {}
         """The keyspaces whose keys are all rejected, each with the reason."""
-        rows = connection.call(b"KEYSPACE", b"LIST") if self.is_comity else []
+        self._has_field_ttls = self.is_comity or not is_unknown_command(links.call(0, (b"HPEXPIREAT",)))
+        versions = [fields.get("redis_version", "7.0.") for fields in links.info(b"server").values()]
+        self._has_active_times = not any(version.startswith("7.0.") for version in versions)
+        """Whether the destination is known to read the streams of Redis 7.2."""
+        self.read_keyspaces()
+
+    def read_keyspaces(self) -> None:
+        """Record the keyspaces that the destination has now. Call it only while no write is in flight."""
+        rows = self._links.call(0, (b"KEYSPACE", b"LIST")) if self.is_comity else []
         for name, mode, _, state in [] if is_error(rows) else rows:
             self.add_keyspace(name, mode.decode())
             if state == b"signed":
@@ -64,13 +78,27 @@ class TargetLimits:
         return name if colon and name in self._modes else b"default"
 
     def supports_restore(self, keyspace: bytes) -> bool:
-        """Return whether a keyspace accepts RESTORE."""
-        return self._modes.get(keyspace) not in WRITES_BY_MODE
+        """Return whether to try RESTORE. Redis and Valkey get commands, because each of their releases reads
+        other encodings, and they do not check a payload for what would crash them later.
+        """
+        return self.is_comity and self._modes.get(keyspace) not in WRITES_BY_MODE
+
+    def adapted(self, command: Command) -> Command:
+        """Return a command in the form that this Redis or Valkey reads."""
+        if command[0] != b"RESTORE":
+            return command
+        return *command[:3], older_stream(command[3], self._has_active_times), *command[4:]
+
+    def supports_once(self, database: int, key: bytes) -> bool:
+        """Return whether a key can be written with `CLIENT ONCE`."""
+        return self.is_comity and self._modes.get(self.keyspace_of(database, key)) not in MODES_WITHOUT_ONCE
 
     def objection(self, keyspace: bytes, command: Command, value_bytes: int) -> str:
         """Return why a keyspace cannot take a command that brings a value to `value_bytes`, or ""."""
         if keyspace in self._closed:
             return self._closed[keyspace]
+        if command[0] == b"HPEXPIREAT" and not self._has_field_ttls:
+            return "the destination has no field TTLs, which need Redis 7.4 or Valkey 9.0"
         mode = self._modes.get(keyspace, "")
         if mode in WRITES_BY_MODE and command[0] not in WRITES_BY_MODE[mode]:
             return f"a {mode} keyspace cannot store {_feature(command)}"
@@ -87,8 +115,34 @@ class TargetLimits:
     def memory_bytes(self, keyspace: bytes) -> int:
         """Return the `maxmemory` of a keyspace, or 0 if it has none."""
         name = b"maxmemory" if keyspace == b"default" or not self.is_comity else keyspace + b":maxmemory"
-        return int(self._connection.setting(name) or 0)
+        return self._number_setting(name) * len(self._links.servers.masters)
 
     def evicted_keys(self) -> int:
-        """Return the number of keys that the destination has evicted since it started."""
-        return int(self._connection.info(b"stats").get("evicted_keys", 0))
+        """Return the number of keys that the destination's masters have evicted since they started."""
+        return sum(int(fields.get("evicted_keys", 0)) for fields in self._links.info(b"stats").values())
+
+    def history(self) -> dict[object, object]:
+        """Return a value for each part of the destination that acknowledges writes before they are safe.
+
+        The value changes when that part restarts or fails over.
+        """
+        links = self._links
+        if self.is_comity:
+            names = [name for name, mode in self._modes.items() if mode == "primary-backup"]
+            return {name: found for name in names if (found := self._asynchronous_primaries(name))}
+        links.rediscover()
+        runs = [fields.get("run_id") for fields in links.info(b"server").values()]
+        streams = [fields.get("master_replid") for fields in links.info(b"replication").values()]
+        return {None: (links.servers.layout, runs, streams, 0 if all(runs) else links.interruptions)}
+
+    def _asynchronous_primaries(self, name: bytes) -> object:
+        reply = self._links.call(0, (b"KEYSPACE", b"INFO", name))
+        info = {} if is_error(reply) else json.loads(reply)
+        if info.get("options", {}).get("mode") != "async":
+            return None
+        leaders = [shard["leader"] for shard in info.get("shards", ())]
+        return info["here"].get("epoch"), info["here"].get("start"), leaders, self._links.interruptions
+
+    def _number_setting(self, name: bytes) -> int:
+        reply = self._links.call(0, (b"CONFIG", b"GET", name))
+        return 0 if is_error(reply) else int(as_mapping(reply).get(name) or 0)

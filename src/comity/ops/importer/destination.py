@@ -1,0 +1,37 @@
+"""Opens the destination that --url names."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import redis
+
+from comity.ops.importer.target import Target
+from comity.ops.login import current
+from comity.ops.redis_connection import resolve_url
+
+FOLLOWER_REPLY_TIMEOUT_S = 20.0
+"""How long a follower waits for a silent server before it looks for another."""
+
+
+def open_target(
+    url: str,
+    *,
+    master: str = "",
+    match: bytes = b"*",
+    databases: Mapping[int, int] | None = None,
+    dry_run: bool = False,
+    waiting: Callable[[str], None] | None = None,
+) -> Target:
+    """Connect to comity, or to a server, sentinel or cluster of Redis or Valkey. See `Target`."""
+    addresses = resolve_url(url)
+    shared: dict[str, Any] = {"socket_timeout": FOLLOWER_REPLY_TIMEOUT_S} if waiting else {}
+    shared |= current().for_redis | current().connection_options
+    if shared.pop("ssl", False):
+        shared["connection_class"] = redis.SSLConnection
+    parts = (address.rpartition(":") for address in addresses)
+    seeds = [{"host": host.strip("[]"), "port": int(port), **shared} for host, _, port in parts]
+    return Target(
+        seeds, match=match, databases=databases, dry_run=dry_run, master_name=master, waiting=waiting
+    )
