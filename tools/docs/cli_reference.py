@@ -32,6 +32,8 @@ GUIDES = {
     "audit": "operating/security.md#audit-log",
     "changes": "developing/change-feed.md#command-line",
     "import": "getting-started/importing-data.md",
+    "cutover": "getting-started/importing-data.md#move-without-downtime",
+    "promote": "operating/standby.md#promoting",
     "export": "operating/exporting-data.md",
     "probe": "operating/monitoring.md#consistency-probe",
     "check": "verifying/history-checker.md",

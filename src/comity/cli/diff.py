@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from comity.cli.errors import fail
-from comity.cli.import_data import decode_key, key_label
+from comity.cli.import_report import decode_key, key_label
 from comity.cli.options import AsJson
 from comity.cli.progress import pluralize
 

@@ -9,18 +9,19 @@ import sys
 import time
 from contextlib import closing
 from functools import partial
-from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 
 from comity.cli.errors import fail
+from comity.cli.import_report import has_all_arrived, problem_lines, report_fields
 from comity.cli.options import AsJson, Url
 from comity.cli.progress import pluralize
 from comity.cli.signals import exit_on_termination
 from comity.formats.errors import FormatError
-from comity.ops.importer.report import NO_DATABASE, ImportReport
+from comity.ops.errors import CommandError
+from comity.ops.importer.report import ImportReport
 from comity.ops.redis_connection import database_in
 from comity.security.redaction import redact_url
 
@@ -28,8 +29,7 @@ if TYPE_CHECKING:
     from comity.ops.importer.servers import SourceServers
     from comity.ops.importer.target import Target
 
-MAX_JSON_REJECTIONS = 1000
-"""The number of rejections that the JSON result lists. Standard error lists all of them."""
+BACKUP_SCHEMES = ("file://", "s3://", "gs://", "az://")
 
 
 def import_(
@@ -37,7 +37,8 @@ def import_(
         str,
         typer.Argument(
             metavar="redis://HOST:PORT|FILE",
-            help="The URL of a server, a sentinel or a cluster node, or the path of an RDB or AOF file.",
+            help="The URL of a server, a sentinel or a cluster node, or the path of an RDB or AOF file. "
+            "With --follow, also the URL of a backup.",
         ),
     ],
     url: Url = "",
@@ -56,20 +57,28 @@ def import_(
     ] = False,
     master: Annotated[str, typer.Option(help="The master to import, if the sentinel monitors several.")] = "",
     url_master: Annotated[str, typer.Option(help="Like --master, for a sentinel in --url.")] = "",
+    follow: Annotated[bool, typer.Option("--follow", help="Keep following until `comity cutover`.")] = False,
+    replace_all: Annotated[
+        bool, typer.Option("--replace-all", help="Let --follow delete the destination's other keys.")
+    ] = False,
+    standby: Annotated[
+        bool, typer.Option("--standby", help="With --follow, reject all other writers.")
+    ] = False,
+    primary: Annotated[str, typer.Option(metavar="URL", help="The cluster whose backup is followed.")] = "",
+    encryption_key: Annotated[str, typer.Option(metavar="SOURCE", help="The key of that backup.")] = "",
 ) -> None:
     """Import keys from a running Redis, Valkey or comity deployment, or from a file.
 
-    Copies all databases, data types, TTLs and functions, and replaces keys that already exist. A running
-    source can keep accepting writes: each pass copies the keys that changed, until a pass finds none. Stop
-    the writers to let the import finish. To detect changes, the import temporarily sets
-    notify-keyspace-events on the source, if permitted. Finally it reads back a sample of up to 1,000 keys.
+    Copies all databases, data types, TTLs and functions, and replaces keys that already exist. Without
+    --follow, it passes over a running source until no key has changed, and may temporarily set
+    notify-keyspace-events there. Finally it reads back a sample of up to 1,000 keys.
 
     Exit code 0: everything arrived. 1: keys were rejected, differ, or were still changing, or a database
     was left out although you selected none. 2: a server is unreachable, or the file cannot be read.
 
     \b
     Example:
-      comity import redis://old-host:6379 --url redis://127.0.0.1:7001
+      comity import redis://old-host:6379 --url redis://127.0.0.1:7001 --follow
       comity import redis://sentinel-host:26379 --master mymaster --dry-run
       comity import dump.rdb --match 'session:*'
     """
@@ -79,15 +88,33 @@ def import_(
     from comity.ops.importer.servers import SourceServers, source_options
 
     began, servers = time.monotonic(), None
+    is_backup = source.startswith(BACKUP_SCHEMES)
+    mistakes = {
+        "--replace-all and --standby need --follow": (replace_all or standby) and not follow,
+        "--primary and --encryption-key need the URL of a backup": (primary or encryption_key)
+        and not is_backup,
+        "to read a backup, pass --follow or use `comity restore`": is_backup and not follow,
+        "--follow needs the URL of a running server or of a backup": follow and "://" not in source,
+        "--dry-run and --follow exclude each other": follow and dry_run,
+    }
+    if mistake := next(filter(mistakes.get, mistakes), ""):
+        fail("import", mistake, 2)
     try:
-        if "://" in source:
+        if "://" in source and not is_backup:
             options = source_options(source)
             database = options.get("db", database)
             servers = SourceServers(options, master)
             servers.discover()
-        else:
+        elif not is_backup:
             _require_file(source)
         databases = _selected_databases(database, database_in(url), all_databases)
+        if follow:
+            from comity.cli.follow import follow_until_finished
+            from comity.ops.follow.choice import FollowOptions
+
+            selection = source, url, match, database, databases, master, url_master
+            wanted = FollowOptions(*selection, encryption_key, primary, replace_all, standby)
+            raise typer.Exit(0 if follow_until_finished(wanted, servers, as_json) else 1)
         pattern = match.encode(errors="surrogateescape")
         target = open_target(url, master=url_master, match=pattern, databases=databases, dry_run=dry_run)
         with exit_on_termination(), closing(target):
@@ -97,10 +124,9 @@ def import_(
                 _copy_live(servers, target, passes, quiet=as_json or dry_run)
             target.verify()
             _print_report(target.report, time.monotonic() - began, as_json, dry_run)
-            # A number in --url alone selects no source database, so a skipped one is missing data.
-            left_out = target.report.skipped_databases or target.report.unlisted_databases
-            has_left_out = database is None and bool(left_out)
-            is_complete = target.report.is_complete and not has_left_out
+            is_complete = has_all_arrived(target.report, database)
+    except CommandError as error:
+        fail("import", str(error), error.exit_code)
     except (redis.RedisError, ValueError, OSError, FormatError, sqlite3.Error) as error:
         fail("import", f"{redact_url(source)}: {error}" if isinstance(error, FormatError) else str(error), 2)
     finally:
@@ -164,50 +190,10 @@ def _copy_live(servers: SourceServers, target: Target, passes: int, quiet: bool)
 
 def _print_report(report: ImportReport, seconds: float, as_json: bool, dry_run: bool) -> None:
     if as_json:
-        counts = {"refused": report.rejected_count, "different": len(report.different)}
-        listed = [
-            {"database": None if number == NO_DATABASE else number, "key": decode_key(key), "reason": reason}
-            for number, key, reason in islice(report.rejections(), MAX_JSON_REJECTIONS)
-        ]
-        result = {"keys": report.keys, "seconds": round(seconds, 1), **counts, "changing": report.changing}
-        skipped = sorted(report.skipped_databases)
-        typer.echo(
-            json.dumps({**result, "dry_run": dry_run, "skipped_databases": skipped, "rejected": listed})
-        )
+        typer.echo(json.dumps(report_fields(report, seconds, dry_run)))
     elif dry_run:
         typer.echo(f"would import {pluralize(report.keys, 'key')}; nothing was written")
     else:
         typer.echo(f"imported {pluralize(report.keys, 'key')} in {seconds:.0f} s")
-    for number, key, reason in report.rejections():
-        typer.echo(f"rejected: {key_label(number, key)}: {reason}", err=True)
-    for number, key in report.different:
-        typer.echo(f"differs from the source: {key_label(number, key)}", err=True)
-    if report.skipped_databases:
-        numbers = ", ".join(map(str, sorted(report.skipped_databases)))
-        typer.echo(
-            f"skipped the keys in other databases ({numbers}); name no database to import all, "
-            "or select one with --database",
-            err=True,
-        )
-    if report.unlisted_databases:
-        typer.echo(
-            f"other databases may have keys, because {report.unlisted_databases}; permit INFO, or select "
-            "one with --database",
-            err=True,
-        )
-    if report.changing:
-        typer.echo(
-            f"{report.changing:,} keys changed during the last pass; stop the writers and import again",
-            err=True,
-        )
-
-
-def decode_key(key: bytes) -> str:
-    """Return a key as text, with escapes for what is not UTF-8."""
-    return key.decode("utf-8", "backslashreplace")
-
-
-def key_label(database: int, key: bytes) -> str:
-    """Return a key for one line of output, with control characters escaped."""
-    text = "".join(char if char.isprintable() else repr(char)[1:-1] for char in decode_key(key))
-    return f"{text} (database {database})" if database > 0 else text
+    for line in problem_lines(report):
+        typer.echo(line, err=True)

@@ -57,6 +57,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "changes": ("comity.cli.changes", "Print every change to a keyspace as JSON lines."),
         "import": ("comity.cli.import_data", "Import data from a Redis server or its files."),
         "diff": ("comity.cli.diff", "Compare the data of two running servers."),
+        "cutover": ("comity.cli.cutover", "Block the source's writes and finish `import --follow`."),
+        "promote": ("comity.cli.cutover", "Promote a standby whose primary is lost."),
         "export": ("comity.cli.export", "Export all data as an RDB file for Redis or Valkey."),
         "backup": ("comity.cli.backup", "Run, inspect or verify a continuous backup."),
         "restore": ("comity.cli.restore", "Restore a cluster or keyspace to a point in time."),

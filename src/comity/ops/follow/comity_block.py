@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 
 from comity.keyspaces.catalogue import WriteState
-from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
 from comity.ops.importer.connection import is_error
 
 Call = Callable[..., Any]
@@ -41,6 +41,7 @@ def block(call: Call) -> None:
     reason = str(reply)
     if reason.startswith("INDETERMINATE") and not was_blocked and is_error(call(WRITES, b"LIFT")):
         reason += "; writes may be blocked on some nodes until you run `comity cutover --lift`"
+        raise PartlyBlockedError(reason.removeprefix("INDETERMINATE "))
     raise WritesNotBlockedError(reason.removeprefix("INDETERMINATE "))
 
 

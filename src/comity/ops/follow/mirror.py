@@ -28,6 +28,8 @@ LIMITING_SETTINGS = frozenset(
     {"maxmemory", "comity-connections-per-address", "comity-requests-per-user", "comity-bytes-per-user"}
 )
 """The settings that could make the follower's writes fail or wait. They are copied at promotion."""
+OWN_USER_STAYS = "and stays so because the follower uses it"
+"""The end of the one problem that is expected, and is not a failure."""
 
 
 def mirror_keyspaces(call: Call, catalogue: Catalogue, exactly: bool = False) -> list[str]:
@@ -92,9 +94,7 @@ def mirror_users(call: Call, catalogue: Catalogue) -> list[str]:
         if name in present and users.read(present[name]) == users.read(rules):
             continue
         if name == own:
-            problems.append(
-                f"user '{shown}' differs from the source's, and stays so because the follower uses it"
-            )
+            problems.append(f"user '{shown}' differs from the source's, {OWN_USER_STAYS}")
         else:
             problems += _attempt(
                 call, f"copy user '{shown}'", "ACL", "SETUSER", name, "reset", *rules.split(b" ")

@@ -13,7 +13,7 @@ from contextlib import closing
 
 import redis
 
-from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
 from comity.ops.importer.connection import BulkConnection, is_error
 from comity.ops.importer.servers import Address, SourceServers
 
@@ -46,7 +46,8 @@ def block(servers: SourceServers) -> None:
     except _FAILURES as error:
         _, failures = _lift_each(servers, changed)
         remains = f"; the block may remain on {failures}" if failures else ""
-        raise WritesNotBlockedError(f"cannot block writes on {where}: {error}{remains}") from None
+        kind = PartlyBlockedError if failures else WritesNotBlockedError
+        raise kind(f"cannot block writes on {where}: {error}{remains}") from None
 
 
 def lift(servers: SourceServers) -> list[Address]:

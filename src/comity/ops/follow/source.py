@@ -17,6 +17,10 @@ class WritesNotBlockedError(Exception):
     """The source did not let its writes be blocked, and is as it was. The message says why."""
 
 
+class PartlyBlockedError(WritesNotBlockedError):
+    """A block failed, and could not be lifted from every node again."""
+
+
 class Stored(NamedTuple):
     """A key's value in the local copy. It is valid until the source advances."""
 

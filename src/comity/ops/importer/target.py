@@ -218,6 +218,12 @@ class Target:
             return numbers
         return [database for database, number in self._databases.items() if number in numbers]
 
+    def key_count(self) -> int:
+        """Return the number of keys that the destination has in the selected databases."""
+        numbers = map(self._number, self.key_databases())
+        sizes = (size for each in numbers for size in self._links.on_masters(each, (b"DBSIZE",)).values())
+        return sum(size for size in sizes if not is_error(size))
+
     def keys(self, database: int) -> Iterator[list[bytes]]:
         """Yield the selected keys of all masters, in batches. A key may come more than once."""
         if self._database_error(database):

@@ -1,0 +1,291 @@
+"""`comity cutover` and `comity promote`: tell a running `comity import --follow` to finish."""
+
+from __future__ import annotations
+
+import json
+import signal
+import time
+from contextlib import closing
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Annotated, Any
+
+import typer
+
+from comity.cli.errors import exit_on_error, fail
+from comity.cli.options import AsJson
+from comity.cli.progress import pluralize
+from comity.ops.errors import CommandError
+from comity.ops.follow import markers
+from comity.ops.follow.control import ControlClient
+from comity.ops.follow.markers import Marker
+from comity.ops.follow.requests import Status
+
+LINE_EVERY_S = 5.0
+PROBLEM_TIMEOUT_S = 60.0
+"""A cutover is given up if the follower cannot reach one of its sides for this long."""
+
+Destination = Annotated[
+    str,
+    typer.Option(
+        "--url",
+        envvar="COMITY_URL",
+        metavar="redis://HOST:PORT",
+        help="The destination, if imports into several run.",
+    ),
+]
+ProcessId = Annotated[
+    int, typer.Option("--pid", help="The import's process, if several have that destination.")
+]
+
+
+def cutover(
+    url: Destination = "",
+    status: Annotated[bool, typer.Option("--status", help="Only show the progress and lag.")] = False,
+    writers_stopped: Annotated[
+        bool, typer.Option("--writers-stopped", help="Block nothing, because you have stopped the writers.")
+    ] = False,
+    lift: Annotated[str, typer.Option(metavar="URL", help="Only lift this server's write block.")] = "",
+    master: Annotated[str, typer.Option(help="With --lift, the sentinel's master.")] = "",
+    max_lag: Annotated[
+        float | None,
+        typer.Option(
+            min=0.1, help="Block at a lag of this many seconds.", show_default="1, or 2 from a backup"
+        ),
+    ] = None,
+    pid: ProcessId = 0,
+    as_json: AsJson = False,
+) -> None:
+    """Finish an `import --follow` that runs on this machine.
+
+    Blocks writes on the source until you lift the block, and sends the last changes. Exit code 0 means that
+    everything arrived.
+
+    \b
+    Example:
+      comity cutover
+      comity cutover --lift redis://old-host:6379
+    """
+    with exit_on_error("cutover"):
+        if sum(map(bool, (status, writers_stopped, lift))) > 1:
+            raise CommandError("--status, --writers-stopped and --lift exclude each other", 2)
+        if lift:
+            _lift(lift, master, as_json)
+        elif status:
+            for path, marker in _followers(url, pid).items():
+                _print_status(path, marker, as_json)
+        else:
+            request = {"are_writers_stopped": writers_stopped, "max_lag_s": max_lag}
+            _finish("cutover", _followers(url, pid), request, as_json)
+
+
+def promote(
+    url: Destination = "",
+    force: Annotated[
+        bool, typer.Option("--force", help="Promote without the import, even if transactions are partial.")
+    ] = False,
+    pid: ProcessId = 0,
+    as_json: AsJson = False,
+) -> None:
+    """Promote a standby whose primary is lost, and say up to what time it has the data.
+
+    Run it where `import --follow --standby` runs. If the primary is alive, use `comity cutover`.
+
+    \b
+    Example:
+      comity promote --url redis://standby-host:7001
+    """
+    with exit_on_error("promote"):
+        if force:
+            _force_promotion(url, as_json)
+        else:
+            _finish("promote", _followers(url, pid), {"is_promotion": True}, as_json)
+
+
+def _force_promotion(url: str, as_json: bool) -> None:
+    import redis
+
+    from comity.ops.follow import standby
+    from comity.ops.importer.destination import open_target
+
+    try:
+        with closing(open_target(url)) as target:
+            as_of_ms = standby.promote(partial(target.call, 0))
+    except (redis.RedisError, OSError, ValueError, standby.StandbyError) as error:
+        raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None
+    held = f"has every write that was acknowledged before {_utc(as_of_ms)}, and maybe parts of later ones"
+    text = f"promoted the standby; it {held if as_of_ms else 'had not finished its first copy'}"
+    typer.echo(json.dumps({"as_of_ms": as_of_ms}) if as_json else text)
+
+
+def _utc(time_ms: int) -> str:
+    return datetime.fromtimestamp(time_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3] + " UTC"
+
+
+def _followers(url: str, pid: int) -> dict[Path, Marker]:
+    """Return the running followers that the options select. Raise `CommandError` if there is none."""
+    try:
+        found = everyone = markers.running()
+        if url:
+            side = markers.side_of_destination(url)
+            found = {path: each for path, each in found.items() if each.destination.overlaps(side)}
+    except (ValueError, OSError) as error:
+        raise CommandError(str(error), 2) from None
+    if found := {path: each for path, each in found.items() if pid in (0, each.pid)}:
+        return found
+    if everyone:
+        raise CommandError(f"no such import is running; there is {_listed(everyone)}", 2)
+    raise CommandError(
+        "no `comity import --follow` is running as this user on this machine; start it again, and it resumes",
+        2,
+    )
+
+
+def _listed(followers: dict[Path, Marker]) -> str:
+    return ", ".join(
+        f"{each.source.url} into {each.destination.url} (--pid {each.pid})" for each in followers.values()
+    )
+
+
+def _connect(path: Path, request: dict[str, Any] | None) -> ControlClient:
+    try:
+        return ControlClient(markers.socket_of(path), request)
+    except OSError as error:
+        raise CommandError(f"the import is starting or ending ({error.strerror}); try again", 1) from None
+
+
+def _print_status(path: Path, marker: Marker, as_json: bool) -> None:
+    with closing(_connect(path, None)) as client:
+        if (message := next(client.messages(), None)) is None:
+            raise CommandError("the import has just ended", 1)
+    status, source, destination = Status(*message["status"]), marker.source.url, marker.destination.url
+    if as_json:
+        typer.echo(json.dumps({"source": source, "destination": destination, **status._asdict()}))
+    else:
+        typer.echo(f"{source} into {destination}: {status.describe()}")
+
+
+def _lift(url: str, master: str, as_json: bool) -> None:
+    import redis
+
+    from comity.ops.follow import choice
+    from comity.ops.importer.servers import SourceServers, source_options
+    from comity.security.redaction import redact_url
+
+    try:
+        with closing(SourceServers(source_options(url), master)) as servers:
+            was_blocked = choice.lift(servers)
+    except (redis.RedisError, OSError, ValueError) as error:
+        raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None
+    text = (
+        f"lifted the write block on {redact_url(url)}"
+        if was_blocked
+        else f"{redact_url(url)} has no write block"
+    )
+    typer.echo(json.dumps({"lifted": was_blocked}) if as_json else text)
+
+
+def _finish(command: str, followers: dict[Path, Marker], request: dict[str, Any], as_json: bool) -> None:
+    if len(followers) > 1:
+        raise CommandError(f"choose an import with --url or --pid: {_listed(followers)}", 2)
+    ((path, marker),) = followers.items()
+    blocks = command == "cutover" and not request["are_writers_stopped"]
+    with closing(_connect(path, request)) as client:
+        last = _wait(client, gives_up=command == "cutover", blocks=blocks)
+    if "result" not in last:
+        fail(command, _explain_failure(last, marker, blocks), 1)
+    result = last["result"]
+    if as_json:
+        typer.echo(json.dumps(result))
+    else:
+        _print_result(result, marker, command, blocks)
+    for line in result["problems"]:
+        typer.echo(line, err=True)
+    if not result["complete"]:
+        fail(
+            command,
+            "not everything arrived, and the import has ended; its output lists all that is missing",
+            1,
+        )
+
+
+def _wait(client: ControlClient, *, gives_up: bool, blocks: bool) -> dict[str, Any]:
+    """Show the progress, and return the follower's last message. A signal withdraws the request."""
+    last: dict[str, Any] = {}
+    shown_stage, line_at_s, healthy_s = "", 0.0, time.monotonic()
+
+    def restore_handlers() -> None:
+        for each, handler in handlers.items():
+            signal.signal(each, handler)
+
+    def withdraw(*_: object) -> None:
+        restore_handlers()  # A second signal ends the command, even if the follower does not answer.
+        client.withdraw()
+
+    handlers = {each: signal.signal(each, withdraw) for each in (signal.SIGINT, signal.SIGTERM)}
+    try:
+        for last in client.messages():
+            status, now_s, stage = Status(*last["status"]), time.monotonic(), last["stage"]
+            healthy_s = healthy_s if status.problem else now_s
+            if gives_up and now_s > healthy_s + PROBLEM_TIMEOUT_S:
+                client.withdraw()
+            if len(last) == 2 and (stage != shown_stage or now_s >= line_at_s):
+                shown_stage, line_at_s = stage, now_s + LINE_EVERY_S
+                doing = (
+                    "waiting to catch up"
+                    if stage == "waiting"
+                    else "blocking and draining"
+                    if blocks
+                    else "draining"
+                )
+                typer.echo(f"{doing} ({status.describe()})", err=True)
+    except OSError:
+        pass  # The caller sees that the last message has no outcome.
+    finally:
+        restore_handlers()
+    return last
+
+
+def _explain_failure(last: dict[str, Any], marker: Marker, blocks: bool) -> str:
+    """Say why a request failed, what state the source is in, and what to do."""
+    is_known = "error" in last or "withdrawn" in last
+    problem = Status(*last["status"]).problem if last else ""
+    lines = [
+        last.get("error") or (f"gave up: {problem or 'interrupted'}" if is_known else "the import has died")
+    ]
+    if blocks and is_known and last["stage"] == "waiting":
+        lines.append("This attempt has not blocked the source's writes.")
+    elif blocks:
+        lines.append(
+            f"The source's writes {'are' if last.get('is_blocked') and is_known else 'may be'} blocked. "
+            f"To let its writers continue, run: {marker.lift_command}"
+        )
+    lines.append("Do not move the writers: the destination may lack their latest writes.")
+    if last.get("is_refused"):
+        lines.append("Stop the writers, and then run `comity cutover --writers-stopped`.")
+    elif is_known and not last.get("has_ended"):
+        lines.append("The import keeps running, so you can try again.")
+    else:
+        lines.append("Start the import again, and then repeat this command.")
+    return "\n".join(lines)
+
+
+def _print_result(result: dict[str, Any], marker: Marker, command: str, blocks: bool) -> None:
+    destination, keys = marker.destination.url, pluralize(result["keys"], "key")
+    if command == "promote":
+        verb = "has every write that was acknowledged" if result["complete"] else "has followed the writes"
+        typer.echo(f"promoted {destination}, with {keys}; it {verb} before {_utc(result['as_of_ms'])}")
+        return
+    outcome = "everything arrived" if result["complete"] else "the import is incomplete"
+    typer.echo(f"{outcome}: {destination} has {keys}; the cutover took {result['pause_s']:.2f} s")
+    if result["complete"]:
+        typer.echo(f"Point the writers at {destination} now.")
+    # A new standby takes over a blocked cluster, which thus never accepts a stray write.
+    must_lift = blocks and not (marker.is_standby and result["complete"])
+    if must_lift:
+        typer.echo(
+            f"The source rejects writes. To lift the block once no client uses it:\n  {marker.lift_command}"
+        )
+    if result["complete"] and marker.way_back:
+        typer.echo(f"{'Then, to' if must_lift else 'To'} keep a way back:\n  {marker.way_back}")

@@ -1,0 +1,210 @@
+"""`comity import --follow`: set up a follower, show its progress, and report how it ended."""
+
+from __future__ import annotations
+
+import json
+import os
+import shlex
+import shutil
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from itertools import islice
+
+import typer
+
+from comity.backup.errors import BackupError
+from comity.cli.import_report import has_all_arrived, problem_lines, report_fields
+from comity.cli.progress import pluralize
+from comity.cli.signals import exit_on_termination
+from comity.ops.errors import CommandError
+from comity.ops.follow import choice, markers
+from comity.ops.follow.choice import FollowOptions
+from comity.ops.follow.control import ControlServer
+from comity.ops.follow.follower import Follower
+from comity.ops.follow.markers import Claim, Marker, Side
+from comity.ops.follow.requests import Status
+from comity.ops.follow.standby import StandbyError
+from comity.ops.importer.destination import open_target
+from comity.ops.importer.identity import require_other_data
+from comity.ops.importer.servers import SourceServers, parse_address
+from comity.ops.importer.target import Target
+from comity.security.redaction import redact_url
+from comity.server.errors import StartError
+from comity.store.errors import StoreError
+
+REFRESH_S, JSON_EVERY_S, LINE_EVERY_S = 0.25, 1.0, 10.0
+START_TIMEOUT_S = 30.0
+MAX_FORWARDED_PROBLEMS = 20
+"""The number of lines about missing data that `comity cutover` shows."""
+
+
+def follow_until_finished(options: FollowOptions, servers: SourceServers | None, as_json: bool) -> bool:
+    """Follow `servers`, or else a backup, until told to finish. Return whether everything arrived."""
+    try:
+        with exit_on_termination():
+            return _follow(options, servers, as_json)
+    except (BackupError, StandbyError, StartError, StoreError) as error:
+        raise CommandError(str(error), 2) from None
+
+
+def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool) -> bool:
+    began_s, pattern = time.monotonic(), options.match.encode(errors="surrogateescape")
+    if options.standby and not options.selects_all:
+        raise CommandError("a standby has all keys, so select no pattern and no database", 2)
+    follower: Follower | None = None
+
+    def waiting(reason: str) -> None:
+        if follower is not None:
+            follower.note_waiting(reason)
+        elif time.monotonic() > began_s + START_TIMEOUT_S:
+            raise CommandError(reason, 2)
+
+    with ExitStack() as stack:
+        target = open_target(
+            options.url,
+            master=options.url_master,
+            match=pattern,
+            databases=options.databases,
+            waiting=waiting,
+        )
+        stack.callback(target.close)
+        claim = stack.enter_context(closing(Claim(_marker(options, servers, target))))
+        stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
+        tempfile.tempdir = claim.temporary_directory
+        _check_destination(options, servers, target, claim.is_resuming)
+        follower = stack.enter_context(choice.open_follower(options, servers, target, _note))
+        server = stack.enter_context(ControlServer(markers.socket_of(claim.path), follower))
+        claim.write_marker()
+        _note(f"{'resuming; ' * claim.is_resuming}to finish, run `comity cutover` on this machine")
+        try:
+            with _showing(follower.status, as_json):
+                ending, finished = follower.run()
+        except (KeyboardInterrupt, SystemExit):
+            _note("stopped before a cutover; repeat the command to resume")
+            raise
+        claim.finish()
+        report = target.report
+        is_complete = has_all_arrived(report, options.database)
+        result = report_fields(report, time.monotonic() - began_s, dry_run=False)
+        result |= {
+            "complete": is_complete,
+            "pause_s": round(finished.pause_s, 3),
+            "as_of_ms": finished.as_of_ms,
+        }
+        server.answer(
+            ending, {**result, "problems": list(islice(problem_lines(report), MAX_FORWARDED_PROBLEMS))}
+        )
+        text = f"finished: the destination has {pluralize(report.keys, 'key')}"
+        typer.echo(json.dumps({"phase": "finished", **result}) if as_json else text)
+        for line in problem_lines(report):
+            typer.echo(line, err=True)
+        return is_complete
+
+
+def _note(text: str) -> None:
+    typer.echo(text, err=True)
+
+
+def _marker(options: FollowOptions, servers: SourceServers | None, target: Target) -> Marker:
+    url, given = redact_url(options.source), markers.side_of_destination(options.url)
+    source = _side(url, servers) if servers else Side(url, [url.rstrip("/")])
+    destination = _side(given.url, target.servers, given.addresses)
+    pair = [*next(iter(options.databases.items()))] if options.databases else None
+    marker = Marker(source, destination, options.match, pair, os.getpid())
+    if servers is None and not options.primary:
+        return marker
+    url = url if servers else redact_url(options.primary)
+    back = [
+        "comity",
+        "import",
+        _of_one_server(given.url, pair[1] if pair else None),
+        "--url",
+        _of_one_server(url, pair[0] if pair else None),
+    ]
+    back += ["--follow", "--replace-all", *["--standby"] * options.standby]
+    back += ["--match", options.match] if options.match != "*" else []
+    back += ["--master", options.url_master] if options.url_master else []
+    back += ["--url-master", options.master] if options.master else []
+    return marker._replace(
+        lift_command=_lift_command(url, options.master), way_back=shlex.join(back), is_standby=options.standby
+    )
+
+
+def _side(url: str, servers: SourceServers, given: Iterable[str] = ()) -> Side:
+    status = servers.connection(servers.masters[0]).call(b"COMITY.STATUS") if servers.is_comity else None
+    nodes = json.loads(status).get("addresses", {}).values() if isinstance(status, bytes) else ()
+    members = [parse_address(node["redis"], servers.seed[0]) for node in nodes if node["redis"]]
+    addresses = sorted({*given, *markers.addresses_of([servers.seed, *servers.masters])})
+    return Side(url, addresses, markers.addresses_of(members))
+
+
+def _of_one_server(url: str, database: int | None) -> str:
+    """Return a URL with only its first address, as a source needs, and with this database."""
+    scheme, _, rest = url.partition("://")
+    if scheme == "unix":
+        return url
+    location, mark, query = rest.partition("?")
+    login, at, hosts = location.rpartition("@")
+    host = hosts.partition("/")[0].partition(",")[0]
+    return f"{scheme}://{login}{at}{host}{'' if database is None else f'/{database}'}{mark}{query}"
+
+
+def _lift_command(url: str, master: str) -> str:
+    return shlex.join(
+        ["comity", "cutover", "--lift", _of_one_server(url, None), *(["--master", master] if master else [])]
+    )
+
+
+def _check_destination(
+    options: FollowOptions, servers: SourceServers | None, target: Target, is_resuming: bool
+) -> None:
+    """Raise `CommandError` or `ValueError` if following would fail, or delete data without consent."""
+    if options.standby and not (target.limits.is_comity and (servers is None or servers.is_comity)):
+        raise CommandError("--standby needs comity on both sides", 2)
+    if not options.standby and choice.is_blocked(target.servers):
+        lift = _lift_command(markers.side_of_destination(options.url).url, options.url_master)
+        raise CommandError(
+            f"a cutover has blocked the destination's writes; once no client uses it, run `{lift}`", 2
+        )
+    if servers is not None:
+        require_other_data(servers, target)
+    if is_resuming or options.replace_all:
+        return
+    has_keys = any(keys for database in target.key_databases() for keys in target.keys(database))
+    if has_keys or (options.selects_all and target.libraries()):
+        raise CommandError(
+            f"the destination has {'keys' if has_keys else 'function libraries'}, and --follow deletes "
+            "or overwrites all that differ from the source; pass --replace-all if you want that",
+            2,
+        )
+
+
+@contextmanager
+def _showing(status: Callable[[], Status], as_json: bool) -> Iterator[None]:
+    """Show the progress from another thread: in place on a terminal, and otherwise as lines."""
+    stop, in_place = threading.Event(), sys.stdout.isatty() and not as_json
+
+    def show() -> None:
+        shown, due_s = None, 0.0
+        while not stop.wait(REFRESH_S):
+            now, now_s = status(), time.monotonic()
+            state = now.phase, now.problem, bool(now.rejected)
+            if in_place:
+                typer.echo(f"\r\x1b[K{now.describe()[: shutil.get_terminal_size().columns - 1]}", nl=False)
+            elif state != shown or now_s >= due_s:
+                shown, due_s = state, now_s + (JSON_EVERY_S if as_json else LINE_EVERY_S)
+                typer.echo(json.dumps(now._asdict()) if as_json else now.describe())
+        if in_place:
+            typer.echo("\r\x1b[K", nl=False)
+
+    thread = threading.Thread(target=show, name="follow-progress", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        stop.set()
+        thread.join(REFRESH_S)

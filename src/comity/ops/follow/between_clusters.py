@@ -1,0 +1,90 @@
+"""What a follower does besides sending keys if its source is comity: keyspaces, and the role of a standby."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+from comity.keyspaces.catalogue import Catalogue
+from comity.ops.follow.follower import Duties
+from comity.ops.follow.mirror import OWN_USER_STAYS, mirror_keyspaces
+from comity.ops.follow.segments.source import SegmentSource
+from comity.ops.follow.standby import Standby
+from comity.ops.importer.report import NO_DATABASE
+from comity.ops.importer.target import Target
+
+KEYSPACES_EVERY_S = 5.0
+"""How often the destination's keyspaces are read again. A change of mode completes in the background."""
+
+
+class ClusterDuties(Duties):
+    """Reports what the source's recovery points lack. With `mirrors`, it also creates missing keyspaces."""
+
+    def __init__(
+        self, source: SegmentSource, target: Target, note: Callable[[str], None], mirrors: bool
+    ) -> None:
+        self._source, self._target, self._note, self._mirrors = source, target, note, mirrors
+        self._call = partial(target.call, 0)
+        self._names: object = None
+        """The source's keyspaces when they were last compared."""
+        self._compare_at_s = 0.0
+        self._problems: list[str] = []
+
+    def prepare(self) -> None:
+        """Give the destination the source's definitions, if it is to have them."""
+        if not self._mirrors or (catalogue := self._source.catalogue()) is None:
+            return
+        names = {*catalogue.shard_maps(), *catalogue.desired}
+        is_due = names != self._names or time.monotonic() >= self._compare_at_s
+        for problem in self._mirror(catalogue, is_due):
+            self._note(f"warning: {problem}")
+        if is_due:
+            self._target.limits.read_keyspaces()
+            self._names, self._compare_at_s = names, time.monotonic() + KEYSPACES_EVERY_S
+
+    def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:
+        """Return the new problems."""
+        if not is_due:
+            return []
+        known, self._problems = self._problems, mirror_keyspaces(self._call, catalogue)
+        return [problem for problem in self._problems if problem not in known]
+
+    def finish(self, as_of_ms: int) -> None:
+        """Add what was not copied to the import's report."""
+        report = self._target.report
+        if self._source.warning:
+            report.reject(NO_DATABASE, b"recovery point", self._source.warning)
+        for number, problem in enumerate(self._problems, 1):
+            if not problem.endswith(OWN_USER_STAYS):
+                report.reject(NO_DATABASE, b"definition %d" % number, problem)
+
+
+class StandbyDuties(ClusterDuties):
+    """Claims the destination as the standby of `name`, and keeps its definitions. Raises `StandbyError`."""
+
+    can_promote = True
+
+    def __init__(
+        self, source: SegmentSource, target: Target, note: Callable[[str], None], name: str, replaces: bool
+    ) -> None:
+        super().__init__(source, target, note, mirrors=True)
+        self._standby = Standby(self._call, name, replaces)
+        target.greet(self._standby.handshake)
+        self._standby.claim()
+
+    def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:
+        return self._standby.mirror(catalogue)
+
+    def report(self, as_of_ms: int) -> None:
+        """Tell the standby up to which time it has the data."""
+        self._standby.report(as_of_ms)
+
+    def stop_at_last_point(self) -> None:
+        """End the source at its last complete recovery point."""
+        self._source.stop_at_last_point()
+
+    def finish(self, as_of_ms: int) -> None:
+        """Open the standby to all writers."""
+        self._problems = self._standby.promote(as_of_ms)
+        super().finish(as_of_ms)

@@ -1,0 +1,253 @@
+"""The loop of `comity import --follow`: advance the local copy, and send the keys that changed in it.
+
+Commands are never forwarded, only current values. So any key can be sent again at any time, and the answer
+to everything unusual, on either side, is to reconcile.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from itertools import islice
+
+from comity.ops.follow.reconcile import reconcile
+from comity.ops.follow.requests import Ending, Finished, Status
+from comity.ops.follow.sender import Sender, now_ms
+from comity.ops.follow.source import (
+    MAX_CHANGED_KEYS,
+    Changes,
+    PartlyBlockedError,
+    Position,
+    Source,
+    WritesNotBlockedError,
+)
+from comity.ops.importer.report import NO_DATABASE
+from comity.ops.importer.target import Target
+
+IDLE_WAIT_S, DRAIN_WAIT_S = 0.05, 0.005
+MAX_LAG_S = 1.0
+CHECK_EVERY_S = 1.0
+"""How often the destination is asked whether it has lost writes."""
+RETRY_EVERY_S = 30.0
+"""The least time between attempts to send the rejected keys again."""
+RETRY_SHARE = 0.05
+"""The largest share of the time that those attempts may take."""
+WAITING_SHOWN_S = 1.0
+"""For how long a reason to wait for the destination is shown after it was last given."""
+
+
+class Duties:
+    """What a follower does besides sending keys and libraries. For a Redis source that is nothing."""
+
+    can_promote = False
+
+    def prepare(self) -> None:
+        """Get the destination ready for the keys of this turn."""
+
+    def report(self, as_of_ms: int) -> None:
+        """Learn up to which time the destination has the data."""
+
+    def stop_at_last_point(self) -> None:
+        """If `can_promote`, end the source for good without asking anything of its cluster."""
+
+    def finish(self, as_of_ms: int) -> None:
+        """Do what remains after the last write."""
+
+
+class Follower:
+    """Keeps a destination equal to a source. Other threads may call only `status` and `submit`."""
+
+    def __init__(
+        self,
+        source: Source,
+        target: Target,
+        *,
+        owns_libraries: bool = True,
+        duties: Duties | None = None,
+        max_lag_s: float = MAX_LAG_S,
+    ) -> None:
+        """`max_lag_s` is the lag at which a cutover starts, unless its request names another."""
+        self._source, self._target, self._max_lag_s = source, target, max_lag_s
+        self._duties = duties or Duties()
+        self._sender = Sender(target, owns_libraries=owns_libraries)
+        self._position = Position()
+        self._sent_as_of_ms = 0
+        """The destination has every write that was acknowledged before this time."""
+        self._is_loaded = False
+        self._must_reconcile = True
+        """Whether any key of the destination may be wrong."""
+        self._is_copying = True
+        self._copied_keys = self._changes = self._rejected = 0
+        self._waiting = "", 0.0
+        """The latest reason to wait for the destination, and when it was given."""
+        self._check_at_s, self._retry_at_s = 0.0, time.monotonic() + RETRY_EVERY_S
+        self._ending: Ending | None = None
+        self._lock = threading.Lock()
+
+    def status(self) -> Status:
+        """Return the progress."""
+        position, (reason, at_s) = self._position, self._waiting
+        is_waiting = reason and time.monotonic() < at_s + WAITING_SHOWN_S
+        is_loading = position.is_loading or not self._is_loaded
+        return Status(
+            "loading" if is_loading else "copying" if self._is_copying else "following",
+            position.loaded_bytes,
+            self._copied_keys,
+            self._changes,
+            round(self._lag_s(), 3) if self._sent_as_of_ms else None,
+            self._rejected,
+            position.final_scan_s,
+            reason if is_waiting else position.problem,
+        )
+
+    def submit(self, ending: Ending) -> None:
+        """Ask the loop to finish. If it cannot, it sets `ending.error`."""
+        with self._lock:
+            if ending.is_promotion and not self._duties.can_promote:
+                ending.error = "the import runs without --standby; finish it with `comity cutover`"
+            elif self._ending and not (self._ending.error or self._ending.is_withdrawn):
+                ending.error = "another cutover or promotion is under way"
+            else:
+                self._ending = ending
+
+    def note_waiting(self, reason: str) -> None:
+        """Show that the target is waiting for the destination."""
+        self._waiting = reason, time.monotonic()
+
+    def run(self) -> tuple[Ending, Finished]:
+        """Follow until a request to finish succeeds, and return it with its result."""
+        while True:
+            self.turn(IDLE_WAIT_S)
+            ending = self._ending
+            if ending is None or ending.error or ending.is_withdrawn or not self._is_ready_for(ending):
+                continue
+            try:
+                if finished := self._finish(ending):
+                    return ending, finished
+            except WritesNotBlockedError as error:
+                ending.error = str(error)
+
+    def turn(self, wait_s: float) -> None:
+        """Advance the local copy once, and wait until the destination has its changes."""
+        changes = self._source.advance(wait_s)
+        self._position = position = self._source.position()
+        for database, name, reason in changes.losses:
+            self._target.report_loss(None if database == NO_DATABASE else database, name, reason)
+        self._is_loaded |= changes.everything
+        if position.is_loading or not self._is_loaded:
+            self._must_reconcile |= bool(changes.everything or changes.databases or changes.keys)
+            return
+        changes.everything |= self._must_reconcile
+        self._must_reconcile = False
+        self._duties.prepare()
+        self._sender.send_libraries(self._source.libraries(), compare=changes.everything)
+        self._send(changes)
+        if time.monotonic() >= self._retry_at_s:
+            self._retry_rejections()
+        self._target.flush()
+        if time.monotonic() >= self._check_at_s:
+            self._check_destination()
+        if not self._must_reconcile:
+            self._sent_as_of_ms = max(self._sent_as_of_ms, position.as_of_ms)
+        self._is_copying = False
+        self._duties.report(self._sent_as_of_ms)
+
+    def _lag_s(self) -> float:
+        return max(0, now_ms() - self._sent_as_of_ms) / 1000
+
+    def _send(self, changes: Changes) -> None:
+        source, target = self._source, self._target
+        databases = set(changes.databases)
+        if changes.everything:
+            databases |= {*source.databases(), *target.key_databases()}
+        if databases:
+            self._reconcile(sorted(databases))
+        for database, key in sorted(changes.keys):
+            if database not in databases and target.wants(database, key):
+                self._sender.send(database, key, source.find(database, key))
+                self._changes += 1
+
+    def _reconcile(self, databases: list[int]) -> None:
+        self._is_copying, self._copied_keys = True, 0
+        for database in databases:
+            if self._target.database_for(database) is not None:
+                for count in reconcile(self._source, self._target, self._sender, database):
+                    self._copied_keys += count
+            elif database in self._source.databases() and any(self._source.keys(database)):
+                self._target.report.skipped_databases.add(database)
+        self._target.flush()
+        # A rejected key that has vanished is on neither side, so nothing else withdraws its rejection.
+        report = self._target.report
+        report.withdraw_rejections(
+            lambda database, key: database in databases and self._source.find(database, key) is None
+        )
+
+    def _retry_rejections(self) -> None:
+        """Send rejected keys and libraries again, because the cause may have passed."""
+        began_s, report = time.monotonic(), self._target.report
+        self._target.flush()
+        rejected = [each[:2] for each in islice(report.rejections(), MAX_CHANGED_KEYS)]
+        for database, key in rejected:
+            if database != NO_DATABASE:
+                self._sender.replace(database, key, self._source.find(database, key))
+        if rejected:
+            self._sender.send_libraries(self._source.libraries(), compare=True)
+        self._target.flush()
+        self._retry_at_s = time.monotonic() + max(RETRY_EVERY_S, (time.monotonic() - began_s) / RETRY_SHARE)
+
+    def _check_destination(self) -> None:
+        self._must_reconcile |= self._target.has_lost_writes()
+        self._rejected = self._target.report.rejected_count
+        self._check_at_s = time.monotonic() + CHECK_EVERY_S
+
+    def _is_ready_for(self, ending: Ending) -> bool:
+        """Return whether the drain can start. Writers are blocked only if it will be short."""
+        if self._must_reconcile or self._position.is_loading or not self._sent_as_of_ms:
+            return False
+        if not ending.blocks_writes:
+            return True
+        position = self._position
+        is_close = bool(position.final_scan_s) or self._lag_s() <= (ending.max_lag_s or self._max_lag_s)
+        return is_close and not position.problem
+
+    def _finish(self, ending: Ending) -> Finished | None:
+        """Block, drain and verify. Return None if it is too early after all, or the request is withdrawn."""
+        if self._target.report.rejected_count and not ending.has_retried:
+            ending.has_retried = True
+            self._retry_rejections()
+            return None
+        self._check_destination()
+        # A promotion cannot be withdrawn, because the source stops for good.
+        if self._must_reconcile or not ending.enter("finishing" if ending.is_promotion else "draining"):
+            return None
+        began_s = time.monotonic()
+        if ending.blocks_writes:
+            try:
+                self._source.block_writes()
+            except WritesNotBlockedError as error:
+                if not isinstance(error, PartlyBlockedError):
+                    ending.stage, ending.is_refused = "waiting", True
+                raise
+            ending.is_blocked = True
+        if ending.is_promotion:
+            self._duties.stop_at_last_point()
+        else:
+            self._source.mark_end()
+        while not self._is_drained():
+            if ending.is_withdrawn:
+                return None
+            self._retry_at_s = max(self._retry_at_s, time.monotonic() + RETRY_EVERY_S)
+            self.turn(DRAIN_WAIT_S)
+        if not ending.enter("finishing"):
+            return None
+        self._target.verify()
+        as_of_ms = max(self._sent_as_of_ms, self._source.position().as_of_ms)
+        self._target.report.keys = self._target.key_count()
+        self._duties.finish(as_of_ms)
+        return Finished(time.monotonic() - began_s, as_of_ms)
+
+    def _is_drained(self) -> bool:
+        if not self._source.is_at_end() or self._position.is_loading:
+            return False
+        self._check_destination()
+        return not self._must_reconcile

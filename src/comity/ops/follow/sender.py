@@ -1,0 +1,100 @@
+"""Sends the current values of keys, and the function libraries, from the local copy to the destination."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from functools import partial
+
+from comity.ops.follow.source import Stored
+from comity.ops.importer.connection import Command
+from comity.ops.importer.payloads import spool
+from comity.ops.importer.rdb_values import file_of_pieces
+from comity.ops.importer.report import NO_DATABASE
+from comity.ops.importer.target import Target
+from comity.store.errors import CommandError
+from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
+from comity.store.rdb.flavors import Flavor
+from comity.store.types.data_type import RdbValue
+from comity.store.types.registry import find_codec, key_pieces, open_payload
+from comity.store.values.field_ttl import has_expired
+
+
+def now_ms() -> int:
+    """Return the Unix time."""
+    return time.time_ns() // 1_000_000
+
+
+def is_alive(stored: Stored) -> bool:
+    """Return whether a key has not expired, by this machine's clock or by that of the copy."""
+    return not has_expired(stored.cell, max(now_ms(), stored.context.now_ms))
+
+
+def small_payload(key: bytes, stored: Stored) -> bytes:
+    """Return a value's DUMP payload, or b"" if it is large. Raises `CommandError`."""
+    return _encode(key, stored, SMALL_VALUE_BYTES)[1].dump
+
+
+def _encode(key: bytes, stored: Stored, small_bytes: int) -> tuple[RdbFile, Entry]:
+    """Return an RDB file with one key, and its entry. A large value is encoded only as it is read."""
+    file = file_of_pieces(0, key_pieces(stored.context, key, stored.cell, Flavor.VALKEY))
+    return file, next(file.entries(small_bytes))
+
+
+def _commands(key: bytes, stored: Stored) -> Iterator[Command]:
+    """Return the commands that build a value of any size."""
+    file, entry = _encode(key, stored, 0)
+    found = find_codec(entry.rdb_type, file.flavor, entry.module)
+    assert found is not None, "comity reads what it writes"
+    return found[1].commands(RdbValue(key, file.reader, file.version_of(entry.rdb_type), now_ms(), spool))
+
+
+class Sender:
+    """Writes to a `Target`. The caller passes only keys that the target wants."""
+
+    def __init__(self, target: Target, *, owns_libraries: bool) -> None:
+        """With `owns_libraries`, it also deletes the libraries that never came from the source."""
+        self._target, self._owns_libraries = target, owns_libraries
+        self._libraries: dict[bytes, bytes] = {}
+        """The source's libraries when they were last sent."""
+
+    def send(self, database: int, key: bytes, stored: Stored | None) -> None:
+        """Bring a key that has changed up to date."""
+        self.replace(database, key, stored)
+
+    def replace(self, database: int, key: bytes, stored: Stored | None) -> None:
+        """Write or delete a key, whatever the destination holds."""
+        target = self._target
+        if stored is None or not is_alive(stored):
+            target.delete(database, key)
+            return
+        if not (reason := stored.rejection):
+            try:
+                if (dump := small_payload(key, stored)) and open_payload(dump)[1].route != "commands":
+                    target.put_dump(database, key, stored.cell[2], dump)
+                else:
+                    target.put_commands(database, key, stored.cell[2], partial(_commands, key, stored))
+            except CommandError as error:
+                reason = error.text.decode(errors="replace")
+        # The target skips a key that has expired just now, which would leave its earlier value in place.
+        if reason or not is_alive(stored):
+            target.delete(database, key)
+        if reason:
+            target.reject(database, key, reason)
+
+    def send_libraries(self, libraries: dict[bytes, bytes], *, compare: bool = False) -> None:
+        """Load and delete libraries if the source's have changed, or with `compare` in any case."""
+        if libraries == self._libraries and not compare:
+            return
+        target, present = self._target, self._target.libraries()
+        for code in self._libraries.values():
+            target.report.withdraw_rejection(NO_DATABASE, code.partition(b"\n")[0])
+        # Changed ones are deleted first too, because a function may have moved from one library to another.
+        for name, code in present.items():
+            is_ours = self._owns_libraries or name in libraries or name in self._libraries
+            if is_ours and libraries.get(name) != code:
+                target.delete_library(name)
+        for name, code in libraries.items():
+            if present.get(name) != code:
+                target.load_library(code)
+        self._libraries = dict(libraries)

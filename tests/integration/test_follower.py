@@ -1,0 +1,312 @@
+"""The follower's loop, from a source in this process into an embedded store."""
+
+import random
+import threading
+import time
+from contextlib import closing, contextmanager
+
+import pytest
+from tests.support.import_sources import FAR_MS, LIBRARY, contents, raw_client
+from tests.support.waiting import until
+
+import comity
+from comity.ops.errors import CommandError
+from comity.ops.follow.control import ControlClient, ControlServer
+from comity.ops.follow.follower import Follower
+from comity.ops.follow.markers import Claim, Marker, Side, running
+from comity.ops.follow.requests import Ending
+from comity.ops.follow.sender import now_ms
+from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError
+from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.servers import source_options
+from comity.ops.importer.target import Target
+
+
+class LocalSource:
+    """A source whose copy the test writes directly."""
+
+    def __init__(self, directory):
+        self.store = ScratchStore(str(directory))
+        self.changes = Changes(everything=True)
+        self.is_blocked = self.is_loading = False
+        self.refusal, self.lag_ms, self.can_end = "", 0, True
+        self.before_block = lambda: None
+
+    def write(self, *words, database=0):
+        args = [word if isinstance(word, bytes) else str(word).encode() for word in words]
+        assert not self.store.database(database).execute(args).startswith(b"-")
+        self.changes.add(database, args[1])
+
+    def advance(self, wait_s):
+        if self.is_loading or self.changes == Changes():
+            time.sleep(min(wait_s, 0.002))
+            return Changes()
+        changes, self.changes = self.changes, Changes()
+        return changes
+
+    def position(self):
+        return Position(now_ms() - self.lag_ms, is_loading=self.is_loading)
+
+    def databases(self):
+        return list(self.store.databases)
+
+    def keys(self, database):
+        return ((key, self.find(database, key)) for key, _ in self.store.database(database).cells())
+
+    def find(self, database, key):
+        found = self.store.databases.get(database)
+        cell = found and found.cell(key)
+        return cell and Stored(found.machine.context, cell, self.store.rejection(cell))
+
+    def libraries(self):
+        return dict(self.store.libraries)
+
+    def block_writes(self):
+        if self.refusal:
+            raise WritesNotBlockedError(self.refusal)
+        self.before_block()
+        self.is_blocked = True
+
+    def mark_end(self):
+        pass
+
+    def is_at_end(self):
+        return self.can_end and self.changes == Changes()
+
+    def close(self):
+        self.store.close()
+
+
+@pytest.fixture
+def source(tmp_path):
+    with closing(LocalSource(tmp_path / "copy")) as made:
+        yield made
+
+
+@pytest.fixture
+def socket_path(tmp_path):
+    with comity.open(str(tmp_path / "destination")) as store:
+        yield store.redis().connection_pool.connection_kwargs["path"]
+
+
+@pytest.fixture
+def destination(socket_path):
+    with raw_client(unix_socket_path=socket_path) as client:
+        yield client
+
+
+@contextmanager
+def following(source, socket_path, **options):
+    with closing(Target(source_options(f"unix://{socket_path}"), waiting=pytest.fail, **options)) as target:
+        yield Follower(source, target, owns_libraries=not options), target
+
+
+@pytest.mark.slow
+def test_destination_equals_a_reference_after_random_writes_flushes_and_restarts(
+    source, socket_path, destination, tmp_path
+):
+    chance = random.Random(7)
+    with comity.open(str(tmp_path / "reference")) as other:
+        reference = raw_client(unix_socket_path=other.redis().connection_pool.connection_kwargs["path"])
+
+        def write():
+            key, n = chance.randrange(4), chance.randrange(50)
+            words = chance.choice([
+                ("SET", f"s{key}", n), ("PEXPIREAT", f"s{key}", FAR_MS + n), ("PERSIST", f"s{key}"),
+                ("RPUSH", f"l{key}", n), ("LPOP", f"l{key}"), ("ZADD", f"z{key}", n, n % 7),
+                ("HSET", f"h{key}", n % 5, n), ("HPEXPIREAT", f"h{key}", FAR_MS + n, "FIELDS", 1, n % 5),
+                ("XADD", f"x{key}", "1-*", "f", n), ("DEL", f"{chance.choice('slhzx')}{key}"),
+            ])  # fmt: skip
+            source.write(*words)
+            reference.execute_command(*words)
+
+        for run in range(3):
+            source.changes = Changes(everything=True)
+            destination.set("stray", run)
+            with following(source, socket_path) as (follower, target):
+                for turn in range(6):
+                    if (run, turn) == (1, 3):
+                        source.store.flush_database(0)
+                        source.changes.databases.add(0)
+                        reference.flushall()
+                    for _ in range(15):
+                        write()
+                    follower.turn(0)
+                    assert contents(destination, field_ttls=True) == contents(reference, field_ttls=True)
+                target.verify()
+                assert target.report.is_complete
+
+
+def test_restart_writes_only_what_differs(source, socket_path, destination):
+    for number in range(20):
+        source.write("SET", number, number)
+    with following(source, socket_path) as (follower, _):
+        follower.turn(0)
+    source.write("SET", 3, "new")
+    source.write("PEXPIREAT", 4, FAR_MS)
+    source.changes.everything = True
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        assert target.report.keys == 2
+    assert (destination.get(3), destination.pexpiretime(4)) == (b"new", FAR_MS)
+
+
+def test_key_that_has_expired_or_is_rejected_loses_its_earlier_value(source, socket_path, destination):
+    source.write("SET", "expires", 1)
+    source.write("SET", "rejected", 1)
+    source.write("HSET", "fields", "only", 1)
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        source.write("PEXPIREAT", "expires", 1000)
+        source.write("HPEXPIREAT", "fields", 1000, "FIELDS", 1, "only")
+        source.store.reject(0, b"rejected", "a module type")
+        source.changes.add(0, b"rejected")
+        follower.turn(0)
+        assert destination.keys() == []
+        assert list(target.report.rejections()) == [(0, b"rejected", "a module type")]
+        source.store.flush_database(0)
+        source.changes.databases.add(0)
+        follower.turn(0)
+        assert target.report.is_complete
+
+
+def test_selection_leaves_other_keys_and_libraries_alone(source, socket_path, destination):
+    source.write("SET", "a1", 1, database=2)
+    source.write("SET", "b1", 1, database=2)
+    source.write("SET", "a2", 1)
+    destination.mset({"a3": 1, "b3": 1})
+    destination.function_load(LIBRARY)
+    with following(source, socket_path, match=b"a*", databases={2: 0}) as (follower, target):
+        follower.turn(0)
+        assert sorted(destination.keys()) == [b"a1", b"b3"]
+        assert target.report.skipped_databases == {0}
+    assert destination.fcall("one", 0) == 1
+
+
+def test_function_moves_between_libraries_and_deleted_libraries_vanish(source, socket_path, destination):
+    source.store.load_library(LIBRARY.encode())
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        source.store.libraries.clear()
+        source.store.load_library(LIBRARY.replace("name=l", "name=k").replace("1", "2").encode())
+        follower.turn(0)
+        assert (destination.fcall("one", 0), list(target.libraries())) == (2, [b"k"])
+        source.store.libraries.clear()
+        follower.turn(0)
+        assert not target.libraries()
+
+
+def test_copy_that_is_being_loaded_deletes_nothing(source, socket_path, destination):
+    destination.set("late", 1)
+    source.is_loading = True
+    with following(source, socket_path) as (follower, _):
+        follower.turn(0)
+        assert (follower.status().phase, follower.status().lag_s) == ("loading", None)
+    assert destination.keys() == [b"late"]
+
+
+@pytest.mark.slow
+def test_large_value_arrives_whole(source, socket_path, destination):
+    items = [b"%d" % number * 40 for number in range(8000)]
+    source.write("RPUSH", "list", *items)
+    with following(source, socket_path) as (follower, _):
+        follower.turn(0)
+    assert destination.lrange("list", 0, -1) == items
+
+
+def test_cutover_sends_the_last_write_and_repairs_a_destination_that_failed_over(
+    source, socket_path, destination
+):
+    source.write("SET", "early", 1)
+    with following(source, socket_path) as (follower, target):
+        losses = []
+        target.has_lost_writes = lambda: bool(losses and losses.pop())
+
+        def last_moment():
+            source.write("SET", "last", 1)
+            losses.append(destination.delete("early"))
+
+        source.before_block = last_moment
+        follower.submit(Ending())
+        follower.run()
+    assert sorted(destination.keys()) == [b"early", b"last"]
+
+
+def test_requests_that_fail_or_are_withdrawn_leave_the_follower_running(source, socket_path, tmp_path):
+    path = tmp_path / ("long" * 30) / "control"
+    path.parent.mkdir()
+    outcomes = []
+
+    def ask(withdraws_at="", **request):
+        with closing(ControlClient(path, request)) as client:
+            for message in client.messages():
+                if message["stage"] == withdraws_at:
+                    client.withdraw()
+        outcomes.append(
+            (message.get("error"), message["stage"], message["is_blocked"], message.get("result"))
+        )
+
+    def operate():
+        ask(is_promotion=True)
+        source.refusal = "CONFIG is disabled"
+        ask()
+        source.refusal, source.can_end = "", False
+        ask(withdraws_at="draining")
+        source.can_end = True
+        ask(are_writers_stopped=True)
+
+    with following(source, socket_path) as (follower, _), ControlServer(path, follower) as server:
+        assert path.stat().st_mode & 0o777 == 0o600
+        operator = threading.Thread(target=operate, daemon=True)
+        operator.start()
+        server.answer(follower.run()[0], {"complete": True})
+    operator.join()
+    assert "without --standby" in outcomes[0][0]
+    assert outcomes[1:] == [
+        ("CONFIG is disabled", "waiting", False, None),
+        (None, "draining", True, None),
+        (None, "finishing", False, {"complete": True}),
+    ]
+
+
+def test_writes_are_not_blocked_while_the_lag_is_large(source, socket_path):
+    source.lag_ms, lags = 60_000, []
+    source.before_block = lambda: lags.append(source.lag_ms)
+    with following(source, socket_path) as (follower, _):
+        follower.submit(Ending())
+
+        def catch_up():
+            until("the first copy is complete", lambda: follower.status().lag_s)
+            source.lag_ms = 0
+
+        threading.Thread(target=catch_up, daemon=True).start()
+        follower.run()
+    assert lags == [0]
+
+
+def test_marker_allows_resuming_only_the_same_unfinished_import(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    old, new, other = (Side(name, [name], [f"{name} 2"]) for name in ("old", "new", "other"))
+    forward, reverse = Marker(old, new), Marker(new, old)
+
+    def resumes(marker):
+        with closing(Claim(marker)) as claim:
+            return claim.is_resuming
+
+    with closing(Claim(forward)) as claim:
+        claim.write_marker()
+        assert [each.source.url for each in running().values()] == ["old"]
+        for rival in (forward, reverse, Marker(Side("new 2", ["new 2"]), old), Marker(other, new, "a*")):
+            with pytest.raises(CommandError, match="still running"):
+                Claim(rival)
+    assert not running()
+    assert [resumes(each) for each in (forward, Marker(other, new), Marker(old, new, "a*"))] == [
+        True,
+        False,
+        False,
+    ]
+    with closing(Claim(reverse)) as claim:
+        claim.write_marker()
+        claim.finish()
+    assert not resumes(forward)
+    assert not resumes(reverse)
