@@ -76,15 +76,15 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
         tempfile.tempdir = claim.temporary_directory
         _check_destination(options, servers, target, claim.is_resuming)
-        follower = stack.enter_context(choice.open_follower(options, servers, target, _note))
+        follower = stack.enter_context(choice.open_follower(options, servers, target, _tell))
         server = stack.enter_context(ControlServer(markers.socket_of(claim.path), follower))
         claim.write_marker()
-        _note(f"{'resuming; ' * claim.is_resuming}to finish, run `comity cutover` on this machine")
+        _tell(f"{'resuming; ' * claim.is_resuming}to finish, run `comity cutover` on this machine")
         try:
             with _showing(follower.status, as_json):
                 ending, finished = follower.run()
         except (KeyboardInterrupt, SystemExit):
-            _note("stopped before a cutover; repeat the command to resume")
+            _tell("stopped before a cutover; repeat the command to resume")
             raise
         claim.finish()
         report = target.report
@@ -105,7 +105,7 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         return is_complete
 
 
-def _note(text: str) -> None:
+def _tell(text: str) -> None:
     typer.echo(text, err=True)
 
 

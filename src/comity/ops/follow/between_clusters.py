@@ -22,9 +22,9 @@ class ClusterDuties(Duties):
     """Reports what the source's recovery points lack. With `mirrors`, it also creates missing keyspaces."""
 
     def __init__(
-        self, source: SegmentSource, target: Target, note: Callable[[str], None], mirrors: bool
+        self, source: SegmentSource, target: Target, tell: Callable[[str], None], mirrors: bool
     ) -> None:
-        self._source, self._target, self._note, self._mirrors = source, target, note, mirrors
+        self._source, self._target, self._tell, self._mirrors = source, target, tell, mirrors
         self._call = partial(target.call, 0)
         self._names: object = None
         """The source's keyspaces when they were last compared."""
@@ -38,7 +38,7 @@ class ClusterDuties(Duties):
         names = {*catalogue.shard_maps(), *catalogue.desired}
         is_due = names != self._names or time.monotonic() >= self._compare_at_s
         for problem in self._mirror(catalogue, is_due):
-            self._note(f"warning: {problem}")
+            self._tell(f"warning: {problem}")
         if is_due:
             self._target.limits.read_keyspaces()
             self._names, self._compare_at_s = names, time.monotonic() + KEYSPACES_EVERY_S
@@ -66,9 +66,9 @@ class StandbyDuties(ClusterDuties):
     can_promote = True
 
     def __init__(
-        self, source: SegmentSource, target: Target, note: Callable[[str], None], name: str, replaces: bool
+        self, source: SegmentSource, target: Target, tell: Callable[[str], None], name: str, replaces: bool
     ) -> None:
-        super().__init__(source, target, note, mirrors=True)
+        super().__init__(source, target, tell, mirrors=True)
         self._standby = Standby(self._call, name, replaces)
         target.greet(self._standby.handshake)
         self._standby.claim()

@@ -18,7 +18,7 @@ from comity.ops.importer.servers import SourceServers, source_options
 from comity.ops.importer.target import Target
 from comity.security.redaction import redact_url
 
-Note = Callable[[str], None]
+Tell = Callable[[str], None]
 """Shows the operator a line."""
 BACKUP_LAG_S = 2.0
 """The lag at which a cutover from a backup starts. Its recovery points are a second apart."""
@@ -48,11 +48,11 @@ class FollowOptions(NamedTuple):
 
 @contextmanager
 def open_follower(
-    options: FollowOptions, servers: SourceServers | None, target: Target, note: Note
+    options: FollowOptions, servers: SourceServers | None, target: Target, tell: Tell
 ) -> Iterator[Follower]:
     """Connect to the source, which is a backup if there are no `servers`, and yield its follower."""
     if servers is not None and not servers.is_comity:
-        with closing(_open_redis(options, servers, target, note)) as source:
+        with closing(_open_redis(options, servers, target, tell)) as source:
             yield Follower(source, target, owns_libraries=options.selects_all)
         return
     if servers is None:
@@ -62,9 +62,9 @@ def open_follower(
         segments = from_cluster(source_options(options.source))
     with closing(segments):
         mirrors = target.limits.is_comity and options.selects_all
-        duties = ClusterDuties(segments, target, note, mirrors)
+        duties = ClusterDuties(segments, target, tell, mirrors)
         if options.standby:
-            duties = StandbyDuties(segments, target, note, redact_url(options.source), options.replace_all)
+            duties = StandbyDuties(segments, target, tell, redact_url(options.source), options.replace_all)
         elif servers is not None and not mirrors:
             create_keyspaces(servers.connection(servers.masters[0]), target)
         max_lag_s = BACKUP_LAG_S if servers is None else MAX_LAG_S
@@ -73,14 +73,14 @@ def open_follower(
         )
 
 
-def _open_redis(options: FollowOptions, servers: SourceServers, target: Target, note: Note) -> Source:
+def _open_redis(options: FollowOptions, servers: SourceServers, target: Target, tell: Tell) -> Source:
     try:
         source = PsyncSource(source_options(options.source), options.master)
     except PsyncForbiddenError as error:
-        note(f"cannot replicate the source ({error}); scanning it instead, so a cutover needs a final scan")
+        tell(f"cannot replicate the source ({error}); scanning it instead, so a cutover needs a final scan")
         return ScanSource(servers, target)
     for warning in source.warnings:
-        note(f"warning: {warning}")
+        tell(f"warning: {warning}")
     return source
 
 
