@@ -198,4 +198,7 @@ def test_every_master_of_a_cluster_is_compared(store):
         store.run("MSET", "a", 1, "b", 1, "d", 1)
         for port, key in zip(ports, "bca", strict=True):
             raw_client(port=port).set(key, 1)
-        assert diff(at_port(ports[0]), store) == (1, {"c": "only_in_a", "d": "only_in_b"})
+        assert diff(f"127.0.0.1:{ports[0]},127.0.0.1:{ports[1]}", store) == (
+            1,
+            {"c": "only_in_a", "d": "only_in_b"},
+        )
