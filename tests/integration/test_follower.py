@@ -310,3 +310,21 @@ def test_marker_allows_resuming_only_the_same_unfinished_import(tmp_path, monkey
         claim.finish()
     assert not resumes(forward)
     assert not resumes(reverse)
+
+
+@pytest.mark.slow
+def test_a_large_list_gets_only_its_edits_unless_they_fail(source, socket_path, destination):
+    source.write("RPUSH", "jobs", *(b"%0100d" % number for number in range(3000)))
+    with following(source, socket_path) as (follower, _):
+        follower.turn(0)
+        destination.lset("jobs", 1, "would not survive a copy")
+        source.write("LPOP", "jobs")
+        source.write("RPUSH", "jobs", "new")
+        follower.turn(0)
+        assert destination.lindex("jobs", 0) == b"would not survive a copy"
+        assert (destination.llen("jobs"), destination.lindex("jobs", -1)) == (3000, b"new")
+
+        destination.delete("jobs")
+        source.write("RPUSH", "jobs", "newer")
+        follower.turn(0)
+        assert (destination.llen("jobs"), destination.lindex("jobs", 0)) == (3001, b"%0100d" % 1)

@@ -166,6 +166,7 @@ class Follower:
             if database not in databases and target.wants(database, key):
                 self._sender.send(database, key, source.find(database, key))
                 self._changes += 1
+        self._sender.settle()
 
     def _reconcile(self, databases: list[int]) -> None:
         self._is_copying, self._copied_keys = True, 0

@@ -15,6 +15,7 @@ COMPARED_KEYS, COMPARED_BYTES = 500, 1 << 20
 
 def reconcile(source: Source, target: Target, sender: Sender, database: int) -> Iterator[int]:
     """Delete what the copy lacks and write what differs. Yield how many more keys of the copy are done."""
+    sender.forget(database)
     has_keys = False
     for keys in target.keys(database):
         for key in keys:

@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Iterator
 from functools import partial
+from typing import Any
 
+from comity.ops.follow.edits import EditTracker
 from comity.ops.follow.source import Stored
 from comity.ops.importer.connection import Command
 from comity.ops.importer.payloads import spool
@@ -57,17 +59,40 @@ class Sender:
         self._target, self._owns_libraries = target, owns_libraries
         self._libraries: dict[bytes, bytes] = {}
         """The source's libraries when they were last sent."""
+        self._edits = EditTracker()
+        self._in_doubt: list[tuple[int, bytes, Stored | None]] = []
+        """The keys whose edits may not have arrived."""
 
     def send(self, database: int, key: bytes, stored: Stored | None) -> None:
-        """Bring a key that has changed up to date."""
-        self.replace(database, key, stored)
+        """Bring a key that has changed up to date. Call `settle` before the source advances."""
+        if (edits := self._edits.take(database, key, stored)) is None:
+            self.replace(database, key, stored)
+            return
+
+        def done(replies: list[Any] | None) -> None:
+            if not edits.have_arrived(replies):
+                self._in_doubt.append((database, key, stored))
+
+        self._target.edit(database, key, edits.commands, done)
+
+    def settle(self) -> None:
+        """Wait for the outcome of all edits, and write the whole value of each key that is in doubt."""
+        self._target.flush()
+        while self._in_doubt:
+            self.replace(*self._in_doubt.pop())
+
+    def forget(self, database: int) -> None:
+        """Assume nothing about the destination's keys of a database."""
+        self._edits.forget(database)
 
     def replace(self, database: int, key: bytes, stored: Stored | None) -> None:
         """Write or delete a key, whatever the destination holds."""
         target = self._target
         if stored is None or not is_alive(stored):
+            self._edits.forget_key(database, key)
             target.delete(database, key)
             return
+        self._edits.track(database, key, stored)
         if not (reason := stored.rejection):
             try:
                 if (dump := small_payload(key, stored)) and open_payload(dump)[1].route != "commands":
