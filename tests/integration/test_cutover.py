@@ -1,0 +1,126 @@
+"""The manual's cutover and way back, with the real commands, a Redis server and a comity node."""
+
+import json
+import shlex
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import ExitStack, contextmanager, suppress
+
+import pytest
+import redis
+from tests.support.cli_output import run_cli
+from tests.support.import_sources import LIBRARY, contents, fill, raw_client, source_server
+from tests.support.real_nodes import running_node
+from tests.support.reference_server import server_program
+from tests.support.waiting import until
+
+REDIS = server_program()
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")]
+
+
+@pytest.fixture(autouse=True)
+def private_directories(tmp_path, monkeypatch):
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setenv("TMPDIR", str(tmp_path / "tmp"))
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path / "state"))
+    monkeypatch.delenv("COMITY_URL", raising=False)
+
+
+@contextmanager
+def follower(*words):
+    """Run `comity` with these words until it has made its first copy, and yield its process."""
+    command = [sys.executable, "-m", "comity", *words, "--json"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            assert any(json.loads(line)["phase"] == "following" for line in process.stdout)
+            yield process
+        finally:
+            process.kill()
+
+
+@contextmanager
+def writer(port):
+    """Append numbers to a list until the server refuses one, and yield those that it acknowledged."""
+    written = []
+
+    def write():
+        with raw_client(port=port) as client, suppress(redis.ResponseError):
+            while True:
+                written.append(client.rpush("jobs", len(written)))
+                time.sleep(0.002)
+
+    thread = threading.Thread(target=write, daemon=True)
+    thread.start()
+    until("the writer writes", lambda: written)
+    yield written
+    thread.join(10)
+    assert not thread.is_alive()
+
+
+def printed_commands(output):
+    return [shlex.split(line)[1:] for line in output.splitlines() if line.startswith("  comity ")]
+
+
+def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys):
+    with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, running_node(tmp_path) as node:
+        new_port = node.start().ready().port
+        old, new = raw_client(port=old_port), raw_client(port=new_port)
+        old_url, new_url = f"redis://127.0.0.1:{old_port}", f"redis://localhost:{new_port}"
+        forward = "import", old_url, "--url", new_url, "--follow"
+        fill(old)
+        old.function_load(LIBRARY)
+        with follower(*forward):
+            code, _, errors = run_cli(
+                capsys, "import", new_url, "--url", old_url, "--follow", "--replace-all"
+            )
+            assert (code, "still running" in errors) == (2, True)
+        old.delete("empty")
+        with follower(*forward) as process, writer(old_port) as written:
+            assert len(list((tmp_path / "tmp").glob("comity-follow-*"))) == 1
+            code, output, _ = run_cli(capsys, "cutover", "--url", f"redis://127.0.0.1:{new_port}")
+            assert (code, process.wait(10)) == (0, 0)
+        assert contents(new) == contents(old)
+        assert (new.llen("jobs"), new.fcall("one", 0)) == (len(written), 1)
+
+        code, _, errors = run_cli(capsys, *forward)
+        assert (code, "--replace-all" in errors) == (2, True)
+        lift, way_back = printed_commands(output)
+        code, _, errors = run_cli(capsys, *way_back)
+        assert (code, f"--lift {old_url}" in errors) == (2, True)
+        assert run_cli(capsys, *lift)[0] == 0
+        new.delete("list3", "jobs")
+        with follower(*way_back) as process, writer(new_port) as written:
+            assert (run_cli(capsys, "cutover")[0], process.wait(10)) == (0, 0)
+        assert contents(old) == contents(new)
+        assert old.llen("jobs") == len(written)
+        assert not list((tmp_path / "tmp").glob("comity-follow-*"))
+
+
+def test_source_without_psync_and_config_needs_its_writers_stopped(tmp_path, capsys):
+    forbidden = [f'rename-command {name} ""' for name in ("CONFIG", "SYNC", "PSYNC")]
+    with ExitStack() as stack:
+        ports = [stack.enter_context(source_server(REDIS, *lines)) for lines in (forbidden, [])]
+        old, new = (raw_client(port=port) for port in ports)
+        forward = (
+            "import",
+            f"redis://127.0.0.1:{ports[0]}",
+            "--url",
+            f"redis://127.0.0.1:{ports[1]}",
+            "--follow",
+        )
+        old.mset({"kept": 1, "deleted": 1})
+        with follower(*forward) as process:
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(10) == 128 + signal.SIGTERM
+        assert not list((tmp_path / "tmp").glob("comity-follow-*"))
+        assert run_cli(capsys, "cutover")[0] == 2
+        with follower(*forward) as process:
+            assert json.loads(run_cli(capsys, "cutover", "--status", "--json")[1])["final_scan_s"] > 0
+            code, _, errors = run_cli(capsys, "cutover")
+            assert (code, "has not blocked" in errors, "--writers-stopped" in errors) == (1, True, True)
+            old.delete("deleted")
+            assert (run_cli(capsys, "cutover", "--writers-stopped")[0], process.wait(10)) == (0, 0)
+        assert new.keys() == [b"kept"]
