@@ -15,10 +15,10 @@ from comity.ops.importer.rdb_values import file_of_pieces
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.target import Target
 from comity.store.errors import CommandError
-from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
+from comity.store.rdb.files import NO_CHECKSUM, SMALL_VALUE_BYTES, VERSION, Entry, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.types.data_type import RdbValue
-from comity.store.types.registry import find_codec, key_pieces, open_payload
+from comity.store.types.registry import find_codec, key_pieces, open_payload, type_of
 from comity.store.values.field_ttl import has_expired
 
 
@@ -34,6 +34,8 @@ def is_alive(stored: Stored) -> bool:
 
 def small_payload(key: bytes, stored: Stored) -> bytes:
     """Return a value's DUMP payload, or b"" if it is large. Raises `CommandError`."""
+    if isinstance(value := stored.cell[0], bytes) and len(value) < SMALL_VALUE_BYTES:  # The common case.
+        return b"".join((*type_of(value).to_rdb(value, 0, Flavor.VALKEY), VERSION, NO_CHECKSUM))
     return _encode(key, stored, SMALL_VALUE_BYTES)[1].dump
 
 
