@@ -85,8 +85,8 @@ def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys):
         assert contents(new) == contents(old)
         assert (new.llen("jobs"), new.fcall("one", 0)) == (len(written), 1)
 
-        code, _, errors = run_cli(capsys, *forward)
-        assert (code, "--replace-all" in errors) == (2, True)
+        code, _, errors = run_cli(capsys, *forward, "--replace-all")
+        assert (code, "has finished" in errors) == (2, True)
         lift, way_back = printed_commands(output)
         code, _, errors = run_cli(capsys, *way_back)
         assert (code, f"--lift {old_url}" in errors) == (2, True)

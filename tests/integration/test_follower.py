@@ -12,7 +12,7 @@ from tests.support.waiting import until
 import comity
 from comity.ops.errors import CommandError
 from comity.ops.follow.control import ControlClient, ControlServer
-from comity.ops.follow.follower import Follower
+from comity.ops.follow.follower import Duties, Follower
 from comity.ops.follow.markers import Claim, Marker, Side, running
 from comity.ops.follow.requests import Ending
 from comity.ops.follow.sender import now_ms
@@ -96,9 +96,9 @@ def destination(socket_path):
 
 
 @contextmanager
-def following(source, socket_path, **options):
+def following(source, socket_path, duties=None, **options):
     with closing(Target(source_options(f"unix://{socket_path}"), waiting=pytest.fail, **options)) as target:
-        yield Follower(source, target, owns_libraries=not options), target
+        yield Follower(source, target, owns_libraries=not options, duties=duties), target
 
 
 @pytest.mark.slow
@@ -168,6 +168,47 @@ def test_key_that_has_expired_or_is_rejected_loses_its_earlier_value(source, soc
         source.changes.databases.add(0)
         follower.turn(0)
         assert target.report.is_complete
+
+
+@pytest.mark.parametrize("denied", [("-restore", "-set"), ()], ids=["by the destination", "by a limit"])
+def test_key_whose_new_value_is_refused_loses_its_earlier_value(source, socket_path, destination, denied):
+    source.write("SET", "k", "old")
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        if denied:
+            destination.execute_command("ACL", "SETUSER", "default", *denied)
+        else:
+            target.limits.objection = lambda *_: "too large"
+        source.write("SET", "k", "new")
+        follower.turn(0)
+        assert (destination.keys(), target.report.rejected_count) == ([], 1)
+
+
+def test_key_that_cannot_be_deleted_stays_rejected(source, socket_path, destination):
+    destination.set("stray", 1)
+    destination.execute_command("ACL", "SETUSER", "default", "-del")
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        assert [each.key for each in target.report.rejections()] == [b"stray"]
+
+
+def test_keys_that_the_source_cannot_show_are_not_deleted(source, socket_path, destination):
+    duties = Duties()
+    duties.is_followed = lambda _, key: not key.startswith(b"external:")
+    destination.mset({"external:k": 1, "stray": 1})
+    with following(source, socket_path, duties) as (follower, _):
+        follower.turn(0)
+    assert destination.keys() == [b"external:k"]
+
+
+def test_promotion_sends_the_libraries_of_a_last_point_without_changed_keys(source, socket_path, destination):
+    duties = Duties()
+    duties.can_promote = True
+    duties.stop_at_last_point = lambda: source.store.load_library(LIBRARY.encode())
+    with following(source, socket_path, duties) as (follower, _):
+        follower.submit(Ending(is_promotion=True))
+        follower.run()
+    assert destination.fcall("one", 0) == 1
 
 
 def test_selection_leaves_other_keys_and_libraries_alone(source, socket_path, destination):
@@ -309,7 +350,28 @@ def test_marker_allows_resuming_only_the_same_unfinished_import(tmp_path, monkey
         claim.write_marker()
         claim.finish()
     assert not resumes(forward)
-    assert not resumes(reverse)
+
+
+def test_finished_import_starts_again_only_after_a_cutover_back(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    old, new = (Side(name, [name]) for name in ("old", "new"))
+    forward, reverse = Marker(old, new), Marker(new, old)
+
+    def run(marker, finishes):
+        with closing(Claim(marker)) as claim:
+            claim.write_marker()
+            if finishes:
+                claim.finish()
+            return claim.is_resuming
+
+    run(forward, finishes=True)
+    run(reverse, finishes=False)
+    with pytest.raises(CommandError, match="has finished"):
+        Claim(forward)
+    assert run(reverse, finishes=True)
+    assert not run(forward, finishes=False)
+    assert not run(forward._replace(is_standby=True), finishes=False)
+    assert not run(forward, finishes=False)
 
 
 @pytest.mark.slow

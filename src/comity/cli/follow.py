@@ -114,7 +114,7 @@ def _marker(options: FollowOptions, servers: SourceServers | None, target: Targe
     source = _side(url, servers) if servers else Side(url, [url.rstrip("/")])
     destination = _side(given.url, target.servers, given.addresses)
     pair = [*next(iter(options.databases.items()))] if options.databases else None
-    marker = Marker(source, destination, options.match, pair, os.getpid())
+    marker = Marker(source, destination, options.match, pair, os.getpid(), is_standby=options.standby)
     if servers is None and not options.primary:
         return marker
     url = url if servers else redact_url(options.primary)
@@ -129,9 +129,7 @@ def _marker(options: FollowOptions, servers: SourceServers | None, target: Targe
     back += ["--match", options.match] if options.match != "*" else []
     back += ["--master", options.url_master] if options.url_master else []
     back += ["--url-master", options.master] if options.master else []
-    return marker._replace(
-        lift_command=_lift_command(url, options.master), way_back=shlex.join(back), is_standby=options.standby
-    )
+    return marker._replace(lift_command=_lift_command(url, options.master), way_back=shlex.join(back))
 
 
 def _side(url: str, servers: SourceServers, given: Iterable[str] = ()) -> Side:

@@ -28,8 +28,8 @@ def with_state(catalogue: Catalogue, state: WriteState) -> Catalogue:
 
 
 def blocked(state: WriteState) -> WriteState:
-    """Return the state with a write block. A promoted cluster may then become a standby again."""
-    return replace(state, is_blocked=True, promoted_ms=0)
+    """Return the state with a write block. While it lasts, a promoted cluster may become a standby again."""
+    return replace(state, is_blocked=True)
 
 
 def claimed(state: WriteState, follower: str, source: str, wall_ms: int) -> WriteState:
@@ -37,7 +37,7 @@ def claimed(state: WriteState, follower: str, source: str, wall_ms: int) -> Writ
 
     Raises `KeyspaceError` for a promoted cluster, whose writes a restarted follower would otherwise undo.
     """
-    if state.promoted_ms:
+    if state.promoted_ms and not state.is_blocked:
         raise KeyspaceError(
             "this cluster was promoted; to discard its newer writes, first run COMITY.WRITES BLOCK"
         )

@@ -43,6 +43,10 @@ class ClusterDuties(Duties):
             self._target.limits.read_keyspaces()
             self._names, self._compare_at_s = names, time.monotonic() + KEYSPACES_EVERY_S
 
+    def is_followed(self, database: int, key: bytes) -> bool:
+        """Return False for a key in an external backend, which the destination may even share."""
+        return not self._source.is_external(database, key)
+
     def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:
         """Return the new problems."""
         if not is_due:

@@ -44,6 +44,10 @@ class Duties:
     def prepare(self) -> None:
         """Get the destination ready for the keys of this turn."""
 
+    def is_followed(self, database: int, key: bytes) -> bool:
+        """Return whether the local copy would have a key if the source had it."""
+        return True
+
     def report(self, as_of_ms: int) -> None:
         """Learn up to which time the destination has the data."""
 
@@ -69,7 +73,7 @@ class Follower:
         """`max_lag_s` is the lag at which a cutover starts, unless its request names another."""
         self._source, self._target, self._max_lag_s = source, target, max_lag_s
         self._duties = duties or Duties()
-        self._sender = Sender(target, owns_libraries=owns_libraries)
+        self._sender = Sender(target, self._duties.is_followed, owns_libraries=owns_libraries)
         self._position = Position()
         self._sent_as_of_ms = 0
         """The destination has every write that was acknowledged before this time."""
@@ -170,6 +174,10 @@ class Follower:
 
     def _reconcile(self, databases: list[int]) -> None:
         self._is_copying, self._copied_keys = True, 0
+        # A rejected key may have vanished on both sides. One that cannot be deleted is rejected again below.
+        self._target.report.withdraw_rejections(
+            lambda database, key: database in databases and self._source.find(database, key) is None
+        )
         for database in databases:
             if self._target.database_for(database) is not None:
                 for count in reconcile(self._source, self._target, self._sender, database):
@@ -177,11 +185,6 @@ class Follower:
             elif database in self._source.databases() and any(self._source.keys(database)):
                 self._target.report.skipped_databases.add(database)
         self._target.flush()
-        # A rejected key that has vanished is on neither side, so nothing else withdraws its rejection.
-        report = self._target.report
-        report.withdraw_rejections(
-            lambda database, key: database in databases and self._source.find(database, key) is None
-        )
 
     def _retry_rejections(self) -> None:
         """Send rejected keys and libraries again, because the cause may have passed."""
@@ -232,6 +235,7 @@ class Follower:
             ending.is_blocked = True
         if ending.is_promotion:
             self._duties.stop_at_last_point()
+            self.turn(0)  # Even without a changed key, that point may have other libraries and users.
         else:
             self._source.mark_end()
         while not self._is_drained():

@@ -1,7 +1,8 @@
 """The files by which a follower is found while it runs, and knows after a crash that it may resume.
 
-Each destination and selection has a marker, a lock and a control socket. Finishing removes the marker, so
-that a follower that is started again by mistake cannot undo the writes that were made after the cutover.
+Each destination and selection has a marker, a lock and a control socket. The marker of a finished import
+stays until a cutover back, so that a follower that is started again by mistake cannot undo the writes that
+were made after the cutover. A standby needs no such marker, because its nodes remember the promotion.
 """
 
 from __future__ import annotations
@@ -49,7 +50,7 @@ class Side(NamedTuple):
 
 
 class Marker(NamedTuple):
-    """Describes a follower that has started and not finished."""
+    """Describes a follower that has started."""
 
     source: Side
     destination: Side
@@ -62,6 +63,7 @@ class Marker(NamedTuple):
     """The command that imports in the other direction, if there is one."""
     is_standby: bool = False
     temporary_directory: str = ""
+    is_finished: bool = False
 
     @property
     def destination_database(self) -> int | None:
@@ -115,9 +117,10 @@ class Claim:
         self._wanted = wanted
         self._outdated: list[tuple[Path, Marker]] = []
         """The markers of crashed followers that must not resume once this one writes."""
+        self._reversed: list[Path] = []
+        """The markers of finished imports in the other direction, which this one's cutover outdates."""
         self.is_resuming = False
-        name = repr((wanted.destination.addresses, wanted.match, wanted.destination_database))
-        self.path = state_directory() / f"follow-{blake2b(name.encode(), digest_size=6).hexdigest()}.json"
+        self.path = _marker_path((wanted.destination.addresses, wanted.match, wanted.destination_database))
         with _directory_locked():
             for path, other in _markers():
                 self._consider(path, other)
@@ -145,13 +148,23 @@ class Claim:
                 f"finish it with `comity cutover --url {other.destination.url}`, or stop it",
                 2,
             )
-        self._outdated.append((path, other))
-        is_same_selection = (other.match, other.databases) == (wanted.match, wanted.databases)
-        self.is_resuming |= (
-            is_same_selection
+        is_same = (
+            (other.match, other.databases, other.is_standby)
+            == (wanted.match, wanted.databases, wanted.is_standby)
             and other.source.is_same(wanted.source)
             and other.destination.is_same(wanted.destination)
         )
+        if not other.is_finished:
+            self._outdated.append((path, other))
+            self.is_resuming |= is_same
+        elif is_same:
+            raise CommandError(
+                "this import has finished with a cutover, and repeating it would undo the destination's "
+                f"later writes; if you want that, delete {path} and pass --replace-all",
+                2,
+            )
+        elif is_reverse and other.match == wanted.match:
+            self._reversed.append(path)
 
     def write_marker(self) -> None:
         """Record that the destination's selected keys belong to this follower."""
@@ -165,9 +178,14 @@ class Claim:
                     _remove(path)
 
     def finish(self) -> None:
-        """Remove the marker durably."""
+        """Record durably that the destination's keys now belong to its writers."""
+        marker = self._wanted._replace(is_finished=True)
         with _directory_locked():
-            _remove(self.path)
+            if not marker.is_standby:
+                name = marker.source.addresses, marker.databases, self.path.name
+                replace_file(_marker_path(name), json.dumps(marker._asdict()).encode())
+            for path in self.path, *self._reversed:
+                _remove(path)
 
     def close(self) -> None:
         """Delete the temporary directory, and release the lock."""
@@ -176,6 +194,10 @@ class Claim:
             self.path.with_suffix(".lock").unlink(missing_ok=True)
             if self._lock is not None:
                 os.close(self._lock)
+
+
+def _marker_path(name: object) -> Path:
+    return state_directory() / f"follow-{blake2b(repr(name).encode(), digest_size=6).hexdigest()}.json"
 
 
 def _remove(path: Path) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
 
@@ -56,9 +56,11 @@ def _commands(key: bytes, stored: Stored) -> Iterator[Command]:
 class Sender:
     """Writes to a `Target`. The caller passes only keys that the target wants."""
 
-    def __init__(self, target: Target, *, owns_libraries: bool) -> None:
+    def __init__(
+        self, target: Target, is_followed: Callable[[int, bytes], bool], *, owns_libraries: bool
+    ) -> None:
         """With `owns_libraries`, it also deletes the libraries that never came from the source."""
-        self._target, self._owns_libraries = target, owns_libraries
+        self._target, self._is_followed, self._owns_libraries = target, is_followed, owns_libraries
         self._libraries: dict[bytes, bytes] = {}
         """The source's libraries when they were last sent."""
         self._edits = EditTracker()
@@ -92,7 +94,8 @@ class Sender:
         target = self._target
         if stored is None or not is_alive(stored):
             self._edits.forget_key(database, key)
-            target.delete(database, key)
+            if self._is_followed(database, key):
+                target.delete(database, key)
             return
         self._edits.track(database, key, stored)
         if not (reason := stored.rejection):
@@ -103,11 +106,10 @@ class Sender:
                     target.put_commands(database, key, stored.cell[2], partial(_commands, key, stored))
             except CommandError as error:
                 reason = error.text.decode(errors="replace")
-        # The target skips a key that has expired just now, which would leave its earlier value in place.
-        if reason or not is_alive(stored):
-            target.delete(database, key)
         if reason:
             target.reject(database, key, reason)
+        elif not is_alive(stored):  # The target skips a key that has expired just now.
+            target.delete(database, key)
 
     def send_libraries(self, libraries: dict[bytes, bytes], *, compare: bool = False) -> None:
         """Load and delete libraries if the source's have changed, or with `compare` in any case."""

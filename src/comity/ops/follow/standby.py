@@ -11,8 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 from comity.keyspaces.catalogue import Catalogue
-from comity.ops.follow.comity_block import WRITES, Call, write_state
+from comity.ops.follow.comity_block import WRITES, Call, block, write_state
 from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_keyspaces, mirror_settings, mirror_users
+from comity.ops.follow.source import WritesNotBlockedError
 from comity.ops.importer.connection import is_error
 
 REPORT_INTERVAL_S = 0.5
@@ -54,6 +55,11 @@ class Standby:
             )
         if state.follower and state.source != self._source_name and not self._replace:
             raise StandbyError(f"the destination is a standby of {state.source}; --replace-all takes it over")
+        if not (state.follower or state.promoted_ms):
+            try:  # Every member confirms a block. One that missed only the claim would still accept writes.
+                block(self._call)
+            except WritesNotBlockedError as error:
+                raise StandbyError(f"the destination cannot become a standby: {error}") from None
         _require(self._call(WRITES, b"CLAIM", self._token, self._source_name.encode()))
 
     def mirror(self, catalogue: Catalogue) -> list[str]:

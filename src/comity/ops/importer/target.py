@@ -347,10 +347,15 @@ class Target:
         return not error
 
     def _record(self, database: int, key: bytes, error: str, keys: int = 1) -> None:
-        """Record the outcome of a write: a rejection if `error` is set, or else `keys` more imported keys."""
+        """Record the outcome of a write: a rejection if `error` is set, or else `keys` more imported keys.
+
+        A follower deletes a rejected key, whose earlier value would look current. No batch is in flight then.
+        """
         self._sample.discard(database, key)
         if error:
             self.report.reject(database, key, error)
+            if self._is_following and keys and not self._database_error(database):
+                self._writer.run(self._number(database), key, [(b"DEL", key)], repeatable=True)
         else:
             self.report.keys += keys
             self.report.withdraw_rejection(database, key)

@@ -15,6 +15,7 @@ from comity.formats.versions import Formats
 from comity.keyspaces import write_state
 from comity.keyspaces.write_state import OPEN, state_of
 from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
+from comity.store.engines.memory import MemoryEngine
 
 BLOCK, LIFT = "COMITY.WRITES BLOCK", "COMITY.WRITES LIFT"
 LIBRARY = "#!lua name=l\nredis.register_function('f', function(k) return redis.call('incr', k[1]) end)"
@@ -168,6 +169,21 @@ def test_node_that_restarts_alone_is_still_blocked():
     for node in (1, 2, 3):
         cluster.start(node)
         assert Client(cluster, node)("SET k 1") == BLOCKED
+
+
+def test_node_without_a_catalogue_passes_on_no_write_during_a_block():
+    admin = with_keyspaces()
+    cluster, empty = admin.cluster, other_node(admin)
+    assert admin(BLOCK) == OK
+    cluster.kill(empty)
+    cluster.segments[empty], cluster.engines[empty] = {}, MemoryEngine()
+    cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, empty), (empty, node))}
+    cluster.start(empty)
+    writer = Client(cluster, empty)
+    writer.send("SET k 1")
+    cluster.run(20)
+    cluster.cut.clear()
+    assert (writer.receive(), admin("GET k")) == ([BLOCKED], None)
 
 
 @pytest.mark.slow

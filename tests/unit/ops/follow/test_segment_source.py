@@ -18,6 +18,7 @@ from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.source import Changes, WritesNotBlockedError
+from comity.ops.importer.report import NO_DATABASE
 from comity.store.state.probe_keys import make_probe_key
 
 
@@ -263,3 +264,11 @@ def test_end_needs_a_point_after_the_mark_and_without_a_block_one_more_without_w
     mirror.catch_up()
     with pytest.raises(WritesNotBlockedError, match="still writing"):
         source.is_at_end()
+
+
+def test_external_keyspace_is_a_loss_under_any_selection_and_its_keys_are_unknown(mirror):
+    mirror.backup.do("KEYSPACE", "CREATE", "far", "REPLICATION", "engine", "URL", "simulated://engine")
+    mirror.backup.cluster.run(500)
+    assert [loss[:2] for loss in mirror.catch_up().losses] == [(NO_DATABASE, b"keyspace far")]
+    names = (0, b"far:k"), (0, b"near:k"), (1, b"far:k")
+    assert [mirror.source.is_external(*name) for name in names] == [True, False, False]

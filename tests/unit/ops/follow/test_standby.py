@@ -136,6 +136,22 @@ def test_standby_gets_the_users_of_its_source_without_locking_out_the_follower()
     assert (standby.mirror(catalogue(source)), admin("ACL USERS")) == ([], [b"default", b"follower"])
 
 
+def test_cluster_becomes_a_standby_only_once_no_member_can_miss_it():
+    cluster = started()
+    admin = Client(cluster, cluster.elect())
+    cluster.kill(absent := admin.node % 3 + 1)
+    with pytest.raises(StandbyError, match=f"node {absent}"):
+        claimed(admin)
+    assert admin("SET k 1") == OK
+    cluster.start(absent)
+    cluster.run(200)
+    claimed(admin)
+    cluster.kill(absent)
+    claimed(admin)
+    cluster.start(absent)
+    assert Client(cluster, absent)("SET k 2").startswith("READONLY")
+
+
 def test_promoted_cluster_rejects_a_restarted_follower_until_it_is_blocked():
     admin = admin_of()
     standby = claimed(admin)
@@ -146,6 +162,8 @@ def test_promoted_cluster_rejects_a_restarted_follower_until_it_is_blocked():
     admin.cluster.run(600)
     with pytest.raises(StandbyError, match="promoted"):
         standby.report(8)
+    comity_block.block(caller(admin))
+    comity_block.lift(caller(admin))
     with pytest.raises(StandbyError, match="promoted"):
         claimed(admin, replace=True)
     comity_block.block(caller(admin))

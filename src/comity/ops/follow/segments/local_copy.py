@@ -14,6 +14,7 @@ from comity.backup.image import Image, apply_commands
 from comity.backup.replay import Replay
 from comity.keyspaces import databases
 from comity.ops.follow.source import Changes, Stored
+from comity.ops.importer.report import NO_DATABASE
 from comity.placement import Shards
 from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.engines import Engine
@@ -112,8 +113,7 @@ class LocalCopy:
         """
         known = self.image.external_keyspaces if self.point is not None else {}
         for name in sorted(image.external_keyspaces.keys() - known):
-            database = databases.database_of(image.catalogue, name)
-            self.changes.losses.append((database, b"keyspace " + name.encode(), EXTERNAL_REASON))
+            self.changes.losses.append((NO_DATABASE, b"keyspace " + name.encode(), EXTERNAL_REASON))
         before, self.keyspaces, self._database_by_group = self.keyspaces, {}, {}
         for name, shards in image.shard_maps.items():
             database = databases.database_of(image.catalogue, name)
@@ -179,13 +179,17 @@ class LocalCopy:
             for machine, key, cell in self.image.cells(keyspace):
                 yield key, Stored(machine.context, cell)
 
+    def keyspace_of(self, database: int, key: bytes) -> str:
+        """Return the name of the keyspace that a key belongs in."""
+        image = self.image
+        return databases.keyspace_of(image.catalogue, database) if database else image.keyspace_of(key)
+
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return the value that a key has in the group that owns it, or None."""
         image = self.image
         if database not in self.keyspaces or is_probe_key(key):
             return None
-        keyspace = databases.keyspace_of(image.catalogue, database) if database else image.keyspace_of(key)
-        shards = image.shard_maps.get(keyspace)
+        shards = image.shard_maps.get(self.keyspace_of(database, key))
         if shards is None or (machine := image.machines.get(shards.group_of(key))) is None:
             return None
         context = machine.context

@@ -163,6 +163,10 @@ class SegmentSource:
         """Return a key's value, or None."""
         return self._copy.find(database, key)
 
+    def is_external(self, database: int, key: bytes) -> bool:
+        """Return whether a key belongs in an external backend, so that the copy knows nothing of it."""
+        return self._copy.keyspace_of(database, key) in self._copy.image.external_keyspaces
+
     def libraries(self) -> dict[bytes, bytes]:
         """Return the code of each function library, by name."""
         libraries = catalogue.libraries if (catalogue := self.catalogue()) else {}
