@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
-from tempfile import SpooledTemporaryFile
+from contextlib import ExitStack, closing, suppress
 
 from comity.formats.errors import FormatError
+from comity.ops.importer.spool import Spool, SpoolError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.listpack import AMBIGUOUS_SIZES, may_be_ambiguous
 from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
@@ -16,7 +16,7 @@ from comity.store.types.data_type import RdbValue, Words
 from comity.store.types.registry import open_payload
 
 SPOOL_MEMORY_BYTES = 4 << 20
-"""Spooled data beyond this size waits in a temporary file."""
+"""Spooled data beyond this size waits in an encrypted temporary file."""
 FIRST_LISTPACK_TYPE = 15
 """No RDB type below this one has listpacks."""
 MAX_LZF_RATIO = 88
@@ -28,12 +28,22 @@ def spool(pieces: Iterable[bytes]) -> Iterator[bytes]:
     """See `RdbValue.spool`."""
 
     def chunks() -> Iterator[bytes]:
-        with SpooledTemporaryFile(SPOOL_MEMORY_BYTES) as file:
-            for piece in pieces:
-                file.write(piece)
-            file.seek(0)
+        waiting = bytearray()
+        with ExitStack() as stack:
+            on_disk = None
+            try:
+                for piece in pieces:
+                    waiting += piece
+                    if len(waiting) > SPOOL_MEMORY_BYTES:
+                        on_disk = on_disk or stack.enter_context(closing(Spool()))
+                        on_disk.put(bytes(waiting))
+                        waiting.clear()
+            except SpoolError as error:
+                raise OSError(str(error)) from error
             yield b""
-            yield from iter(lambda: file.read(1 << 20), b"")
+            yield from iter(on_disk.take, b"") if on_disk else ()
+            if waiting:
+                yield bytes(waiting)
 
     next(spooled := chunks())
     return spooled

@@ -4,10 +4,15 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Callable, Iterator
+from itertools import starmap
 from typing import NamedTuple
+
+from comity.ops.importer.spool import temporary_cipher
 
 NO_DATABASE = -1
 """Stands for the database of something that is not a key, such as a function library."""
+SORTED_REJECTIONS = 20_000
+"""Rejections are ordered in batches of this size, because the file cannot order encrypted keys."""
 
 
 class Rejection(NamedTuple):
@@ -19,7 +24,7 @@ class Rejection(NamedTuple):
 
 
 class ImportReport:
-    """Collects the result. Rejections go to a temporary file, because there can be one for every key."""
+    """Collects the result. Rejections go to an encrypted temporary file: there can be one for every key."""
 
     def __init__(self) -> None:
         self.keys = 0
@@ -33,22 +38,25 @@ class ImportReport:
         self.unlisted_databases = ""
         """Why the source may have keys in databases that it did not list, if it may."""
         self._has_rejections = False
+        self._cipher = temporary_cipher()
         self._table = sqlite3.connect("")
         self._table.execute("CREATE TABLE rejected (db, key, reason, PRIMARY KEY (db, key)) WITHOUT ROWID")
 
     def reject(self, database: int, key: bytes, reason: str) -> None:
         """Record that a key did not arrive."""
         self._has_rejections = True
-        self._table.execute("REPLACE INTO rejected VALUES (?, ?, ?)", (database, key, reason))
+        row = database, self._cipher.encrypt_name(key), self._cipher.encrypt(reason.encode(errors="replace"))
+        self._table.execute("REPLACE INTO rejected VALUES (?, ?, ?)", row)
 
     def withdraw_rejection(self, database: int, key: bytes) -> None:
         """Forget a key's rejection, if it has one, because the key has since been written or deleted."""
         if self._has_rejections:
-            self._table.execute("DELETE FROM rejected WHERE db = ? AND key = ?", (database, key))
+            name = database, self._cipher.encrypt_name(key)
+            self._table.execute("DELETE FROM rejected WHERE db = ? AND key = ?", name)
 
     def withdraw_rejections(self, is_gone: Callable[[int, bytes], bool]) -> None:
         """Forget the rejections of the keys that no longer exist."""
-        self._table.create_function("is_gone", 2, is_gone)
+        self._table.create_function("is_gone", 2, lambda db, key: is_gone(db, self._cipher.decrypt_name(key)))
         self._table.execute("DELETE FROM rejected WHERE is_gone(db, key)")
 
     def add_difference(self, database: int, key: bytes) -> None:
@@ -56,8 +64,13 @@ class ImportReport:
         self.different.append((database, key))
 
     def rejections(self) -> Iterator[Rejection]:
-        """Yield the rejections, ordered by database and key."""
-        return map(Rejection._make, self._table.execute("SELECT * FROM rejected ORDER BY db, key"))
+        """Yield the rejections, ordered by database, and by key unless there are very many."""
+        rows = self._table.execute("SELECT * FROM rejected ORDER BY db")
+        while batch := rows.fetchmany(SORTED_REJECTIONS):
+            yield from sorted(starmap(self._decrypted, batch))
+
+    def _decrypted(self, database: int, key: bytes, reason: bytes) -> Rejection:
+        return Rejection(database, self._cipher.decrypt_name(key), self._cipher.decrypt(reason).decode())
 
     @property
     def rejected_count(self) -> int:

@@ -16,8 +16,8 @@ from typing import Any
 
 import redis
 
-from comity.ops.follow.psync.spool import Spool, SpoolError
 from comity.ops.importer.connection import connection_pool
+from comity.ops.importer.spool import Spool, SpoolError
 
 CHUNK_BYTES = 256 << 10
 POLL_S = 0.1

@@ -21,11 +21,11 @@ from comity.ops.follow import redis_block
 from comity.ops.follow.psync.link import Link, PsyncForbiddenError
 from comity.ops.follow.psync.replica import now_ms
 from comity.ops.follow.psync.shard import Probe, Shard
-from comity.ops.follow.psync.spool import SpoolError
 from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.servers import Address, SourceServers
+from comity.ops.importer.spool import SpoolError
 from comity.store.errors import StoreError
 
 __all__ = ["PsyncForbiddenError", "PsyncSource"]

@@ -10,7 +10,7 @@ from itertools import count
 
 from comity.ops.importer.connection import Command
 from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
-from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher
+from comity.ops.importer.spool import temporary_cipher
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine
@@ -41,11 +41,6 @@ COMMANDS_PER_ENTRY, BYTES_PER_ENTRY = 200, 256 << 10
 
 _LIMITS = StoreLimits(cache_bytes=CACHE_BYTES, replicated=ReplicatedLimits().for_checked_writes())
 _EMPTY_ENTRY = encode_proposal(REPLAY_CLOCK_MS, [])
-
-
-def temporary_cipher() -> Cipher:
-    """Return a cipher with new keys, for files that only this process will read."""
-    return Cipher({1: os.urandom(KEY_BYTES)}, os.urandom(2 * KEY_BYTES), bytes(NONCE_PREFIX_BYTES))
 
 
 class ScratchDatabase:

@@ -1,4 +1,4 @@
-"""A queue of bytes on disk, from the thread that receives them to the thread that applies them."""
+"""An encrypted queue of bytes on disk. One thread may fill it while another reads it."""
 
 from __future__ import annotations
 
@@ -10,11 +10,16 @@ from dataclasses import dataclass
 from tempfile import TemporaryFile
 from typing import IO
 
-from comity.ops.importer.aof.scratch import temporary_cipher
+from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher
 
 FILE_BYTES = 128 << 20
 """The size at which a new file starts. A file's space is freed when all of it has been read."""
 LENGTH_BYTES = 4
+
+
+def temporary_cipher() -> Cipher:
+    """Return a cipher with new keys, for files that only this process will read."""
+    return Cipher({1: os.urandom(KEY_BYTES)}, os.urandom(2 * KEY_BYTES), bytes(NONCE_PREFIX_BYTES))
 
 
 class SpoolError(Exception):

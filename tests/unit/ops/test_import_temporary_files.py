@@ -1,0 +1,30 @@
+"""What an import puts aside in temporary files is encrypted."""
+
+from contextlib import closing
+from tempfile import TemporaryFile
+
+from comity.ops.importer import payloads, spool
+from comity.ops.importer.report import ImportReport
+
+
+def test_spooled_value_comes_back_whole_and_is_not_readable_on_disk(monkeypatch):
+    pieces = [b"secret %d" % number for number in range(50)]
+    with TemporaryFile() as file:
+        monkeypatch.setattr(spool, "TemporaryFile", lambda **_: file)
+        monkeypatch.setattr(payloads, "SPOOL_MEMORY_BYTES", 100)
+        spooled = payloads.spool(pieces)
+        file.seek(0)
+        stored = file.read()
+        assert (len(stored) > 300, b"secret" in stored) == (True, False)
+        assert b"".join(spooled) == b"".join(pieces)
+
+
+def test_rejections_come_back_in_order_and_are_not_readable_on_disk():
+    rejections = [(0, b"", "empty"), *((1, b"secret %d" % number, "secret reason") for number in range(8))]
+    with closing(ImportReport()) as report:
+        for rejection in reversed(rejections):
+            report.reject(*rejection)
+        report.withdraw_rejection(1, b"secret 7")
+        report.withdraw_rejections(lambda _, key: key == b"secret 6")
+        assert list(report.rejections()) == rejections[:-2]
+        assert "secret" not in repr(report._table.execute("SELECT * FROM rejected").fetchall())
