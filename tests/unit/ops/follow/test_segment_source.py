@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from copy import copy
 
 import pytest
@@ -13,6 +14,7 @@ from comity.backup.errors import TargetError
 from comity.backup.format import Packer
 from comity.backup.housekeeping import Housekeeper
 from comity.keyspaces import databases
+from comity.node import NodeLimits
 from comity.node.runtime.backup_messages import SESSION_ID_SETTING, Progress
 from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
@@ -272,3 +274,16 @@ def test_external_keyspace_is_a_loss_under_any_selection_and_its_keys_are_unknow
     assert [loss[:2] for loss in mirror.catch_up().losses] == [(NO_DATABASE, b"keyspace far")]
     names = (0, b"far:k"), (0, b"near:k"), (1, b"far:k")
     assert [mirror.source.is_external(*name) for name in names] == [True, False, False]
+
+
+def test_group_starts_over_from_a_snapshot_after_its_log_buffer_overflows(tmp_path):
+    mirror = mirror_of("nodes", tmp_path, bounds=NodeLimits(backup_bytes=4000, snapshot_chunk_bytes=300))
+    with closing(mirror.source):
+        mirror.backup.do("MSET", "deleted", 1, "kept", 1)
+        mirror.catch_up()
+        mirror.backup.do("DEL", "deleted")
+        for number in range(12):
+            mirror.backup.do("SET", number, b"x" * 500)
+        assert (0, b"kept") in mirror.catch_up().keys
+        mirror.backup.do("SET", "later", 1)
+        assert mirror.catch_up() == Changes({(0, b"later")})
