@@ -464,7 +464,8 @@ class Components:
         )
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
-        gate = FirstFormatGate(self.admission, self.router, is_negotiated)
+        starts_empty = has_gate and not self.router.default.machine.catalogue[0]
+        gate = FirstFormatGate(self.admission, self.router, is_negotiated, starts_empty)
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         blocked = self.blocked_clients.waiters, self.feed_readers.readers
         self.client_input = ClientInput(

@@ -95,7 +95,7 @@ class Dispatcher:
             return None if connection.outstanding else self._dequeue_covered_reads(connection)
         queue = connection.queue
         if self.command_index.format != self.context.format:
-            if self.gate.is_open():
+            if self.gate.is_open(connection):
                 self.command_index.set_format(self.context.format)
             elif self.gate.holds(connection):
                 return None

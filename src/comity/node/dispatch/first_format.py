@@ -2,6 +2,8 @@
 
 A new cluster starts in format 1 and moves to its members' newest format a moment after its first election.
 Until then it would reject most commands as too new, and run others as the first release did.
+
+A node that joins an existing cluster also waits for the current catalogue, which may block writes.
 """
 
 from __future__ import annotations
@@ -9,12 +11,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_WRITE_STATE
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.admission import Admission, is_exec_once
 from comity.node.dispatch.catalogue_lease import NEEDS_LEASE
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.errors import NOT_NEGOTIATED
+from comity.node.runtime.errors import LOADING, NOT_NEGOTIATED
 from comity.security.names import name_of
 
 _DEPENDENT_NODE_COMMANDS = frozenset({"select", "watch", "exec", "keyspace", *NEEDS_LEASE})
@@ -28,10 +30,14 @@ class FirstFormatGate:
     admission: Admission
     router: KeyRouter
     is_negotiated: Callable[[], bool]
+    starts_empty: bool
 
-    def is_open(self) -> bool:
+    def is_open(self, connection: Connection) -> bool:
         """Return whether commands run in the node's current format."""
-        return self.admission.context.format > FIRST or self.is_negotiated()
+        number = self.admission.context.format
+        if number >= WITH_WRITE_STATE and self.starts_empty and connection.number > 0:
+            return self.router.ready
+        return number > FIRST or self.is_negotiated()
 
     def holds(self, connection: Connection) -> bool:
         """Return whether a connection's next command must wait for the format. Reject the commands that have
@@ -51,7 +57,8 @@ class FirstFormatGate:
             if args[0].upper() == b"EXEC" or is_exec_once(args):
                 connection.discard_transaction()
             connection.multi_failed = connection.multi_commands is not None
-            clients.answer(connection, error or NOT_NEGOTIATED, None, args)
+            error = error or (NOT_NEGOTIATED if context.format == FIRST else LOADING)
+            clients.answer(connection, error, None, args)
         return False
 
     def _needs_format(self, args: list[bytes]) -> bool:

@@ -171,19 +171,28 @@ def test_node_that_restarts_alone_is_still_blocked():
         assert Client(cluster, node)("SET k 1") == BLOCKED
 
 
-def test_node_without_a_catalogue_passes_on_no_write_during_a_block():
+@pytest.mark.parametrize("knows_format", [False, True])
+def test_new_node_passes_on_no_write_before_it_has_learned_of_a_block(knows_format):
     admin = with_keyspaces()
-    cluster, empty = admin.cluster, other_node(admin)
+    cluster, new = admin.cluster, other_node(admin)
     assert admin(BLOCK) == OK
-    cluster.kill(empty)
-    cluster.segments[empty], cluster.engines[empty] = {}, MemoryEngine()
-    cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, empty), (empty, node))}
-    cluster.start(empty)
-    writer = Client(cluster, empty)
-    writer.send("SET k 1")
-    cluster.run(20)
+    cluster.kill(new)
+    cluster.segments[new], cluster.engines[new] = {}, MemoryEngine()
+    cluster.cut |= {pair for node in (1, 2, 3) for pair in ((node, new), (new, node))}
+    cluster.start(new)
+    host, writer = cluster.hosts[new], Client(cluster, new)
+    group = host.router.default
+    group.apply = lambda *_: False
     cluster.cut.clear()
-    assert (writer.receive(), admin("GET k")) == ([BLOCKED], None)
+    if knows_format:
+        host.context.format = cluster.formats.newest
+    cluster.run(300)
+    writer.send("SET k 1")
+    cluster.run(100)
+    assert admin("GET k") is None
+    del group.apply
+    group.context.dirty_groups[group.key] = None
+    assert writer.receive(within_ms=300) == [BLOCKED]
 
 
 @pytest.mark.slow
