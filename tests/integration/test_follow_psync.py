@@ -96,6 +96,11 @@ def replicated(program, *replica_lines):
         yield master, replica
 
 
+def shut_down(port):
+    with pytest.raises(redis.ConnectionError):
+        client(port, retry=None).execute_command("SHUTDOWN", "NOW")
+
+
 def lift(port):
     with closing(SourceServers(source_options(url_of(port)))) as servers:
         return redis_block.lift(servers)
@@ -205,29 +210,20 @@ def test_block_that_one_node_forbids_is_undone():
         assert client(replica).config_get("min-replicas-to-write")[1] == b"0"
 
 
-def test_sentinel_failover_continues_without_a_load():
+def test_sentinel_promotes_the_real_replica_and_the_import_continues_without_a_load():
     with ExitStack() as stack:
         master, replica = stack.enter_context(replicated(REDIS))
-        mirror_of_master = stack.enter_context(following(url_of(master)))
-        mirror_of_master.assert_equals(master)
-        monitor = f"sentinel monitor main 127.0.0.1 {master} 1"
-        sentinel = stack.enter_context(source_server(REDIS, monitor, sentinel=True))
+        stack.enter_context(following(url_of(master))).assert_equals(master)  # Sentinel sees this one.
+        lines = [f"sentinel monitor main 127.0.0.1 {master} 1", "sentinel down-after-milliseconds main 1000"]
+        sentinel = stack.enter_context(source_server(REDIS, *lines, sentinel=True))
         mirror = stack.enter_context(following(url_of(sentinel)))
         mirror.assert_equals(master)
+        shut_down(master)
         ask = client(sentinel).execute_command
-
-        def starts_failover():
-            try:
-                return ask("SENTINEL", "FAILOVER", "main")
-            except redis.ResponseError:
-                return False
-
-        until("the failover starts", starts_failover)
-        client(master).execute_command("CLIENT", "PAUSE", 3000, "WRITE")  # The streams must not diverge.
-        until("the replica leads", lambda: int(ask("SENTINEL", "MASTER", "main")[5]) == replica)
+        mirror.run_until(lambda: int(ask("SENTINEL", "MASTER", "main")[5]) == replica)
         client(replica).set("after", 1)
-        mirror.run_until(lambda: (0, b"after") in mirror.data)
         mirror.assert_equals(replica)
+        assert mirror.loads == 1
 
 
 @PROGRAMS

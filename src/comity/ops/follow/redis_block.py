@@ -81,7 +81,7 @@ def find_master(servers: SourceServers, address: Address) -> tuple[Address, dict
 
 def _nodes(servers: SourceServers, *, skips_unreachable: bool = False) -> list[Address]:
     """Return the replicas and then the masters, so that a failover meanwhile cannot undo a block."""
-    nodes = [find_master(servers, address)[0] for address in servers.masters]
+    nodes = servers.masters[:] if servers.owners else [find_master(servers, servers.masters[0])[0]]
     for address in nodes:  # The list grows, to include replicas of replicas.
         try:
             with closing(_connect(servers, address)) as connection:

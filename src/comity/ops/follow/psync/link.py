@@ -25,6 +25,7 @@ ACKNOWLEDGEMENT_INTERVAL_S = 1.0
 SILENCE_LIMIT_S = 60.0
 """How long a link may be silent. It is the default of `repl-timeout`; servers send a PING every 10 s."""
 RETRY_S, MAX_RETRY_S = 0.2, 30.0
+STEP_ASIDE_S = 2.0
 MAX_LINE_BYTES = 4096
 TEMPORARY_ERRORS = (b"-NOMASTERLINK", b"-LOADING", b"-BUSY", b"-MASTERDOWN", b"-TRYAGAIN")
 ANNOUNCEMENTS = (
@@ -77,9 +78,13 @@ class Link:
         if not must_connect:
             self.answered.set()
         self._closed = threading.Event()
-        self._retry_s = RETRY_S
+        self._retry_s, self._away_until = RETRY_S, 0.0
         self._thread = threading.Thread(target=self._run, name="psync", daemon=True)
         self._thread.start()
+
+    def step_aside(self) -> None:
+        """Disconnect for a moment, so that a server that is shutting down does not wait for this link."""
+        self._away_until = time.monotonic() + STEP_ASIDE_S
 
     def close(self) -> None:
         """Disconnect, and delete what has not been read."""
@@ -99,7 +104,7 @@ class Link:
                         raise
                     self.problem = str(error)
                 if options is self.options:
-                    self._closed.wait(self._retry_s)
+                    self._closed.wait(max(self._retry_s, self._away_until - time.monotonic()))
         except Exception as error:  # noqa: BLE001 - the follower's thread raises it
             self.failure = error
         self.answered.set()
@@ -158,6 +163,8 @@ class Link:
         tail, acknowledge_at = b"", 0.0
         interval_s = POLL_S  # After a diskless snapshot, the stream awaits an acknowledgement.
         while True:
+            if time.monotonic() < self._away_until:
+                raise ConnectionError("the source is shutting down")
             if time.monotonic() >= acknowledge_at:
                 wire.send(b"REPLCONF", b"ACK", b"0")
                 acknowledge_at = time.monotonic() + interval_s

@@ -38,7 +38,7 @@ TIMEOUTS = {"socket_connect_timeout": 3.0, "socket_timeout": 10.0}
 """These are short, because a server that has failed holds up the search for its successor."""
 UNAVAILABLE = (OSError, ValueError, redis.RedisError)
 COUNTED_AS_REPLICA = (
-    "the source counts this import as a replica for min-replicas-to-write: raise that setting by 1 meanwhile"
+    "the source counts this import for min-replicas-to-write, so writes need one real replica fewer"
 )
 
 Holders = tuple[Shard, ...]
@@ -136,10 +136,11 @@ class PsyncSource:
 
     def is_at_end(self) -> bool:
         """Return whether `advance` has reported every change up to the mark, and none but expiries follow."""
+        if not (end := self._end or self._try_to_mark()):
+            return False
         self._check_for_late_writes()
-        end = self._end or self._try_to_mark()
         changes = self._changes
-        if not end or changes.keys or changes.databases or changes.everything or self._losses:
+        if changes.keys or changes.databases or changes.everything or self._losses:
             return False
         if not (all(shard.has_reached(probe) for shard, probe in end.items()) or self._has_failed_over(end)):
             return False
@@ -244,8 +245,8 @@ class PsyncSource:
             connection = servers.connection(address)
             if servers.is_comity or "master_replid" not in connection.info(b"replication"):
                 raise PsyncForbiddenError("the source does not tell its replication offset in INFO")
-            if connection.setting(redis_block.REPLICAS) not in (None, b"0"):
-                self.warnings = [] if redis_block.is_blocked(connection) else [COUNTED_AS_REPLICA]
+            if 0 < int(connection.setting(redis_block.REPLICAS) or 0) < redis_block.BLOCKING:
+                self.warnings = [COUNTED_AS_REPLICA]
         self._discover()
         for shard in self._shards.values():
             shard.link.answered.wait()
@@ -264,6 +265,9 @@ class PsyncSource:
             if discovers:
                 self._discover_at = time.monotonic() + DISCOVERY_INTERVAL_S
                 self._discover()
+                for address, shard in self._shards.items():
+                    if "shutdown_in_milliseconds" in self._servers.connection(address).info(b"server"):
+                        shard.link.step_aside()
             probes = {shard: self._probe(address) for address, shard in self._shards.items()}
             for shard, probe in probes.items():
                 shard.add_probe(probe)

@@ -6,8 +6,10 @@ import copy
 import os
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from itertools import count
 
+from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command
 from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
 from comity.ops.importer.spool import temporary_cipher
@@ -21,7 +23,10 @@ from comity.store.execution import execute
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_proposal
+from comity.store.rdb.files import SMALL_VALUE_BYTES
 from comity.store.rdb.flavors import Flavor
+from comity.store.rdb.payloads import FOOTER_BYTES
+from comity.store.rdb.reading import Reader
 from comity.store.scripts.libraries import LibraryError, name_of
 from comity.store.types.registry import key_pieces
 from comity.store.values.paged_string import as_string
@@ -38,6 +43,8 @@ ENGINE_MEMORY_BYTES = 16 << 20
 """The size of the storage engine's block cache, and that of its memory table."""
 COMMANDS_PER_ENTRY, BYTES_PER_ENTRY = 200, 256 << 10
 """A database applies an empty log entry after this many commands, or this many bytes of arguments."""
+STRING_TYPE = 0
+"""The RDB type of a string."""
 
 _LIMITS = StoreLimits(cache_bytes=CACHE_BYTES, replicated=ReplicatedLimits().for_checked_writes())
 _EMPTY_ENTRY = encode_proposal(REPLAY_CLOCK_MS, [])
@@ -55,10 +62,7 @@ class ScratchDatabase:
 
     def execute(self, args: list[bytes], now_ms: int = REPLAY_CLOCK_MS) -> bytes:
         """Execute a command at the time `now_ms`, and return its reply."""
-        if self._commands_left <= 0 or self._bytes_left <= 0:
-            self._start_entry()
-        self._commands_left -= 1
-        self._bytes_left -= sum(map(len, args))
+        self._count_command(sum(map(len, args)))
         if self.changed_keys is not None:
             entry = find(args[0])
             if entry is not None and "readonly" not in entry.flags and arity_fits(entry, len(args)):
@@ -68,6 +72,19 @@ class ScratchDatabase:
         reply = execute(context, args)
         context.now_ms = REPLAY_CLOCK_MS
         return reply
+
+    def put_string(self, key: bytes, data: bytes, expires_ms: int) -> None:
+        """Replace a key with a string. This is much faster than a command."""
+        self._count_command(len(key) + len(data))
+        if self.changed_keys is not None:
+            self.changed_keys.add(key)
+        self.machine.context.put(key, data, expires_ms)
+
+    def _count_command(self, size_bytes: int) -> None:
+        if self._commands_left <= 0 or self._bytes_left <= 0:
+            self._start_entry()
+        self._commands_left -= 1
+        self._bytes_left -= size_bytes
 
     def _start_entry(self) -> None:
         """Flush if enough data is dirty, then apply an empty log entry to begin the next batch of
@@ -82,11 +99,20 @@ class ScratchDatabase:
 
     def cell(self, key: bytes) -> Cell | None:
         """Return a key's (value, log index, expiry time), or None."""
+        self._trim_cache()
         return self.machine.context.cell(key)
 
     def cells(self) -> Iterator[tuple[bytes, Cell]]:
         """Yield each key with its (value, log index, expiry time)."""
-        return ((place[HASH_BYTES:], cell) for place, cell in self.machine.context.walk())
+        for place, cell in self.machine.context.walk():
+            self._trim_cache()
+            yield place[HASH_BYTES:], cell
+
+    def _trim_cache(self) -> None:
+        """Evict the pages that reading collections has cached. Otherwise only a log entry would."""
+        context = self.machine.context
+        if 2 * context.rows.hot_bytes > context.cache_bytes:
+            context.rotate()
 
     def rdb_pieces(self, key: bytes, cell: Cell) -> Iterator[bytes]:
         """Encode a key as in an RDB file of Valkey. A `CommandError` comes before the first piece."""
@@ -202,6 +228,11 @@ class ScratchStore:
 
     def put_dump(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
         """Replace a key with a DUMP payload."""
+        if dump[0] == STRING_TYPE and len(dump) <= SMALL_VALUE_BYTES:
+            with suppress(FormatError):
+                data = Reader(dump[1:-FOOTER_BYTES]).string()
+                self.database(database).put_string(key, data, expires_ms)
+                return
         restore = [b"RESTORE", key, b"%d" % expires_ms, dump, b"REPLACE", b"ABSTTL"]
         if self.database(database).execute(restore).startswith(b"-"):
             self.put_commands(database, key, expires_ms, [restore])  # This marks the key with the error.
