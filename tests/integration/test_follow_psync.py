@@ -250,3 +250,25 @@ def test_keys_survive_the_move_of_their_slot(program):
             nodes[1]("SET", "{b}1", 4)
             mirror.assert_equals(*ports)
             assert mirror.loads == 1
+
+
+@pytest.mark.soak
+def test_cluster_failover_continues_without_a_load():
+    with source_cluster(REDIS) as ports, source_server(REDIS, "cluster-enabled yes") as port:
+        nodes, replica = [client(each).execute_command for each in ports], client(port).execute_command
+        for run in nodes:
+            run("CONFIG", "SET", *AT_ONCE.split())
+        replica("CLUSTER", "MEET", "127.0.0.1", ports[0], nodes[0]("CONFIG", "GET", "cluster-port")[1])
+        master_id = nodes[0]("CLUSTER", "MYID")
+        until("the replica knows its master", lambda: master_id in replica("CLUSTER", "NODES"))
+        replica("CLUSTER", "REPLICATE", master_id)
+        until("the replica is known", lambda: all(b"slave" in run("CLUSTER", "NODES") for run in nodes))
+        until("the replica is ready", lambda: b"link_status:up" in replica("INFO"))
+        with following(url_of(ports[0])) as mirror:
+            nodes[0]("SET", "{b}1", 1)
+            mirror.assert_equals(*ports)
+            shut_down(ports[0])
+            replica("CLUSTER", "FAILOVER", "TAKEOVER")
+            replica("SET", "{b}2", 2)
+            mirror.assert_equals(port, *ports[1:])
+            assert mirror.loads == 1

@@ -286,43 +286,50 @@ class PsyncSource:
         return Probe(at_ms, info["master_replid"], int(info["master_repl_offset"]))
 
     def _discover(self) -> None:
-        """Give each master a shard, and find the holders of each slot."""
+        """Give a shard to each master that has or receives slots, and find the holders of each slot."""
         servers = self._servers
         servers.discover()
         owners = servers.owners or servers.masters[:1]
-        for address in servers.masters:
+        if None in owners and any(
+            owner is None and holders for owner, holders in zip(owners, self._discovered, strict=False)
+        ):
+            raise ValueError("a slot of the source has lost its master")  # Its keys are not deleted.
+        arriving = {address: self._arriving_slots(address) for address in servers.masters if servers.owners}
+        masters = [address for address in servers.masters if address in owners or arriving[address]]
+        for address in masters:
             if address not in self._shards:
-                self._shards[address] = self._shard_for(address, owners)
-        for address in self._shards.keys() - servers.masters:
+                self._shards[address] = self._shard_for(address, owners, masters)
+        for address in self._shards.keys() - masters:
             self._retired.append(self._shards.pop(address))
             self._retired[-1].link.close()
         alone: dict[Address | None, Holders] = {address: (shard,) for address, shard in self._shards.items()}
-        holders = [
-            alone.get(owner) or (self._discovered[slot][:1] if len(self._discovered) == len(owners) else ())
-            for slot, owner in enumerate(owners)
-        ]
-        try:
-            for address in servers.masters if servers.owners else ():
-                for slot in self._arriving_slots(address):
-                    holders[slot] += alone[address]
-        finally:
-            if holders != self._discovered:
-                self._discovered = holders
+        holders = [alone.get(owner, ()) for owner in owners]
+        for address, slots in arriving.items():
+            for slot in slots:
+                holders[slot] += alone[address]
+        if holders != self._discovered:
+            self._discovered = holders
 
     def _arriving_slots(self, address: Address) -> list[int]:
         """Return the slots that are moving to a master key by key. Only that master lists them."""
-        nodes = self._servers.connection(address).call(b"CLUSTER", b"NODES")
-        if not isinstance(nodes, bytes):
-            raise ValueError(f"CLUSTER NODES failed: {nodes}")
+        try:
+            nodes = self._servers.connection(address).call(b"CLUSTER", b"NODES")
+            if not isinstance(nodes, bytes):
+                raise ValueError(f"CLUSTER NODES failed: {nodes}")
+        except UNAVAILABLE:
+            shard = self._shards.get(address)
+            if address in self._servers.owners or any(shard in holders[1:] for holders in self._discovered):
+                raise
+            return []  # It has been replaced, and is not yet marked as failed.
         return [int(slot) for slot in re.findall(rb"\[(\d+)-<-", nodes)]
 
-    def _shard_for(self, address: Address, owners: Sequence[Address | None]) -> Shard:
+    def _shard_for(self, address: Address, owners: Sequence[Address | None], masters: list[Address]) -> Shard:
         """Return the shard of the master that `address` replaces, which may continue there, or a new one."""
         options = self._servers.options_for(address)
         slots = zip(owners, self._discovered, strict=False)
         previous = {holders[0] for owner, holders in slots if owner == address and holders}
         for old_address, shard in self._shards.items():
-            if shard in previous and old_address not in self._servers.masters:
+            if shard in previous and old_address not in masters:
                 shard.link.options = options
                 return self._shards.pop(old_address)
         link = Link(options, self._arrived, must_connect=not self._discovered)
