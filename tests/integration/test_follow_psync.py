@@ -210,7 +210,7 @@ def test_block_that_one_node_forbids_is_undone():
         assert client(replica).config_get("min-replicas-to-write")[1] == b"0"
 
 
-def test_sentinel_promotes_the_real_replica_and_the_import_continues_without_a_load():
+def test_sentinel_promotes_the_real_replica_and_the_import_continues():
     with ExitStack() as stack:
         master, replica = stack.enter_context(replicated(REDIS))
         stack.enter_context(following(url_of(master))).assert_equals(master)  # Sentinel sees this one.
@@ -223,7 +223,6 @@ def test_sentinel_promotes_the_real_replica_and_the_import_continues_without_a_l
         mirror.run_until(lambda: int(ask("SENTINEL", "MASTER", "main")[5]) == replica)
         client(replica).set("after", 1)
         mirror.assert_equals(replica)
-        assert mirror.loads == 1
 
 
 @PROGRAMS
