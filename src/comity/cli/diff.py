@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sqlite3
 import time
 from collections import Counter
@@ -71,7 +70,7 @@ def diff(
         sides, numbers = [], []
         for name, url in (("A", a), ("B", b)):
             try:
-                options = source_options(_first_address(url))
+                options = source_options(url if "://" in url else f"redis://{url}")
                 side = Side(name, SourceServers(options, master), match.encode(errors="surrogateescape"))
                 sides.append(stack.enter_context(closing(side)))
                 side.servers.discover()
@@ -106,9 +105,3 @@ def diff(
         typer.echo(f"read {pluralize(comparison.keys, 'key')}{scope}: {outcome}")
     if different or unknown:
         raise typer.Exit(1 if different else 2)
-
-
-def _first_address(url: str) -> str:
-    """Return a URL with one address. Any node of a cluster leads to all of its data."""
-    url = url if "://" in url else f"redis://{url}"
-    return re.sub(r"^([^/]*//[^/?]*?),[^/?@]*(?=[/?]|$)", r"\1", url)

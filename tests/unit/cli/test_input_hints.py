@@ -62,6 +62,16 @@ def test_source_url_options_use_the_shared_value_syntax():
     assert source_options("unix:///run/redis.sock?db=3")["db"] == 3
 
 
+def test_source_url_may_be_what_url_accepts(monkeypatch):
+    monkeypatch.setenv("COMITY_CA", "/etc/comity ca.crt")
+    options = source_options("rediss://me:a,b@one:1,two:2/3")
+    assert [options[name] for name in ("password", "host", "port", "db")] == ["a,b", "one", 1, 3]
+    assert options["ssl_ca_certs"] == "/etc/comity ca.crt"
+    assert source_options("rediss://one:1?ssl_ca_certs=own.crt")["ssl_ca_certs"] == "own.crt"
+    assert "ssl_ca_certs" not in source_options("redis://one:1")
+    assert source_options("unix:///run/a,b.sock")["path"] == "/run/a,b.sock"
+
+
 def test_file_as_an_argument_of_serve_gets_a_suggested_option(capsys):
     with pytest.raises(SystemExit, match="2"):
         main(["serve", "redis.conf"])

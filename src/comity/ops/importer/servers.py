@@ -6,6 +6,7 @@ A question that the source denies or fails has an unknown answer. It is asked in
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import closing, suppress
@@ -32,11 +33,17 @@ NO_DATABASE_SIGNS = ("out of range", "invalid db index", "cluster mode")
 
 
 def source_options(url: str) -> dict[str, Any]:
-    """Return redis-py's connection options for a source's URL. Raise `ValueError` if it is invalid."""
+    """Return redis-py's connection options for a source's URL. Raise `ValueError` if it is invalid.
+
+    Of several addresses it uses the first, because any node of a cluster leads to all of its data.
+    """
     scheme, _, rest = url.strip().partition("://")
     scheme = scheme.lower().replace("valkey", "redis")
     location, _, query = rest.partition("#")[0].partition("?")
+    location = re.sub(r"^([^/]*?),[^/@]*(?=/|$)", r"\1", location)
     given = parse_query(query)
+    if scheme == "rediss" and (ca := os.environ.get("COMITY_CA")):
+        given.setdefault("ssl_ca_certs", ca)  # redis-py still trusts the system's authorities too.
     typed = {name: given.pop(name) for name in given.keys() & OPTION_PARSERS.keys()}
     plain_url = f"{scheme}://{location}?{urlencode(given)}"
     options = dict(redis.connection.parse_url(plain_url)) | typed  # type: ignore[no-untyped-call]
