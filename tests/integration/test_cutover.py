@@ -64,7 +64,7 @@ def printed_commands(output):
     return [shlex.split(line)[1:] for line in output.splitlines() if line.startswith("  comity ")]
 
 
-def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys):
+def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys, monkeypatch):
     with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, running_node(tmp_path) as node:
         new_port = node.start().ready().port
         old, new = raw_client(port=old_port), raw_client(port=new_port)
@@ -72,6 +72,8 @@ def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys):
         forward = "import", old_url, "--url", new_url, "--follow"
         fill(old)
         old.function_load(LIBRARY)
+        code, _, errors = run_cli(capsys, "import", new_url, "--url", old_url, "--follow", "--replace-all")
+        assert (code, "the source is empty" in errors) == (2, True)
         with follower(*forward):
             code, _, errors = run_cli(
                 capsys, "import", new_url, "--url", old_url, "--follow", "--replace-all"
@@ -92,6 +94,7 @@ def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys):
         assert (code, f"--lift {old_url}" in errors) == (2, True)
         assert run_cli(capsys, *lift)[0] == 0
         new.delete("list3", "jobs")
+        monkeypatch.setenv("COMITY_URL", new_url)
         with follower(*way_back) as process, writer(new_port) as written:
             assert (run_cli(capsys, "cutover")[0], process.wait(10)) == (0, 0)
         assert contents(old) == contents(new)
@@ -124,3 +127,12 @@ def test_source_without_psync_and_config_needs_its_writers_stopped(tmp_path, cap
             old.delete("deleted")
             assert (run_cli(capsys, "cutover", "--writers-stopped")[0], process.wait(10)) == (0, 0)
         assert new.keys() == [b"kept"]
+
+
+def test_rejected_login_names_its_side(capsys):
+    with source_server(REDIS) as open_port, source_server(REDIS) as closed_port:
+        raw_client(port=closed_port).config_set("requirepass", "secret")
+        opened, closed = (f"redis://127.0.0.1:{port}" for port in (open_port, closed_port))
+        for side, source, url in (("source", closed, opened), ("destination", opened, closed)):
+            code, _, errors = run_cli(capsys, "import", source, "--url", url)
+            assert (code, f"the {side} rejected the login" in errors) == (2, True)

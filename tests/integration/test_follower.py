@@ -221,6 +221,7 @@ def test_selection_leaves_other_keys_and_libraries_alone(source, socket_path, de
         follower.turn(0)
         assert sorted(destination.keys()) == [b"a1", b"b3"]
         assert target.report.skipped_databases == {0}
+        assert follower.status().describe().startswith("following: 0 changes sent, lag ")
     assert destination.fcall("one", 0) == 1
 
 

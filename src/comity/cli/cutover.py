@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 import time
 from contextlib import closing
@@ -130,6 +131,8 @@ def _followers(url: str, pid: int) -> dict[Path, Marker]:
         if url:
             side = markers.side_of_destination(url)
             found = {path: each for path, each in found.items() if each.destination.overlaps(side)}
+            if not found and url == os.environ.get("COMITY_URL"):  # It still names comity on the way back.
+                found = {path: each for path, each in everyone.items() if each.source.overlaps(side)}
     except (ValueError, OSError) as error:
         raise CommandError(str(error), 2) from None
     if found := {path: each for path, each in found.items() if pid in (0, each.pid)}:
@@ -137,7 +140,8 @@ def _followers(url: str, pid: int) -> dict[Path, Marker]:
     if everyone:
         raise CommandError(f"no such import is running; there is {_listed(everyone)}", 2)
     raise CommandError(
-        "no `comity import --follow` is running as this user on this machine; start it again, and it resumes",
+        "no `comity import --follow` is running as this user on this machine. "
+        "If one ended before its cutover, start it again; only `comity promote --force` needs none",
         2,
     )
 

@@ -14,6 +14,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
 from itertools import islice
 
+import redis
 import typer
 
 from comity.backup.errors import BackupError
@@ -141,7 +142,7 @@ def _side(url: str, servers: SourceServers, given: Iterable[str] = ()) -> Side:
 
 
 def _of_one_server(url: str, database: int | None) -> str:
-    """Return a URL with only its first address, as a source needs, and with this database."""
+    """Return a URL with only its first address, and with this database."""
     scheme, _, rest = url.partition("://")
     if scheme == "unix":
         return url
@@ -163,22 +164,39 @@ def _check_destination(
     """Raise `CommandError` or `ValueError` if following would fail, or delete data without consent."""
     if options.standby and not (target.limits.is_comity and (servers is None or servers.is_comity)):
         raise CommandError("--standby needs comity on both sides", 2)
+    url = markers.side_of_destination(options.url).url
     if not options.standby and choice.is_blocked(target.servers):
-        lift = _lift_command(markers.side_of_destination(options.url).url, options.url_master)
+        lift = _lift_command(url, options.url_master)
         raise CommandError(
             f"a cutover has blocked the destination's writes; once no client uses it, run `{lift}`", 2
         )
     if servers is not None:
         require_other_data(servers, target)
-    if is_resuming or options.replace_all:
+    if is_resuming:
+        return
+    is_source_empty = servers is not None and _is_known_empty(servers)
+    if options.replace_all and not is_source_empty:
         return
     has_keys = any(keys for database in target.key_databases() for keys in target.keys(database))
-    if has_keys or (options.selects_all and target.libraries()):
+    if has_keys and is_source_empty:
         raise CommandError(
-            f"the destination has {'keys' if has_keys else 'function libraries'}, and --follow deletes "
+            f"the source is empty, so --follow would delete the keys of {url}; the source comes first, "
+            "and --url names the destination. If they are right, delete those keys yourself",
+            2,
+        )
+    if not options.replace_all and (has_keys or (options.selects_all and target.libraries())):
+        raise CommandError(
+            f"the destination {url} has {'keys' if has_keys else 'function libraries'}, and --follow deletes "
             "or overwrites all that differ from the source; pass --replace-all if you want that",
             2,
         )
+
+
+def _is_known_empty(servers: SourceServers) -> bool:
+    try:
+        return not servers.databases() and not servers.unlisted_databases
+    except redis.ResponseError:
+        return False
 
 
 @contextmanager

@@ -104,7 +104,10 @@ def import_(
             options = source_options(source)
             database = options.get("db", database)
             servers = SourceServers(options, master)
-            servers.discover()
+            try:
+                servers.discover()
+            except redis.AuthenticationError as error:
+                raise CommandError(f"the source rejected the login: {error}", 2) from None
         elif not is_backup:
             _require_file(source)
         databases = _selected_databases(database, database_in(url), all_databases)

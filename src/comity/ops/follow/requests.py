@@ -33,7 +33,7 @@ class Status(NamedTuple):
         elif self.phase == "copying":
             parts = [f"copying: {self.copied_keys:,} keys"]
         else:
-            parts = [f"following: {self.copied_keys:,} keys copied", f"{self.changes:,} changes sent"]
+            parts = [f"following: {self.changes:,} changes sent"]
         parts += [f"lag {self.lag_s:,.1f} s"] if self.lag_s is not None else []
         parts += [f"{self.rejected:,} rejected"] if self.rejected else []
         parts += [f"a final scan takes about {self.final_scan_s:,.1f} s"] if self.final_scan_s else []

@@ -288,6 +288,8 @@ class TargetLinks:
                 return
             except ValueError as error:
                 errors.append(ValueError(str(error).replace("the source", "the destination")))
+            except redis.AuthenticationError as error:
+                errors.append(redis.AuthenticationError(f"the destination rejected the login: {error}"))
             except redis.RedisError as error:
                 errors.append(error)
             self.servers.close()
