@@ -241,3 +241,17 @@ def test_manifest_gives_the_order_and_no_part_is_imported_alone(destination, sav
     saved(aof("APPEND k 2;SELECT 1")[:-1], "a b")
     with pytest.raises(FormatError, match="a b: the file ends in an incomplete"):
         destination.load(tmp_path)
+
+
+def test_forms_that_only_an_aof_may_have_are_replayed(destination, saved):
+    text = "XADD s 1 LIMIT 1;XADD s 2 f v;XADD s 3 f v;XADD s 4 f v"
+    text += ";XADD s NOMKSTREAM MAXLEN = 3 LIMIT 1 5 LIMIT 1"
+    text += ";XADD t 1 f v;XADD t 2 f v;XADD t 3 f v;XTRIM t limit 1 MINID = 3-0"
+    text += f";HSET h FIELDS v g v;HPEXPIREAT h {FAR_MS} FIELDS 1 FIELDS NX;HPEXPIREAT h 5 FIELDS 1 g XX"
+    text += f";HSETEX h FIELDS 1 EX 1 PXAT {FAR_MS + 1} FNX;HSETEX h FIELDS 1 later v EX 9000"
+    assert destination.load(saved(aof(text))) == {}
+    run = destination.client().execute_command
+    assert run("XRANGE", "s", "-", "+")[::2] == [[b"3-0", [b"f", b"v"]], [b"5-0", [b"LIMIT", b"1"]]]
+    assert run("XLEN", "t") == 1
+    assert run("HPEXPIRETIME", "h", "FIELDS", 3, "FIELDS", "g", "EX") == [FAR_MS, -1, FAR_MS + 1]
+    assert 8000 < run("HTTL", "h", "FIELDS", 1, "later")[0] <= 9000
