@@ -53,7 +53,7 @@ class NodesOrigin:
         """Attempt a recovery point and continue the snapshots. Return the pause until the next call."""
         self._inbox, nodes, capture = inbox, self._nodes, self._capture
         began_s = nodes.now_s()
-        is_complete = capture.capture() and not capture.last_error
+        capture.capture()
         if capture.run_cancelled:
             raise BackupError("the source's nodes run a release that cannot be followed; upgrade them first")
         until_s = nodes.now_s() + CAPTURE_INTERVAL_S
@@ -64,9 +64,10 @@ class NodesOrigin:
                 nodes.sleep(COMMIT_POLL_PAUSE_S)
         now_s = nodes.now_s()
         self.problem = capture.last_error if now_s > self._progress_s + QUIET_FAILURE_S else ""
-        is_urgent = now_s < (self._marked_s if is_complete else self._progress_s) + QUICK_RETRY_WINDOW_S
-        # Readers that keep the same rhythm would collide at the barrier every time.
-        interval_s = (RETRY_S if is_urgent else CAPTURE_INTERVAL_S) * random.uniform(0.8, 1.2)
+        # Only a cutover retries quickly, which takes the barrier away from the backup. Two readers that keep
+        # the same rhythm would collide there every time.
+        is_urgent = now_s < self._marked_s + QUICK_RETRY_WINDOW_S
+        interval_s = (RETRY_S if is_urgent else CAPTURE_INTERVAL_S) * random.uniform(0.75, 1.5)
         return max(0.0, began_s + interval_s - now_s)
 
     def mark(self) -> int:
