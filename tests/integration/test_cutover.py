@@ -136,3 +136,16 @@ def test_rejected_login_names_its_side(capsys):
         for side, source, url in (("source", closed, opened), ("destination", opened, closed)):
             code, _, errors = run_cli(capsys, "import", source, "--url", url)
             assert (code, f"the {side} rejected the login" in errors) == (2, True)
+
+
+def test_resumed_import_refuses_a_source_that_has_become_empty(capsys):
+    settings = "repl-diskless-sync-delay 0"
+    with source_server(REDIS, settings) as old_port, source_server(REDIS, settings) as new_port:
+        forward = "import", f"redis://127.0.0.1:{old_port}", "--url", f"redis://127.0.0.1:{new_port}"
+        raw_client(port=old_port).set("a", 1)
+        with follower(*forward, "--follow"):
+            pass
+        raw_client(port=old_port).flushall()
+        code, _, errors = run_cli(capsys, *forward, "--follow")
+        assert (code, "the source is empty" in errors) == (2, True)
+        assert raw_client(port=new_port).get("a") == b"1"

@@ -12,7 +12,7 @@ from tests.support.waiting import until
 
 from comity.ops.follow import redis_block
 from comity.ops.follow.psync.source import PsyncForbiddenError, PsyncSource
-from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
 from comity.ops.importer.servers import SourceServers, source_options
 
 REDIS, VALKEY = shutil.which("redis-server"), shutil.which("valkey-server")
@@ -200,6 +200,31 @@ def test_block_survives_a_failover_and_lifting_restores_the_settings(program):
             client(port).set("a", 1)
         assert client(replica).config_get("min-replicas-to-write")[1] == b"3"
         assert client(replica).config_get("min-replicas-max-lag")[1] == b"0"
+
+
+def test_interrupted_block_is_completed_and_a_lost_block_fails_the_end():
+    with source_server(REDIS, AT_ONCE, "min-replicas-max-lag 0") as port, following(url_of(port)) as mirror:
+        mirror.assert_equals(port)
+        client(port).config_set("min-replicas-to-write", redis_block.BLOCKING + redis_block.HAD_NO_LAG)
+        mirror.source.block_writes()
+        with pytest.raises(redis.ResponseError, match="NOREPLICAS"):
+            client(port).set("a", 1)
+        mirror.source.mark_end()
+        mirror.run_until(mirror.source.is_at_end)
+        lift(port)
+        with pytest.raises(WritesNotBlockedError, match="lost its block"):
+            mirror.source.is_at_end()
+
+
+def test_source_that_comes_back_without_its_keys_deletes_nothing():
+    with source_server(REDIS, AT_ONCE) as port, source_server(REDIS, AT_ONCE) as empty:
+        client(port).mset({"a": 1, "b": 2, "c": 3})
+        client(empty).set("new", 1)
+        with following(url_of(port)) as mirror:
+            mirror.assert_equals(port)
+            client(port).execute_command("REPLICAOF", "127.0.0.1", empty)
+            with pytest.raises(SourceLostKeysError):
+                mirror.run_until(lambda: (0, b"a") not in mirror.data)
 
 
 def test_block_that_one_node_forbids_is_undone():

@@ -10,7 +10,8 @@ from tests.support.waiting import until
 
 from comity.ops.follow import scans
 from comity.ops.follow.scans import ScanSource
-from comity.ops.follow.source import WritesNotBlockedError
+from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
+from comity.ops.importer.connection import BulkConnection
 from comity.ops.importer.key_copier import KeyCopier
 from comity.ops.importer.servers import SourceServers, source_options
 from comity.ops.importer.target import Target
@@ -84,6 +85,20 @@ def test_final_scan_notices_a_writer_that_was_not_stopped(missing):
         client.flushall()
         assert (0, b"late") in drain(source)
         assert not list(source.keys(0))
+
+
+def test_source_that_restarts_without_its_keys_deletes_nothing(monkeypatch):
+    with following("CONFIG") as (client, source):
+        client.flushall()
+        info = BulkConnection.info
+
+        def after_restart(connection, section):
+            return info(connection, section) | ({"run_id": "new"} if section == b"server" else {})
+
+        monkeypatch.setattr(BulkConnection, "info", after_restart)
+        with pytest.raises(SourceLostKeysError):
+            drain(source)
+        assert source.find(0, b"set3")
 
 
 def test_value_that_a_lost_connection_cut_short_is_never_shown(monkeypatch):

@@ -172,10 +172,8 @@ def _check_destination(
         )
     if servers is not None:
         require_other_data(servers, target)
-    if is_resuming:
-        return
     is_source_empty = servers is not None and _is_known_empty(servers)
-    if options.replace_all and not is_source_empty:
+    if (is_resuming or options.replace_all) and not is_source_empty:
         return
     has_keys = any(keys for database in target.key_databases() for keys in target.keys(database))
     if has_keys and is_source_empty:
@@ -184,7 +182,9 @@ def _check_destination(
             "and --url names the destination. If they are right, delete those keys yourself",
             2,
         )
-    if not options.replace_all and (has_keys or (options.selects_all and target.libraries())):
+    if is_resuming or options.replace_all:
+        return
+    if has_keys or (options.selects_all and target.libraries()):
         raise CommandError(
             f"the destination {url} has {'keys' if has_keys else 'function libraries'}, and --follow deletes "
             "or overwrites all that differ from the source; pass --replace-all if you want that",

@@ -9,6 +9,7 @@ The blocking value encodes the settings that it replaces, so that any process ca
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from contextlib import closing
 
 import redis
@@ -36,12 +37,11 @@ def block(servers: SourceServers) -> None:
             where = _name(address)
             with closing(_connect(servers, address)) as connection:
                 replicas = _setting(connection, REPLICAS)
-                if replicas >= BLOCKING:
-                    continue
                 has_no_lag = not _setting(connection, MAX_LAG)
-                changed.append(address)
-                _set(connection, REPLICAS, BLOCKING + HAD_NO_LAG * has_no_lag + replicas)
-                if has_no_lag:
+                if replicas < BLOCKING:
+                    changed.append(address)
+                    _set(connection, REPLICAS, BLOCKING + HAD_NO_LAG * has_no_lag + replicas)
+                if has_no_lag:  # An interrupted block or lift may have left only the other setting.
                     _set(connection, MAX_LAG, 1)
     except _FAILURES as error:
         _, failures = _lift_each(servers, changed)
@@ -64,7 +64,16 @@ def lift(servers: SourceServers) -> list[Address]:
 
 def is_blocked(connection: BulkConnection) -> bool:
     """Return whether a server is known to have the block."""
-    return int(connection.setting(REPLICAS) or 0) >= BLOCKING
+    return int(connection.setting(REPLICAS) or 0) >= BLOCKING and int(connection.setting(MAX_LAG) or 0) > 0
+
+
+def require_block(servers: SourceServers, addresses: Iterable[Address]) -> None:
+    """Raise `WritesNotBlockedError` if the master at or behind any of the addresses has lost its block."""
+    for address in addresses:
+        master, _ = find_master(servers, address)
+        with closing(_connect(servers, master)) as connection:
+            if not is_blocked(connection):
+                raise WritesNotBlockedError(f"{_name(master)} has lost its block, as after a restart")
 
 
 def find_master(servers: SourceServers, address: Address) -> tuple[Address, dict[str, str]]:

@@ -6,6 +6,7 @@ copy current, and a cutover needs a final one.
 
 from __future__ import annotations
 
+import re
 import tempfile
 import time
 from collections.abc import Collection, Iterable, Iterator
@@ -15,14 +16,14 @@ from typing import Literal
 import redis
 
 from comity.ops.follow import redis_block
-from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError
+from comity.ops.follow.source import Changes, Position, SourceLostKeysError, Stored, WritesNotBlockedError
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.connection import BulkConnection, Command
 from comity.ops.importer.identity import first_selected_database
 from comity.ops.importer.live_source import RECONNECT_PAUSE_S, selected_scans
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.scanner import SourceScanner
-from comity.ops.importer.servers import SourceServers
+from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.target import Target
 from comity.store.command_table import TABLE
 
@@ -61,6 +62,8 @@ class ScanSource:
         self._position = Position()
         self._changes = Changes()
         self._end: End = "unmarked"
+        self._runs: dict[Address, tuple[str, int]] = {}
+        """The `run_id` of each master that tells it, and its number of keys, when the last scan began."""
 
     def advance(self, wait_s: float) -> Changes:
         """Copy a batch of notified keys and a batch of the scan, or wait if there is neither."""
@@ -153,6 +156,7 @@ class ScanSource:
         servers, scanner = self._servers, self._scanner
         began_ms, changes = int(time.time() * 1000), scanner.changes
         servers.discover()
+        self._check_for_restarts()
         scanner.track_changes()
         self._position = self._position._replace(problem="")
         layout, writes = servers.layout, self._writes()
@@ -167,6 +171,18 @@ class ScanSource:
         elif self._end == "confirming":
             self._end = "passed" if has_new_libraries or scanner.changes != changes else "reached"
         self._complete_scan(began_ms, final_scans=2 if None in writes else 1)
+
+    def _check_for_restarts(self) -> None:
+        for master in self._servers.masters:
+            connection = self._servers.connection(master)
+            run = connection.info(b"server").get("run_id")
+            if run is None or connection.info(b"persistence").get("loading") == "1":
+                continue
+            keys = sum(map(int, re.findall(r"\bkeys=(\d+)", " ".join(connection.info(b"keyspace").values()))))
+            earlier_run, earlier_keys = self._runs.get(master, (run, 0))
+            if run != earlier_run and 2 * keys < earlier_keys:
+                raise SourceLostKeysError
+            self._runs[master] = run, keys
 
     def _complete_scan(self, began_ms: int, final_scans: int) -> None:
         if not self._position.as_of_ms:

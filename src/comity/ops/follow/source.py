@@ -21,6 +21,16 @@ class PartlyBlockedError(WritesNotBlockedError):
     """A block failed, and could not be lifted from every node again."""
 
 
+class SourceLostKeysError(OSError):
+    """A server of the source was restarted or replaced, and has less than half of its keys."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "a server of the source has restarted or been replaced, and has lost most of its keys; "
+            "the destination still has them, and continuing this import would delete them"
+        )
+
+
 class Stored(NamedTuple):
     """A key's value in the local copy. It is valid until the source advances."""
 

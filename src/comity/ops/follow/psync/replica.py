@@ -78,6 +78,17 @@ class Replica:
         self._delete_dropped_slots()
         return has_more
 
+    def has_lost_keys_of(self, earlier: Replica) -> bool:
+        """Return whether this is another history, with less than half the keys of an earlier copy."""
+        if self.history.replication_id == earlier.history.replication_id:
+            return False
+        return self._key_count() * 2 < earlier._key_count()
+
+    def _key_count(self) -> int:
+        at_ms = now_ms()
+        cells = (cell for each in self.store.databases.values() for _, cell in each.cells())
+        return sum(not 0 < (cell[2] or 0) <= at_ms for cell in cells)
+
     def close(self) -> None:
         """Delete the data."""
         self.history.close()

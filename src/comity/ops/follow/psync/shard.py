@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from comity.ops.follow.psync.link import Link
 from comity.ops.follow.psync.replica import Replica
+from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.store.rdb.files import ReportLoss
 
@@ -56,6 +57,8 @@ class Shard:
         has_more = latest.advance(deadline)
         if self.loading and self.loading.is_loaded:
             if self.replica:
+                if self.loading.has_lost_keys_of(self.replica):
+                    raise SourceLostKeysError
                 self.replica.close()
             self.replica, self.loading = self.loading, None
         while self._probes and self.has_reached(self._probes[0]):

@@ -67,6 +67,7 @@ class PsyncSource:
         self._probe_at = self._discover_at = 0.0
         self._end: dict[Shard, Probe] | None = None
         """Where each stream ended at the mark. None until the servers have told."""
+        self._has_blocked = self._is_blocked = False
         self.warnings: list[str] = []
         """What the operator should know about the import's effect on the source."""
         with ExitStack() as stack:
@@ -128,9 +129,11 @@ class PsyncSource:
     def block_writes(self) -> None:
         """Make every node reject writes until the operator lifts the block."""
         redis_block.block(self._servers)
+        self._has_blocked = True
 
     def mark_end(self) -> None:
         """Note where the source's changes end."""
+        self._is_blocked, self._has_blocked = self._has_blocked, False  # An earlier block may be lifted.
         self._end = None
         self._try_to_mark()
 
@@ -146,13 +149,17 @@ class PsyncSource:
             return False
         latest = self._observe(discovers=True)
         deadline = time.monotonic() + END_WAIT_S
-        has_same_layout = self._holders is self._discovered and not self._has_failed_over(end)
+        libraries = self.libraries()
+        has_same_masters = end.keys() == set(self._shards.values()) and not self._has_failed_over(end)
+        has_same_layout = has_same_masters and self._holders is self._discovered
         while latest and time.monotonic() < deadline:
             self._work(0.001)
             self._check_for_late_writes()
             if all(shard.has_reached(probe) for shard, probe in latest.items()):
                 # Unless the masters have changed, the keys that have changed since the mark have expired.
-                return not (changes.everything or changes.databases or (changes.keys and not has_same_layout))
+                if changes.everything or changes.databases or (changes.keys and not has_same_layout):
+                    return False
+                return not self._losses and libraries == self.libraries() and self._has_kept_block()
         return False
 
     def close(self) -> None:
@@ -230,6 +237,15 @@ class PsyncSource:
             or (shard.link.history and shard.link.history.replication_id != probe.replication_id)
             for shard, probe in end.items()
         )
+
+    def _has_kept_block(self) -> bool:
+        """Return False if a master cannot be asked. Raise `WritesNotBlockedError` if one accepts writes."""
+        try:
+            redis_block.require_block(self._servers, self._shards if self._is_blocked else ())
+        except UNAVAILABLE:
+            self._servers.close()
+            return False
+        return True
 
     def _check_for_late_writes(self) -> None:
         for (host, port), shard in self._shards.items():
