@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 import msgspec
 
+from comity.formats.versions import FIRST
 from comity.keyspaces.catalogue import DEFAULT
 from comity.keyspaces.options import AnyProtocol
 from comity.node.auth.acl import AccessControl
@@ -464,7 +465,7 @@ class Components:
         )
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
-        starts_empty = has_gate and not self.router.default.machine.catalogue[0]
+        starts_empty = has_gate and self.context.format == FIRST
         gate = FirstFormatGate(self.admission, self.router, is_negotiated, starts_empty)
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         blocked = self.blocked_clients.waiters, self.feed_readers.readers
