@@ -373,6 +373,10 @@ def test_finished_import_starts_again_only_after_a_cutover_back(tmp_path, monkey
     assert not run(forward, finishes=False)
     assert not run(forward._replace(is_standby=True), finishes=False)
     assert not run(forward, finishes=False)
+    with closing(Claim(forward)) as claim:
+        claim.finish(has_source_lost_keys=True)
+    with pytest.raises(CommandError, match="had lost keys"):
+        Claim(forward)
 
 
 @pytest.mark.slow

@@ -28,6 +28,7 @@ from comity.ops.follow.control import ControlServer
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.markers import Claim, Marker, Side
 from comity.ops.follow.requests import Status
+from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.follow.standby import StandbyError
 from comity.ops.importer.destination import open_target
 from comity.ops.importer.identity import require_other_data
@@ -86,6 +87,9 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
                 ending, finished = follower.run()
         except (KeyboardInterrupt, SystemExit):
             _tell("stopped before a cutover; repeat the command to resume")
+            raise
+        except SourceLostKeysError:
+            claim.finish(has_source_lost_keys=True)
             raise
         claim.finish()
         report = target.report

@@ -64,6 +64,8 @@ class Marker(NamedTuple):
     is_standby: bool = False
     temporary_directory: str = ""
     is_finished: bool = False
+    has_source_lost_keys: bool = False
+    """Whether that ended the import, instead of a cutover."""
 
     @property
     def destination_database(self) -> int | None:
@@ -158,10 +160,13 @@ class Claim:
             self._outdated.append((path, other))
             self.is_resuming |= is_same
         elif is_same:
+            reason = (
+                "stopped because its source had lost keys, and repeating it would delete them here too"
+                if other.has_source_lost_keys
+                else "has finished with a cutover, and repeating it would undo the destination's later writes"
+            )
             raise CommandError(
-                "this import has finished with a cutover, and repeating it would undo the destination's "
-                f"later writes; if you want that, delete {path} and pass --replace-all",
-                2,
+                f"this import {reason}; if you want that, delete {path} and pass --replace-all", 2
             )
         elif is_reverse and other.match == wanted.match:
             self._reversed.append(path)
@@ -177,14 +182,14 @@ class Claim:
                 if path != self.path:
                     _remove(path)
 
-    def finish(self) -> None:
-        """Record durably that the destination's keys now belong to its writers."""
-        marker = self._wanted._replace(is_finished=True)
+    def finish(self, *, has_source_lost_keys: bool = False) -> None:
+        """Record durably that this import must not touch the destination's keys again."""
+        marker = self._wanted._replace(is_finished=True, has_source_lost_keys=has_source_lost_keys)
         with _directory_locked():
             if not marker.is_standby:
                 name = marker.source.addresses, marker.databases, self.path.name
                 replace_file(_marker_path(name), json.dumps(marker._asdict()).encode())
-            for path in self.path, *self._reversed:
+            for path in self.path, *(() if has_source_lost_keys else self._reversed):
                 _remove(path)
 
     def close(self) -> None:
