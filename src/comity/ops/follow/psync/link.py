@@ -21,6 +21,8 @@ from comity.ops.importer.spool import Spool, SpoolError
 
 CHUNK_BYTES = 256 << 10
 POLL_S = 0.1
+GATHER_S, SMALL_CHUNK_BYTES = 0.02, 16 << 10
+"""The pause after a small chunk, so that writes are not received, spooled and sent one by one."""
 ACKNOWLEDGEMENT_INTERVAL_S = 1.0
 SILENCE_LIMIT_S = 60.0
 """How long a link may be silent. It is the default of `repl-timeout`; servers send a PING every 10 s."""
@@ -177,6 +179,8 @@ class Link:
                 if SLOT_CHANGE.search(recent):
                     wire.send(b"REPLCONF", b"ACK", b"%d" % history.received_offset)
                 tail = recent[-128:]
+                if len(chunk) < SMALL_CHUNK_BYTES:
+                    time.sleep(GATHER_S)
 
 
 def _receive_snapshot(wire: _Wire, spool: Spool) -> None:

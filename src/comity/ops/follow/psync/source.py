@@ -30,8 +30,10 @@ from comity.store.errors import StoreError
 
 __all__ = ["PsyncForbiddenError", "PsyncSource"]
 
-SLICE_S = 0.05
-"""How long one call of `advance` works."""
+SLICE_S = 0.5
+"""The longest time for which `advance` works. The follower waits for the destination after each call, so a
+backlog needs long ones.
+"""
 PROBE_INTERVAL_S, DISCOVERY_INTERVAL_S = 0.1, 1.0
 END_WAIT_S = 0.5
 TIMEOUTS = {"socket_connect_timeout": 3.0, "socket_timeout": 10.0}
