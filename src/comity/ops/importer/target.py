@@ -24,7 +24,7 @@ from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.importer.sample import WrittenSample
 from comity.ops.importer.servers import SourceServers
 from comity.ops.importer.target_limits import TargetLimits
-from comity.ops.importer.target_links import TargetLinks, TargetUnreachableError, is_unknown
+from comity.ops.importer.target_links import TargetLinks, is_unknown
 from comity.ops.importer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.compat.glob import matcher
 from comity.store.state.probe_keys import is_probe_key
@@ -260,6 +260,7 @@ class Target:
         ):
             is_equal = expiry == (expires_ms or -1) and isinstance(other, bytes) and _is_same(dump, other)
             if is_equal:
+                self._sample.discard(database, key)
                 self.report.withdraw_rejection(database, key)
             found.append(is_equal)
         return found
@@ -423,7 +424,7 @@ class Target:
         if begun and not self._links.is_transient(error := self._write_once(database, key, begun)):
             return str(error)
         if not callable(commands):
-            raise TargetUnreachableError(f"lost the destination halfway through a large value: {error}")
+            return f"the destination failed halfway through the value; import again ({error})"
         patience = self._links.patience()
         while True:
             error = self._write_once(database, key, self._replacing(key, expires_ms, commands))

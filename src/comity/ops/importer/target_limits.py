@@ -132,8 +132,9 @@ class TargetLimits:
             return {name: found for name in names if (found := self._asynchronous_primaries(name))}
         links.rediscover()
         runs = [fields.get("run_id") for fields in links.info(b"server").values()]
-        streams = [fields.get("master_replid") for fields in links.info(b"replication").values()]
-        return {None: (links.servers.layout, runs, streams, 0 if all(runs) else links.interruptions)}
+        # A promotion sets this ID. The current one also changes when the first replica connects.
+        promotions = [fields.get("master_replid2") for fields in links.info(b"replication").values()]
+        return {None: (links.servers.layout, runs, promotions, 0 if all(runs) else links.interruptions)}
 
     def _asynchronous_primaries(self, name: bytes) -> object:
         reply = self._links.call(0, (b"KEYSPACE", b"INFO", name))
