@@ -16,7 +16,7 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import may_be_ambiguous
 from comity.store.rdb.writing import length, string
 from comity.store.scripts.libraries import uses_server_global
-from comity.store.types.registry import TYPE_BY_NAME, TYPES, key_pieces, type_of
+from comity.store.types.registry import TYPES, key_pieces, type_of
 from comity.store.values.field_ttl import last_expiry_ms
 from comity.system.files import replacing
 from comity.version import __version__
@@ -30,8 +30,11 @@ REDIS_HEADER, VALKEY_HEADER = b"REDIS0012", b"VALKEY080"
 PART_BYTES = 1 << 20
 
 _MODULE_TYPES = {each for each in TYPES if any(rdb_type.module for rdb_type in each.rdb_codecs)}
-_TYPES_WITH_LISTPACKS = {TYPE_BY_NAME["stream"]}
-"""The types that comity writes as listpacks."""
+_ONLY_AS_LISTPACKS = 21
+"""The one RDB type that comity writes and that has no form without listpacks."""
+_TYPES_WITH_LISTPACKS = {
+    each for each in TYPES if any(rdb_type.number == _ONLY_AS_LISTPACKS for rdb_type in each.rdb_codecs)
+}
 
 
 class RdbFile:

@@ -11,6 +11,7 @@ from typing import Any
 
 from comity.ops.importer.connection import Command
 from comity.store.types.data_type import PAGE_ELEMENTS
+from comity.store.types.registry import TYPES
 
 FLIGHT_BYTES = 512 << 10
 """The size of the replies that one pipeline or one page asks for, unless a single reply is larger."""
@@ -20,14 +21,8 @@ SAMPLES = b"100"
 """The number of a collection's elements from which the server estimates its size."""
 ASSUMED_ELEMENT_BYTES = 16 << 10
 """The size of an element if the server does not tell sizes."""
-LENGTH_COMMANDS = {
-    b"string": b"STRLEN",
-    b"list": b"LLEN",
-    b"set": b"SCARD",
-    b"zset": b"ZCARD",
-    b"hash": b"HLEN",
-    b"stream": b"XLEN",
-}
+LENGTH_COMMANDS = {each.name.encode(): each.preview.length_command for each in TYPES}
+_COUNTED_IN_BYTES = {each.name.encode() for each in TYPES if each.kind is None}
 
 
 class ValueSizes:
@@ -43,7 +38,7 @@ class ValueSizes:
             {key: (LENGTH_COMMANDS[kind], key) for key, kind in kinds.items() if kind in LENGTH_COMMANDS}
         )
         for key in unknown:
-            if kinds[key] == b"string" and key in self._lengths:
+            if kinds[key] in _COUNTED_IN_BYTES and key in self._lengths:
                 self._bytes[key] = self._lengths[key]
             else:  # An element may have any size, so the key is read alone.
                 self._bytes[key] = max(FLIGHT_BYTES, self._lengths.get(key, 0) * ASSUMED_ELEMENT_BYTES)
