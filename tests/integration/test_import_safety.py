@@ -72,8 +72,6 @@ def test_nearly_full_source_evicts_nothing(run_import, new, missing):
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
 def test_terminated_import_restores_the_notification_setting(new, number):
-    if signal.getsignal(number) == signal.SIG_IGN:
-        pytest.skip("the signal is ignored, as under nohup")
     with source_server(REDIS, f"{SETTING} Kg") as port:
         source = raw_client(port=port)
         source.set("key", 1)
@@ -83,7 +81,9 @@ def test_terminated_import_restores_the_notification_setting(new, number):
         raw_client(port=new).execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
         before = source.config_get(SETTING)
         command = [sys.executable, "-m", "comity", "import", url(port), "--url", url(new)]
+        before_test = signal.signal(number, signal.SIG_DFL)  # The import would inherit nohup's setting.
         with subprocess.Popen(command) as process:
+            signal.signal(number, before_test)
             try:
                 until("the setting changes", lambda: source.config_get(SETTING) != before)
                 process.send_signal(number)
@@ -210,6 +210,7 @@ def _answers(port):
         return False
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(shutil.which("kvrocks") is None, reason="Kvrocks is not installed")
 def test_kvrocks_is_imported_although_it_counts_no_keys_and_ignores_select(run_import, new):
     with kvrocks() as port:
