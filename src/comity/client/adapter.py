@@ -163,6 +163,11 @@ def share_connections(pool: Any, free: list[Any], in_use: set[Any]) -> None:
         pool._lock = threading.RLock()  # noqa: SLF001
 
 
+def socket_of(connection: Any) -> Any:
+    """Return the socket of a connection, on which redis-py has done TLS and the login."""
+    return connection._sock
+
+
 def get_connection(pool: Any) -> Any:
     """Take a connection from a pool. redis-py 5.2 requires a command name, and later ones deprecate it."""
     return pool.get_connection("_") if version() < (5, 3) else pool.get_connection()

@@ -16,6 +16,7 @@ from typing import Any
 
 import redis
 
+from comity.client.adapter import socket_of
 from comity.ops.importer.connection import connection_pool
 from comity.ops.importer.spool import Spool, SpoolError
 
@@ -117,7 +118,7 @@ class Link:
         connection = connection_pool(options).make_connection()
         try:
             connection.connect()
-            connected = connection._sock  # noqa: SLF001 - redis-py has done TLS and the login
+            connected = socket_of(connection)
             wire = _Wire(connected, lambda: self._closed.is_set() or self.options is not options)
             history = self._synchronize(wire)
             self.problem, self._retry_s = "", RETRY_S

@@ -82,9 +82,10 @@ class Replica:
         """Return whether this is another history, with less than half the keys of an earlier copy."""
         if self.history.replication_id == earlier.history.replication_id:
             return False
-        return self._key_count() * 2 < earlier._key_count()
+        return self.key_count() * 2 < earlier.key_count()
 
-    def _key_count(self) -> int:
+    def key_count(self) -> int:
+        """Return the number of unexpired keys. This reads them all."""
         at_ms = now_ms()
         cells = (cell for each in self.store.databases.values() for _, cell in each.cells())
         return sum(not 0 < (cell[2] or 0) <= at_ms for cell in cells)
