@@ -165,7 +165,7 @@ def share_connections(pool: Any, free: list[Any], in_use: set[Any]) -> None:
 
 def socket_of(connection: Any) -> Any:
     """Return the socket of a connection, on which redis-py has done TLS and the login."""
-    return connection._sock
+    return connection._sock  # noqa: SLF001
 
 
 def get_connection(pool: Any) -> Any:
