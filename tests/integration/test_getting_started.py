@@ -30,12 +30,17 @@ ROOT = Path(__file__).parents[2]
 QUICK_START = "docs/getting-started/quick-start.md"
 IMPORTING = "docs/getting-started/importing-data.md"
 RESHARDING = "docs/developing/cluster-clients.md"
+ETCD_RECIPES = "docs/getting-started/migrating-from-etcd.md"
+"""tests/unit/client/test_etcd_recipes.py runs these."""
 PAGES = [
     "README.md",
-    *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/getting-started/*.md")),
+    *sorted(
+        {str(page.relative_to(ROOT)) for page in ROOT.glob("docs/getting-started/*.md")} - {ETCD_RECIPES}
+    ),
     *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/developing/*.md")),
     "docs/reference/python-api.md",
 ]
+CUTOVER = "tests/integration/test_cutover.py"
 NOT_RUN = {
     # The start of a command: why it cannot run here, and the file that covers it.
     "git clone ": ("needs the repository's URL", "tools/check_install.py"),
@@ -46,6 +51,9 @@ NOT_RUN = {
     "make up": ("installs packages and stays in the foreground", "tests/integration/test_make_up.py"),
     "make test": ("runs the test suite itself", ".ci/run"),
     "comity serve --gateway ": ("stays in the foreground", "tests/integration/test_gateway.py"),
+    "comity import redis://old-host:6379 --url redis://127.0.0.1:7001,": ("stays in the foreground", CUTOVER),
+    "comity import redis://127.0.0.1:7001 --url redis://old-host": ("stays in the foreground", CUTOVER),
+    "comity cutover": ("needs a running import", CUTOVER),
     "python -c 'from glide_sync ": ("needs a package index", "tests/integration/test_glide.py"),
 }
 SOURCE_PORT = 7004
@@ -70,7 +78,7 @@ def examples(page: str) -> Iterator[tuple[str, list[str]]]:
         if language == "python":
             yield f"python -c {shlex.quote(block)}", re.findall(r"print\(.*\)  # (.*)", block)
         elif language == "sh":
-            yield from ((command, []) for command in joined.splitlines())
+            yield from ((command.strip(), []) for command in joined.splitlines())
         else:
             assert (language, block[:2]) == ("console", "$ "), f"{page} has a block that cannot be run"
             for example in f"\n{joined}".split("\n$ ")[1:]:
