@@ -16,6 +16,7 @@ from functools import partial
 from itertools import count
 from typing import Any
 
+from comity.ops.importer.comity_source import DATABASE_PREFIX
 from comity.ops.importer.connection import is_error
 from comity.ops.importer.servers import SourceServers
 from comity.ops.importer.target import Target
@@ -46,10 +47,14 @@ def require_other_data(servers: SourceServers, target: Target) -> None:
     destination = partial(target.call, database)
     role = servers.connection(servers.masters[0]).info(b"replication").get("role")
     delay_s = 0 if role == "master" and not servers.is_comity else MARKER_DELAY_S
-    is_same = _shows_marker(servers, database, destination, target.match, delay_s)
+    number, limits = target.database_for(database), target.limits
+    # The marker would create a missing database, which is to get the mode and shards of the source's.
+    is_missing = number and limits.is_comity and not limits.has_keyspace(DATABASE_PREFIX + b"%d" % number)
+    is_same = None
+    if not (is_missing and servers.is_comity):
+        is_same = _shows_marker(servers, database, destination, target.match, delay_s)
     if is_same is None or (not is_same and role == "slave"):  # A replica may be far behind.
-        has_same_number = target.database_for(database) == database
-        by_ids = _has_same_ids(servers, destination) if has_same_number else False
+        by_ids = _has_same_ids(servers, destination) if number == database else False
         is_same = is_same if by_ids is None else by_ids
     if is_same:
         raise ValueError("the source and the destination are the same data; name the destination with --url")
