@@ -1,7 +1,7 @@
 """Measure a cutover from Valkey to three comity nodes, under a steady load of writes.
 
 Writers change random keys of every basic type while `comity import --follow` runs. When `comity cutover`
-blocks them, they wait until it has exited, and go on at comity. Their pause lasts from the last write that
+blocks them, they wait until it has exited, and continue at comity. Their pause lasts from the last write that
 Valkey acknowledged to the first one that comity acknowledged; the table has the longest.
 
 Afterwards, every key is read from both sides with ordinary commands, and with no code of comity. The writers'

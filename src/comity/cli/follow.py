@@ -45,7 +45,7 @@ MAX_FORWARDED_PROBLEMS = 20
 
 
 def follow_until_finished(options: FollowOptions, servers: SourceServers | None, as_json: bool) -> bool:
-    """Follow `servers`, or else a backup, until told to finish. Return whether everything arrived."""
+    """Follow `servers`, or else a backup, until a cutover. Return whether everything arrived."""
     try:
         with exit_on_termination():
             return _follow(options, servers, as_json)

@@ -213,11 +213,11 @@ class Feed(msgspec.Struct, frozen=True, array_like=True):
     handovers: tuple[Handover, ...] = ()
     """The migrations whose sources still have events, oldest first."""
     armed_target: int = 0
-    """The first target of the latest migration whose targets were told to record."""
+    """The first target of the latest migration whose targets must record events."""
 
 
 class WriteState(msgspec.Struct, frozen=True, kw_only=True):
-    """Who may write. See `write_state`. Times are in Unix milliseconds."""
+    """Which clients may write. See `write_state`. Times are in Unix milliseconds."""
 
     since: int = 0
     """The catalogue version at which `is_blocked` or `follower` last changed, or a block was prepared."""
@@ -316,7 +316,7 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     feeds: dict[str, Feed] | msgspec.UnsetType = msgspec.field(name="feeds", default=msgspec.UNSET)
     """The change feeds, by keyspace. It is not stored until the first, from format 10 on."""
     writes: WriteState | msgspec.UnsetType = msgspec.field(name="writes", default=msgspec.UNSET)
-    """Who may write. It is not stored until the first write block or standby, from format 10 on."""
+    """The write state. It is not stored until the first write block or standby, from format 10 on."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

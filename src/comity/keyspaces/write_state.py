@@ -1,4 +1,4 @@
-"""Who may write to the cluster: every client, none (a write block), or only a standby's follower.
+"""Which clients may write to the cluster: all, none (a write block), or only a standby's follower.
 
 The state is part of the catalogue. It belongs to one cluster, so no restore or import copies it.
 """

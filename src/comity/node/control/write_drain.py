@@ -4,7 +4,7 @@ No lease can do this without slowing all writes, and a `gossip` replica accepts 
 member must confirm a block, by reporting three facts:
 
 - `QUIET`: it rejects writes, and has answered those that its clients had sent before.
-- `SETTLED`: every member has told it directly that it is quiet, so the writes that they had passed on have
+- `SETTLED`: every member has reported `QUIET` directly to it, so the writes that they had forwarded have
   arrived. Those have ended too, and no transaction is undecided.
 - `DURABLE`: it would restart with the state, even without a quorum.
 

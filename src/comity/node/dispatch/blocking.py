@@ -434,7 +434,7 @@ class BlockedClients(Commands):
         if self._catalogue_version != self.context.catalogue_version:
             self._catalogue_version = self.context.catalogue_version
             # A key that does not exist moves to another group without any change in its old one.
-            # And a client that may no longer write is told at once.
+            # A client that may no longer write also gets its error at once.
             for waiter in list(self.waiters.values()):
                 request = waiter.request
                 is_gated = self.admission.access.gate.rejection(

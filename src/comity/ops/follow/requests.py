@@ -64,7 +64,7 @@ class Ending:
         return not (self.is_promotion or self.are_writers_stopped)
 
     def enter(self, stage: Stage) -> bool:
-        """Go on to a stage, unless the request was withdrawn. Return whether it did."""
+        """Advance to a stage, unless the request was withdrawn. Return whether it did."""
         with self._lock:
             if not self.is_withdrawn:
                 self.stage = stage

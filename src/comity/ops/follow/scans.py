@@ -33,8 +33,8 @@ REST_PER_SCAN = 4
 SCRIPT_COMMANDS = (b"EVAL", b"EVALSHA", b"FCALL")
 
 End = Literal["unmarked", "scanning", "confirming", "reached", "passed"]
-"""The state of a cutover. Unless the source shows that nobody wrote during the final scan, a second scan must
-confirm that. The end is "passed" if that scan finds a change.
+"""The state of a cutover. Unless the source shows that it had no writes during the final scan, a second scan
+must confirm that. The end is "passed" if that scan finds a change.
 """
 
 
@@ -212,7 +212,7 @@ class ScanSource:
 
 
 def _writes_so_far(connection: BulkConnection) -> object:
-    """Return a value that stays the same only while nobody writes to a server, or None if there is none."""
+    """Return a value that changes with every write to a server, or None if there is no such value."""
     if redis_block.is_blocked(connection):
         return "blocked"
     calls = {}

@@ -232,7 +232,7 @@ class TargetLinks:
         }
 
     def databases(self) -> list[int]:
-        """Return the numbers of the databases that have keys. Raise `ValueError` if it is not told."""
+        """Return the numbers of the databases that have keys. Raise `ValueError` if they cannot be listed."""
         patience = self.patience()
         while True:
             self._refresh()

@@ -71,7 +71,7 @@ class Link:
         """The options of the connection. Assigning others moves the link to that server."""
         self._arrived = arrived
         self.history: History | None = None
-        """The latest history whose snapshot is complete. Whoever takes one closes it."""
+        """The latest history whose snapshot is complete. The caller that takes one must close it."""
         self.problem = ""
         """Why the link is down, if it is."""
         self.failure: Exception | None = None

@@ -25,7 +25,7 @@ NO_WRITES = COMMANDS_WITHOUT_EFFECT | {b"SELECT", b"SCRIPT", b"PFCOUNT", b"CLUST
 
 
 class _Snapshot(RdbFile):
-    """An RDB file that is read in slices: `entries` stops at `deadline`, and goes on at its next call."""
+    """An RDB file that is read in slices: `entries` stops at `deadline`, and resumes at its next call."""
 
     def __init__(self, reader: FileReader, report_loss: ReportLoss) -> None:
         super().__init__(reader, report_loss)

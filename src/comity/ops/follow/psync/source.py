@@ -68,7 +68,7 @@ class PsyncSource:
         self._problem = ""
         self._probe_at = self._discover_at = 0.0
         self._end: dict[Shard, Probe] | None = None
-        """Where each stream ended at the mark. None until the servers have told."""
+        """Where each stream ended at the mark. None until the servers have replied."""
         self._has_blocked = self._is_blocked = False
         self.warnings: list[str] = []
         """What the operator should know about the import's effect on the source."""
