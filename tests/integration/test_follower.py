@@ -11,6 +11,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.ops.errors import CommandError
+from comity.ops.follow import reconcile
 from comity.ops.follow.control import ControlClient, ControlServer
 from comity.ops.follow.follower import Duties, Follower
 from comity.ops.follow.markers import Claim, Marker, Side, running
@@ -50,8 +51,8 @@ class LocalSource:
     def databases(self):
         return list(self.store.databases)
 
-    def keys(self, database):
-        return ((key, self.find(database, key)) for key, _ in self.store.database(database).cells())
+    def keys(self, database, start=0):
+        return ((key, self.find(database, key)) for key, _ in self.store.database(database).cells(start))
 
     def find(self, database, key):
         found = self.store.databases.get(database)
@@ -135,6 +136,50 @@ def test_destination_equals_a_reference_after_random_writes_flushes_and_restarts
                     assert contents(destination, field_ttls=True) == contents(reference, field_ttls=True)
                 target.verify()
                 assert target.report.is_complete
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_copy_in_steps_keeps_up_with_writes_and_sends_only_those_behind_it(
+    source, socket_path, destination, monkeypatch, seed
+):
+    monkeypatch.setattr(reconcile, "STEP_KEYS", 10)
+    chance, expected, writes = random.Random(seed), {}, 0
+    for number in range(100):
+        source.write("SET", number, "first")
+        expected[b"%d" % number] = b"first"
+    if seed % 2:
+        destination.mset(dict.fromkeys(range(50, 150), "first"))
+    with following(source, socket_path) as (follower, _):
+        follower.turn(0)
+        while follower.status().phase == "copying":
+            assert follower.status().lag_s is None
+            for number in chance.sample(range(120), 10):
+                key, writes = b"%d" % number, writes + 1
+                if chance.random() < 0.2:
+                    source.write("DEL", key)
+                    expected.pop(key, None)
+                else:
+                    source.write("SET", key, writes)
+                    expected[key] = b"%d" % writes
+            follower.turn(0)
+        assert 0 < follower.status().changes < 0.85 * writes
+    keys = destination.keys()
+    assert dict(zip(keys, destination.mget(keys), strict=True)) == expected
+
+
+def test_cutover_waits_for_a_copy_that_starts_during_the_drain(source, socket_path, destination, monkeypatch):
+    monkeypatch.setattr(reconcile, "STEP_KEYS", 10)
+
+    def fill():
+        for number in range(50):
+            source.write("SET", number, number)
+        source.changes = Changes(databases={0})
+
+    source.before_block = fill
+    with following(source, socket_path) as (follower, _):
+        follower.submit(Ending())
+        follower.run()
+    assert destination.dbsize() == 50
 
 
 def test_restart_writes_only_what_differs(source, socket_path, destination):

@@ -7,6 +7,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import chain
 
 from comity.formats.keyspace_names import label_of
 from comity.keyspaces import databases
@@ -155,21 +156,28 @@ class Image:
         """Yield (state machine, key, stored record) for each unexpired key of a keyspace, except the
         consistency probe's keys. A key appears once, even if an unfinished migration left it in two groups.
         """
+        return chain.from_iterable(self.walks(keyspace))
+
+    def walks(self, keyspace: str, start: int = 0) -> list[Iterator[tuple[StateMachine, bytes, Cell]]]:
+        """Return each group's part of `cells`, in the order of the keys' hashes from `start` on."""
+        machines = (self.machines.get(number) for number in self.shard_maps[keyspace].groups)
+        return [self._walk(keyspace, machine, start) for machine in machines if machine is not None]
+
+    def _walk(
+        self, keyspace: str, machine: StateMachine, start: int
+    ) -> Iterator[tuple[StateMachine, bytes, Cell]]:
         # Outside database 0, a key's prefix has no meaning.
         owns_every_key = databases.database_of(self.catalogue, keyspace) != 0
         is_named = keyspace != DEFAULT and ":" not in keyspace
         prefixes = (f"{keyspace}:".encode("utf-8", "surrogateescape"),) if is_named else ()
-        for number in self.shard_maps[keyspace].groups:
-            if (machine := self.machines.get(number)) is None:
-                continue
-            context = machine.context
-            for place, cell in without_probe_keys(context.walk_unexpired()):
-                key = place[HASH_BYTES:]
-                if owns_every_key or key.startswith(prefixes) or self.keyspace_of(key) == keyspace:
-                    yield machine, key, cell
-                if context.rows.hot_bytes > context.cache_bytes:
-                    context.rotate()
-            _empty_cache(machine)
+        context = machine.context
+        for place, cell in without_probe_keys(context.walk_unexpired(start)):
+            key = place[HASH_BYTES:]
+            if owns_every_key or key.startswith(prefixes) or self.keyspace_of(key) == keyspace:
+                yield machine, key, cell
+            if context.rows.hot_bytes > context.cache_bytes:
+                context.rotate()
+        _empty_cache(machine)
 
     def count_keys(self, keyspace: str) -> int:
         """Return the approximate number of keys in a keyspace."""

@@ -10,7 +10,7 @@ import threading
 import time
 from itertools import islice
 
-from comity.ops.follow.reconcile import reconcile
+from comity.ops.follow.reconcile import Reconciliation
 from comity.ops.follow.requests import Ending, Finished, Status
 from comity.ops.follow.sender import Sender, now_ms
 from comity.ops.follow.source import (
@@ -80,7 +80,8 @@ class Follower:
         self._is_loaded = False
         self._must_reconcile = True
         """Whether any key of the destination may be wrong."""
-        self._is_copying = True
+        self._copies: dict[int, Reconciliation] = {}
+        """The databases that are being reconciled."""
         self._copied_keys = self._changes = self._rejected = 0
         self._waiting = "", 0.0
         """The latest reason to wait for the destination, and when it was given."""
@@ -88,13 +89,18 @@ class Follower:
         self._ending: Ending | None = None
         self._lock = threading.Lock()
 
+    @property
+    def _is_complete(self) -> bool:
+        """Whether the destination lacks only the changes that the source has yet to report."""
+        return not (self._must_reconcile or self._copies)
+
     def status(self) -> Status:
         """Return the progress."""
         position, (reason, at_s) = self._position, self._waiting
         is_waiting = reason and time.monotonic() < at_s + WAITING_SHOWN_S
         is_loading = position.is_loading or not self._is_loaded
         return Status(
-            "loading" if is_loading else "copying" if self._is_copying else "following",
+            "loading" if is_loading else "following" if self._is_complete else "copying",
             position.loaded_bytes,
             self._copied_keys,
             self._changes,
@@ -133,7 +139,7 @@ class Follower:
 
     def turn(self, wait_s: float) -> None:
         """Advance the local copy once, and wait until the destination has its changes."""
-        changes = self._source.advance(wait_s)
+        changes = self._source.advance(0 if self._copies and not self._position.is_loading else wait_s)
         self._position = position = self._source.position()
         for database, name, reason in changes.losses:
             self._target.report_loss(None if database == NO_DATABASE else database, name, reason)
@@ -142,49 +148,58 @@ class Follower:
             self._must_reconcile |= bool(changes.everything or changes.databases or changes.keys)
             return
         changes.everything |= self._must_reconcile
-        self._must_reconcile = False
         self._duties.prepare()
         self._sender.send_libraries(self._source.libraries(), compare=changes.everything)
-        self._send(changes)
+        self._start_copies(changes)
+        self._send(changes.keys)
+        self._continue_copies()
         if time.monotonic() >= self._retry_at_s:
             self._retry_rejections()
         self._target.flush()
         if time.monotonic() >= self._check_at_s:
             self._check_destination()
-        if not self._must_reconcile:
+        if self._is_complete:
             self._sent_as_of_ms = max(self._sent_as_of_ms, position.as_of_ms)
-        self._is_copying = False
         self._duties.report(self._sent_as_of_ms)
 
     def _lag_s(self) -> float:
         return max(0, now_ms() - self._sent_as_of_ms) / 1000
 
-    def _send(self, changes: Changes) -> None:
+    def _start_copies(self, changes: Changes) -> None:
         source, target = self._source, self._target
         databases = set(changes.databases)
         if changes.everything:
             databases |= {*source.databases(), *target.key_databases()}
         if databases:
-            self._reconcile(sorted(databases))
-        for database, key in sorted(changes.keys):
-            if database not in databases and target.wants(database, key):
-                self._sender.send(database, key, source.find(database, key))
+            self._copied_keys = 0
+            # A rejected key may have vanished on both sides. One that cannot be deleted is rejected again.
+            target.report.withdraw_rejections(
+                lambda database, key: database in databases and source.find(database, key) is None
+            )
+        for database in sorted(databases):
+            if target.database_for(database) is not None:
+                self._copies[database] = Reconciliation(source, target, self._sender, database)
+            elif database in source.databases() and any(source.keys(database)):
+                target.report.skipped_databases.add(database)
+        self._must_reconcile = False
+
+    def _send(self, keys: set[tuple[int, bytes]]) -> None:
+        for database, key in sorted(keys):
+            if not self._target.wants(database, key):
+                continue
+            stored, copy = self._source.find(database, key), self._copies.get(database)
+            if not (stored and copy and copy.will_reach(key)):
+                self._sender.send(database, key, stored)
                 self._changes += 1
         self._sender.settle()
 
-    def _reconcile(self, databases: list[int]) -> None:
-        self._is_copying, self._copied_keys = True, 0
-        # A rejected key may have vanished on both sides. One that cannot be deleted is rejected again below.
-        self._target.report.withdraw_rejections(
-            lambda database, key: database in databases and self._source.find(database, key) is None
-        )
-        for database in databases:
-            if self._target.database_for(database) is not None:
-                for count in reconcile(self._source, self._target, self._sender, database):
-                    self._copied_keys += count
-            elif database in self._source.databases() and any(self._source.keys(database)):
-                self._target.report.skipped_databases.add(database)
-        self._target.flush()
+    def _continue_copies(self) -> None:
+        for database, copy in list(self._copies.items()):
+            for count in copy.step():
+                self._copied_keys += count
+            if copy.is_done:
+                self._target.flush()
+                del self._copies[database]
 
     def _retry_rejections(self) -> None:
         """Send rejected keys and libraries again, because the cause may have passed."""
@@ -206,7 +221,7 @@ class Follower:
 
     def _is_ready_for(self, ending: Ending) -> bool:
         """Return whether the drain can start. Writers are blocked only if it will be short."""
-        if self._must_reconcile or self._position.is_loading or not self._sent_as_of_ms:
+        if not self._is_complete or self._position.is_loading or not self._sent_as_of_ms:
             return False
         if not ending.blocks_writes:
             return True
@@ -222,7 +237,7 @@ class Follower:
             return None
         self._check_destination()
         # A promotion cannot be withdrawn, because the source stops for good.
-        if self._must_reconcile or not ending.enter("finishing" if ending.is_promotion else "draining"):
+        if not self._is_complete or not ending.enter("finishing" if ending.is_promotion else "draining"):
             return None
         began_s = time.monotonic()
         if ending.blocks_writes:
@@ -252,7 +267,7 @@ class Follower:
         return Finished(time.monotonic() - began_s, as_of_ms)
 
     def _is_drained(self) -> bool:
-        if not self._source.is_at_end() or self._position.is_loading:
+        if self._copies or not self._source.is_at_end() or self._position.is_loading:
             return False
         self._check_destination()
-        return not self._must_reconcile
+        return self._is_complete

@@ -5,39 +5,72 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from comity.ops.follow.sender import Sender, is_alive, small_payload
-from comity.ops.follow.source import Source, Stored
+from comity.ops.follow.source import Source, Stored, place_of
 from comity.ops.importer.target import Target
 from comity.store.errors import CommandError
 
+STEP_KEYS = 3000
 COMPARED_KEYS, COMPARED_BYTES = 500, 1 << 20
 """Values are compared with the destination's once there are this many, or they have this many bytes."""
 
 
-def reconcile(source: Source, target: Target, sender: Sender, database: int) -> Iterator[int]:
-    """Delete what the copy lacks and write what differs. Yield how many more keys of the copy are done."""
-    sender.forget(database)
-    has_keys = False
-    for keys in target.keys(database):
-        for key in keys:
-            if source.find(database, key) is None:
-                sender.replace(database, key, None)
+class Reconciliation:
+    """Deletes what the copy lacks and writes what differs, in steps between which the copy advances.
+
+    So the changes of keys that it has yet to reach need not be sent, and few are left when it ends.
+    """
+
+    def __init__(self, source: Source, target: Target, sender: Sender, database: int) -> None:
+        self._source, self._target, self._sender, self._database = source, target, sender, database
+        self._next_place = 0
+        self._has_keys: bool | None = None
+        """Whether the destination had any of the copy's keys. None before the first step."""
+        self.is_done = False
+        sender.forget(database)
+
+    def will_reach(self, key: bytes) -> bool:
+        """Return whether a later step writes a key, if the copy has it then."""
+        return place_of(key) >= self._next_place
+
+    def step(self) -> Iterator[int]:
+        """Reconcile the next `STEP_KEYS` keys. Yield how many more keys of the copy are done."""
+        source, target, sender, database = self._source, self._target, self._sender, self._database
+        if self._has_keys is None:
+            self._has_keys = self._delete_others()
+        batch: list[tuple[bytes, Stored, bytes]] = []
+        size, last_place = 0, None
+        keys = source.keys(database, self._next_place) if database in source.databases() else ()
+        for number, (key, stored) in enumerate(keys, 1):
+            if last_place is not None and place_of(key) > last_place:
+                self._next_place = last_place + 1
+                break
+            if number == STEP_KEYS:
+                last_place = place_of(key)
+            if not target.wants(database, key):
+                continue
+            if self._has_keys and (dump := _comparable(key, stored)):
+                batch.append((key, stored, dump))
+                size += len(key) + len(dump)
             else:
-                has_keys = True
-    batch: list[tuple[bytes, Stored, bytes]] = []
-    size = 0
-    for key, stored in source.keys(database) if database in source.databases() else ():
-        if not target.wants(database, key):
-            continue
-        if has_keys and (dump := _comparable(key, stored)):
-            batch.append((key, stored, dump))
-            size += len(key) + len(dump)
+                sender.replace(database, key, stored)
+            if len(batch) >= COMPARED_KEYS or size >= COMPARED_BYTES:
+                _replace_different(target, sender, database, batch)
+                batch, size = [], 0
+            yield 1
         else:
-            sender.replace(database, key, stored)
-        if len(batch) >= COMPARED_KEYS or size >= COMPARED_BYTES:
-            _replace_different(target, sender, database, batch)
-            batch, size = [], 0
-        yield 1
-    _replace_different(target, sender, database, batch)
+            self.is_done = True
+        _replace_different(target, sender, database, batch)
+
+    def _delete_others(self) -> bool:
+        """Delete the destination's keys that the copy lacks, and return whether any are left."""
+        has_keys = False
+        for keys in self._target.keys(self._database):
+            for key in keys:
+                if self._source.find(self._database, key) is None:
+                    self._sender.replace(self._database, key, None)
+                else:
+                    has_keys = True
+        return has_keys
 
 
 def _comparable(key: bytes, stored: Stored) -> bytes:

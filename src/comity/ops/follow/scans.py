@@ -95,10 +95,10 @@ class ScanSource:
         """Return the numbers of the databases that may have keys."""
         return sorted(self._store.databases)
 
-    def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
-        """Yield each key of a database once."""
+    def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
+        """Yield each key of a database once, from the hash `start` on."""
         if (found := self._store.databases.get(database)) is not None:
-            for key, cell in found.cells():
+            for key, cell in found.cells(start):
                 yield key, Stored(found.machine.context, cell, self._store.rejection(cell))
 
     def find(self, database: int, key: bytes) -> Stored | None:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from heapq import merge
 from typing import NamedTuple, Protocol
+
+from xxhash import xxh3_64_intdigest
 
 from comity.store.engines.layout import Cell
 from comity.store.state.context import CommandContext
@@ -38,6 +41,16 @@ class Stored(NamedTuple):
     cell: Cell
     rejection: str = ""
     """Why the key cannot be imported, if it cannot."""
+
+
+def place_of(key: bytes) -> int:
+    """Return the hash by which every store orders its keys."""
+    return xxh3_64_intdigest(key)
+
+
+def in_order(walks: Iterable[Iterator[tuple[bytes, Stored]]]) -> Iterator[tuple[bytes, Stored]]:
+    """Merge the keys of several stores by `place_of`."""
+    return iter(merge(*walks, key=lambda each: place_of(each[0])))
 
 
 class Position(NamedTuple):
@@ -94,8 +107,8 @@ class Source(Protocol):
     def databases(self) -> Collection[int]:
         """Return the numbers of the databases that may have keys."""
 
-    def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
-        """Yield each key of a database once, in bounded memory. Expired keys may be among them."""
+    def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
+        """Yield each key of a database once, by `place_of` from `start` on. Some may have expired."""
 
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, which may have expired, or None."""

@@ -21,7 +21,7 @@ from comity.ops.follow import redis_block
 from comity.ops.follow.psync.link import Link, PsyncForbiddenError
 from comity.ops.follow.psync.replica import now_ms
 from comity.ops.follow.psync.shard import Probe, Shard
-from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError
+from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError, in_order
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.servers import Address, SourceServers
@@ -109,16 +109,17 @@ class PsyncSource:
         """Return the numbers of the databases that may have keys."""
         return sorted({number for _, store in self._stores() for number in store.databases})
 
-    def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
-        """Yield each key of a database once."""
-        for shard, store in self._stores():
-            if (found := store.databases.get(database)) is None:
-                continue
-            context = found.machine.context
-            for key, cell in found.cells():
+    def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
+        """Yield each key of a database once, from the hash `start` on."""
+
+        def walk(shard: Shard, store: ScratchStore) -> Iterator[tuple[bytes, Stored]]:
+            found = store.databases[database]
+            for key, cell in found.cells(start):
                 holders = self._holders_of(key)
                 if shard in holders and not _find(holders[: holders.index(shard)], database, key):
-                    yield key, Stored(context, cell, store.rejection(cell))
+                    yield key, Stored(found.machine.context, cell, store.rejection(cell))
+
+        return in_order(walk(shard, store) for shard, store in self._stores() if database in store.databases)
 
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, which may have expired, or None."""

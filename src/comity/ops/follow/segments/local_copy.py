@@ -13,7 +13,7 @@ from comity.backup.format import KeyedValues, Pack, PackName, RestorePoint
 from comity.backup.image import Image, apply_commands
 from comity.backup.replay import Replay
 from comity.keyspaces import databases
-from comity.ops.follow.source import Changes, Stored
+from comity.ops.follow.source import Changes, Stored, in_order
 from comity.ops.importer.report import NO_DATABASE
 from comity.placement import Shards
 from comity.store.commands.migration import DELETE_MIGRATED
@@ -173,11 +173,13 @@ class LocalCopy:
         votes = (vote for each in self.image.machines.values() for vote in each.context.txns.votes.values())
         return any(not is_probe_key(key) for vote in votes for key in vote.writes)
 
-    def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
-        """Yield each key of a database with its value."""
-        for keyspace in self.keyspaces.get(database, ()):
-            for machine, key, cell in self.image.cells(keyspace):
-                yield key, Stored(machine.context, cell)
+    def keys(self, database: int, start: int) -> Iterator[tuple[bytes, Stored]]:
+        """Yield each key of a database with its value, from the hash `start` on."""
+        return in_order(
+            ((key, Stored(machine.context, cell)) for machine, key, cell in walk)
+            for keyspace in self.keyspaces.get(database, ())
+            for walk in self.image.walks(keyspace, start)
+        )
 
     def keyspace_of(self, database: int, key: bytes) -> str:
         """Return the name of the keyspace that a key belongs in."""

@@ -155,9 +155,9 @@ class SegmentSource:
         """Return the numbers of the databases that exist."""
         return sorted(self._copy.keyspaces)
 
-    def keys(self, database: int) -> Iterator[tuple[bytes, Stored]]:
-        """Yield each key of a database once."""
-        return self._copy.keys(database)
+    def keys(self, database: int, start: int = 0) -> Iterator[tuple[bytes, Stored]]:
+        """Yield each key of a database once, from the hash `start` on."""
+        return self._copy.keys(database, start)
 
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, or None."""

@@ -102,9 +102,9 @@ class ScratchDatabase:
         self._trim_cache()
         return self.machine.context.cell(key)
 
-    def cells(self) -> Iterator[tuple[bytes, Cell]]:
-        """Yield each key with its (value, log index, expiry time)."""
-        for place, cell in self.machine.context.walk():
+    def cells(self, start: int = 0) -> Iterator[tuple[bytes, Cell]]:
+        """Yield each key from the hash `start` on, with its (value, log index, expiry time)."""
+        for place, cell in self.machine.context.walk(start):
             self._trim_cache()
             yield place[HASH_BYTES:], cell
 
