@@ -247,6 +247,7 @@ class BackupCommands(Commands):
             tuple(reachable),
             context.format,
             self._waiter_count if self._waiters and session is self._backup_session else 0,
+            tuple(self.control.catalogue.directories.values()) if request.run == EXPORT_RUN else None,
         )
 
     def describe_groups(self) -> dict[int, Group]:

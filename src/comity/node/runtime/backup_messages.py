@@ -101,6 +101,8 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     """The cluster format version that the node writes. The default is that of the release that omits it."""
     waiter: int = 0
     """The number of the latest command that waits for `PointStored`, or 0 if none does."""
+    directories: tuple[str, ...] | None = None
+    """The random names of the members' data directories, which tell clusters apart. Only exports get them."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):

@@ -186,7 +186,7 @@ class Claim:
         """Record durably that this import must not touch the destination's keys again."""
         marker = self._wanted._replace(is_finished=True, has_source_lost_keys=has_source_lost_keys)
         with _directory_locked():
-            if not marker.is_standby:
+            if has_source_lost_keys or not marker.is_standby:
                 name = marker.source.addresses, marker.databases, self.path.name
                 replace_file(_marker_path(name), json.dumps(marker._asdict()).encode())
             for path in self.path, *(() if has_source_lost_keys else self._reversed):

@@ -27,10 +27,12 @@ class PartlyBlockedError(WritesNotBlockedError):
 class SourceLostKeysError(OSError):
     """A server of the source was restarted or replaced, and has less than half of its keys."""
 
-    def __init__(self) -> None:
+    def __init__(
+        self,
+        cause: str = "a server of the source has restarted or been replaced, and has lost most of its keys",
+    ) -> None:
         super().__init__(
-            "a server of the source has restarted or been replaced, and has lost most of its keys; "
-            "the destination still has them, and continuing this import would delete them"
+            f"{cause}; the destination still has the old keys, and continuing this import would delete them"
         )
 
 

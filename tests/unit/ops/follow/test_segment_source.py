@@ -6,7 +6,9 @@ from contextlib import closing
 from copy import copy
 
 import pytest
+from msgspec.structs import replace
 from tests.support.backup_setup import start_backup
+from tests.support.memory_cluster import Cluster
 
 from comity.backup.archive import Archive
 from comity.backup.capture import BackupCapture
@@ -19,7 +21,7 @@ from comity.node.runtime.backup_messages import SESSION_ID_SETTING, Progress
 from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
 from comity.ops.follow.segments.source import SegmentSource
-from comity.ops.follow.source import Changes, WritesNotBlockedError
+from comity.ops.follow.source import Changes, SourceLostKeysError, WritesNotBlockedError
 from comity.ops.importer.report import NO_DATABASE
 from comity.store.state.probe_keys import make_probe_key
 
@@ -287,3 +289,29 @@ def test_group_starts_over_from_a_snapshot_after_its_log_buffer_overflows(tmp_pa
         assert (0, b"kept") in mirror.catch_up().keys
         mirror.backup.do("SET", "later", 1)
         assert mirror.catch_up() == Changes({(0, b"later")})
+
+
+def test_source_continues_after_a_restart_but_not_with_another_cluster(tmp_path, monkeypatch):
+    def name_directories(prefix):
+        monkeypatch.setattr(
+            Cluster, "configured", lambda _, each: replace(each, directory=f"{prefix}{each.node}")
+        )
+
+    name_directories("first")
+    mirror = mirror_of("nodes", tmp_path)
+    with closing(mirror.source):
+        cluster = mirror.backup.cluster
+        mirror.backup.do("SET", "a", 1)
+        mirror.catch_up()
+        for node in list(cluster.hosts):
+            cluster.kill(node)
+            cluster.start(node)
+        cluster.elect()
+        mirror.catch_up()
+        name_directories("second")
+        other = start_backup()
+        other.cluster.run(1000)
+        mirror.source._origin._nodes.cluster = other.cluster
+        with pytest.raises(SourceLostKeysError, match="another cluster"):
+            mirror.receive()
+        assert (mirror.apply(), mirror.data) == (Changes(), {(0, b"a"): b"1"})

@@ -11,14 +11,33 @@ from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, Chunk, Pack, Packer, PackName
 from comity.backup.node_client import Nodes
 from comity.backup.service import RETRY_S
-from comity.node.runtime.backup_messages import EXPORT_RUN, Progress
+from comity.node.runtime.backup_messages import EXPORT_RUN, Greeting, Progress
 from comity.ops.export.snapshot import MAX_SNAPSHOT_ATTEMPTS, QUICK_RETRY_WINDOW_S, SEGMENT_BYTES
 from comity.ops.follow.segments.inbox import Inbox
+from comity.ops.follow.source import SourceLostKeysError
 
 CAPTURE_INTERVAL_S = 0.4
 """The usual pause between recovery points. Each one pauses the cluster's writes for a round trip."""
 QUIET_FAILURE_S = 2.0
 """Attempts often fail, as when the backup holds the barrier. That is a problem only if it lasts this long."""
+
+
+class _OneClusterCapture(BackupCapture):
+    """Reads only from the cluster that answered first. Names and log positions can recur in another one."""
+
+    _directories: frozenset[str] = frozenset()
+    """The data directories that the cluster is known to have had."""
+
+    def poll_nodes(self) -> dict[str, Greeting]:
+        """Leave out new nodes that cannot name their cluster yet. Raises `SourceLostKeysError`."""
+        greetings = super().poll_nodes()
+        for address, greeting in greetings.items():
+            if not greeting.directories:
+                continue
+            if self._directories and self._directories.isdisjoint(greeting.directories):
+                raise SourceLostKeysError(f"the source's node at {address} now belongs to another cluster")
+            self._directories = self._directories.union(greeting.directories)
+        return {at: each for at, each in greetings.items() if each.directories != () or not self._directories}
 
 
 class NodesOrigin:
@@ -27,7 +46,8 @@ class NodesOrigin:
     def __init__(self, nodes: Nodes, seeds: Collection[str]) -> None:
         self.problem = ""
         self._nodes = nodes
-        self._capture = BackupCapture(nodes, seeds, Packer(EXPORT_RUN, self._store, SEGMENT_BYTES), Progress)
+        packer = Packer(EXPORT_RUN, self._store, SEGMENT_BYTES)
+        self._capture = _OneClusterCapture(nodes, seeds, packer, Progress)
         self._inbox: Inbox | None = None
         self._progress_s = nodes.now_s()
         """The monotonic time of the last complete recovery point or piece of a snapshot."""
