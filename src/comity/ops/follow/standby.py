@@ -6,6 +6,7 @@ The nodes enforce the claim; see `comity.keyspaces.write_state`.
 from __future__ import annotations
 
 import secrets
+import shlex
 import time
 from collections.abc import Callable
 from typing import Any
@@ -42,13 +43,23 @@ class Standby:
         self._problems: list[str] = []
         self._next_check_s = self._next_report_s = float("-inf")
 
-    def claim(self) -> None:
-        """Make the destination reject all other writers, including an earlier follower."""
+    def claim(self, source_promoted_ms: int = 0) -> None:
+        """Make the destination reject all other writers, including an earlier follower.
+
+        A promoted cluster follows its old source again only if that was promoted later. `replace` is no
+        consent to that, because a service that restarts the old follower passes it every time.
+        """
         if is_error(reply := self._call(WRITES, b"STATUS")):
             raise StandbyError(
                 f"the destination cannot be a standby, which needs comity in format 10: {reply}"
             )
         state = write_state(self._call)
+        if state.source == self._source_name and state.promoted_ms > source_promoted_ms:
+            raise StandbyError(
+                "the destination was promoted from this source, and following it again would undo the later "
+                "writes; if you want that, send the destination COMITY.WRITES BLOCK, then "
+                f"COMITY.WRITES CLAIM operator {shlex.quote(self._source_name)}, and repeat this command"
+            )
         if state.is_blocked and not self._replace:
             raise StandbyError(
                 "the destination's writes are blocked; --replace-all makes it a standby anyway"
@@ -104,6 +115,11 @@ def promote(call: Call) -> int:
     """
     _require(call(WRITES, b"PROMOTE"))
     return write_state(call).as_of_ms
+
+
+def promotion_ms(call: Call) -> int:
+    """Return the Unix time at which a cluster was promoted, or 0 if it was not, or does not tell."""
+    return 0 if is_error(call(WRITES, b"STATUS")) else write_state(call).promoted_ms
 
 
 def _require(reply: Any) -> None:

@@ -12,7 +12,7 @@ from comity.node.auth.write_gate import STANDBY
 from comity.ops.follow import comity_block
 from comity.ops.follow.mirror import mirror_keyspaces
 from comity.ops.follow.source import WritesNotBlockedError
-from comity.ops.follow.standby import RECHECK_S, Standby, StandbyError, promote
+from comity.ops.follow.standby import RECHECK_S, Standby, StandbyError, promote, promotion_ms
 
 
 def caller(client):
@@ -33,11 +33,11 @@ def catalogue(client):
     return client.cluster.hosts[client.node].metadata_group.catalogue
 
 
-def claimed(admin, source="east", replace=False, login=()):
+def claimed(admin, source="east", replace=False, login=(), source_promoted_ms=0):
     client = Client(admin.cluster, admin.node)
     standby = Standby(caller(client), source, replace, lambda: admin.cluster.now_ns / 1e9)
     assert set(client.pipeline(*login, standby.handshake)) == {OK}
-    standby.claim()
+    standby.claim(source_promoted_ms)
     return standby
 
 
@@ -152,7 +152,7 @@ def test_cluster_becomes_a_standby_only_once_no_member_can_miss_it():
     assert Client(cluster, absent)("SET k 2").startswith("READONLY")
 
 
-def test_promoted_cluster_rejects_a_restarted_follower_until_it_is_blocked():
+def test_promoted_cluster_rejects_a_restarted_follower_even_while_it_is_blocked():
     admin = admin_of()
     standby = claimed(admin)
     standby.report(7)
@@ -168,8 +168,23 @@ def test_promoted_cluster_rejects_a_restarted_follower_until_it_is_blocked():
         claimed(admin, replace=True)
     comity_block.block(caller(admin))
     with pytest.raises(StandbyError, match="blocked"):
-        claimed(admin)
-    claimed(admin, replace=True)
+        claimed(admin, "west")
+    with pytest.raises(StandbyError, match="CLAIM operator east"):
+        claimed(admin, replace=True)
+    run(admin, "COMITY.WRITES CLAIM operator east")
+    claimed(admin)
+    assert admin("SET k 1") == STANDBY
+
+
+def test_promoted_cluster_follows_its_old_source_again_after_a_cutover_back():
+    admin = admin_of()
+    assert promotion_ms(caller(admin)) == 0
+    claimed(admin).promote(7)
+    comity_block.block(caller(admin))
+    promoted_ms = promotion_ms(caller(admin))
+    with pytest.raises(StandbyError, match="promoted"):
+        claimed(admin, replace=True, source_promoted_ms=promoted_ms - 1)
+    claimed(admin, replace=True, source_promoted_ms=promoted_ms + 1)
     assert admin("SET k 1") == STANDBY
 
 
