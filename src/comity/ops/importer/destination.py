@@ -7,6 +7,7 @@ from typing import Any
 
 import redis
 
+from comity.ops.importer.destination_tls import NameCheckingConnection
 from comity.ops.importer.target import Target
 from comity.ops.login import current
 from comity.ops.redis_connection import resolve_url
@@ -29,7 +30,8 @@ def open_target(
     shared: dict[str, Any] = {"socket_timeout": FOLLOWER_REPLY_TIMEOUT_S} if waiting else {}
     shared |= current().for_redis | current().connection_options
     if shared.pop("ssl", False):
-        shared["connection_class"] = redis.SSLConnection
+        is_chosen = "ssl_check_hostname" in dict(current().options) or shared.get("ssl_cert_reqs") == "none"
+        shared["connection_class"] = redis.SSLConnection if is_chosen else NameCheckingConnection
     parts = (address.rpartition(":") for address in addresses)
     seeds = [{"host": host.strip("[]"), "port": int(port), **shared} for host, _, port in parts]
     return Target(
