@@ -174,11 +174,11 @@ def _lift(url: str, master: str, as_json: bool) -> None:
     import redis
 
     from comity.ops.follow import choice
-    from comity.ops.importer.servers import SourceServers, source_options
+    from comity.ops.importer.servers import SourceServers, reachable_options
     from comity.security.redaction import redact_url
 
     try:
-        with closing(SourceServers(source_options(url), master)) as servers:
+        with closing(SourceServers(reachable_options(url), master)) as servers:
             was_blocked = choice.lift(servers)
     except (redis.RedisError, OSError, ValueError) as error:
         raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None

@@ -32,7 +32,7 @@ from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.follow.standby import StandbyError
 from comity.ops.importer.destination import open_target
 from comity.ops.importer.identity import require_other_data
-from comity.ops.importer.servers import SourceServers, parse_address
+from comity.ops.importer.servers import SourceServers, options_by_address, parse_address
 from comity.ops.importer.target import Target
 from comity.security.redaction import redact_url
 from comity.server.errors import StartError
@@ -116,7 +116,7 @@ def _tell(text: str) -> None:
 
 def _marker(options: FollowOptions, servers: SourceServers | None, target: Target) -> Marker:
     url, given = redact_url(options.source), markers.side_of_destination(options.url)
-    source = _side(url, servers) if servers else Side(url, [url.rstrip("/")])
+    source = _side(url, servers, _addresses_in(options.source)) if servers else Side(url, [url.rstrip("/")])
     destination = _side(given.url, target.servers, given.addresses)
     pair = [*next(iter(options.databases.items()))] if options.databases else None
     marker = Marker(source, destination, options.match, pair, os.getpid(), is_standby=options.standby)
@@ -126,15 +126,21 @@ def _marker(options: FollowOptions, servers: SourceServers | None, target: Targe
     back = [
         "comity",
         "import",
-        _of_one_server(given.url, pair[1] if pair else None),
+        _with_database(given.url, pair[1] if pair else None),
         "--url",
-        _of_one_server(url, pair[0] if pair else None),
+        _with_database(url, pair[0] if pair else None),
     ]
     back += ["--follow", "--replace-all", *["--standby"] * options.standby]
     back += ["--match", options.match] if options.match != "*" else []
     back += ["--master", options.url_master] if options.url_master else []
     back += ["--url-master", options.master] if options.master else []
     return marker._replace(lift_command=_lift_command(url, options.master), way_back=shlex.join(back))
+
+
+def _addresses_in(url: str) -> list[str]:
+    """Return all addresses of a source, so that its marker is found whichever of them answers."""
+    each = options_by_address(url)
+    return markers.addresses_of((one.get("host", "localhost"), one.get("port", 6379)) for one in each)
 
 
 def _side(url: str, servers: SourceServers, given: Iterable[str] = ()) -> Side:
@@ -145,20 +151,20 @@ def _side(url: str, servers: SourceServers, given: Iterable[str] = ()) -> Side:
     return Side(url, addresses, markers.addresses_of(members))
 
 
-def _of_one_server(url: str, database: int | None) -> str:
-    """Return a URL with only its first address, and with this database."""
+def _with_database(url: str, database: int | None) -> str:
+    """Return a URL with this database, or with none."""
     scheme, _, rest = url.partition("://")
     if scheme == "unix":
         return url
     location, mark, query = rest.partition("?")
     login, at, hosts = location.rpartition("@")
-    host = hosts.partition("/")[0].partition(",")[0]
-    return f"{scheme}://{login}{at}{host}{'' if database is None else f'/{database}'}{mark}{query}"
+    hosts = hosts.partition("/")[0]
+    return f"{scheme}://{login}{at}{hosts}{'' if database is None else f'/{database}'}{mark}{query}"
 
 
 def _lift_command(url: str, master: str) -> str:
     return shlex.join(
-        ["comity", "cutover", "--lift", _of_one_server(url, None), *(["--master", master] if master else [])]
+        ["comity", "cutover", "--lift", _with_database(url, None), *(["--master", master] if master else [])]
     )
 
 

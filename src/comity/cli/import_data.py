@@ -85,7 +85,7 @@ def import_(
     import redis
 
     from comity.ops.importer.destination import open_target
-    from comity.ops.importer.servers import SourceServers, source_options
+    from comity.ops.importer.servers import SourceServers, reachable_options
 
     began, servers = time.monotonic(), None
     is_backup = source.startswith(BACKUP_SCHEMES)
@@ -101,7 +101,7 @@ def import_(
         fail("import", mistake, 2)
     try:
         if "://" in source and not is_backup:
-            options = source_options(source)
+            options = reachable_options(source)
             database = options.get("db", database)
             servers = SourceServers(options, master)
             try:

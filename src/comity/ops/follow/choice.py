@@ -15,7 +15,7 @@ from comity.ops.follow.segments.opening import from_backup, from_cluster
 from comity.ops.follow.source import Source
 from comity.ops.follow.standby import promotion_ms
 from comity.ops.importer.comity_source import create_keyspaces
-from comity.ops.importer.servers import SourceServers, source_options
+from comity.ops.importer.servers import SourceServers, reachable_options, source_options
 from comity.ops.importer.target import Target
 from comity.security.redaction import redact_url
 
@@ -60,7 +60,7 @@ def open_follower(
         primary = source_options(options.primary) if options.primary else None
         segments = from_backup(options.source, options.encryption_key, primary)
     else:
-        segments = from_cluster(source_options(options.source))
+        segments = from_cluster(reachable_options(options.source))
     with closing(segments):
         mirrors = target.limits.is_comity and options.selects_all
         duties = ClusterDuties(segments, target, tell, mirrors)
@@ -78,7 +78,7 @@ def open_follower(
 
 def _open_redis(options: FollowOptions, servers: SourceServers, target: Target, tell: Tell) -> Source:
     try:
-        source = PsyncSource(source_options(options.source), options.master)
+        source = PsyncSource(reachable_options(options.source), options.master)
     except PsyncForbiddenError as error:
         tell(f"cannot replicate the source ({error}); scanning it instead, so a cutover needs a final scan")
         return ScanSource(servers, target)

@@ -23,6 +23,7 @@ from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, rej
 
 Address = tuple[str, int]
 MAX_REDIRECTS = 16
+PROBE_TIMEOUTS = {"socket_connect_timeout": 2.0, "socket_timeout": 2.0}
 MAX_DATABASES = 1000
 """The number of databases that are tried if the source does not list them."""
 NO_PASSWORD_SIGNS = ("no password is set", "without any password configured")
@@ -56,6 +57,29 @@ def source_options(url: str) -> dict[str, Any]:
     except TypeError as error:
         raise ValueError(f"the source's URL has an unsupported option: {error}") from None
     return options
+
+
+def options_by_address(url: str) -> list[dict[str, Any]]:
+    """Return `source_options` for each of the addresses in a URL."""
+    found = re.fullmatch(r"(\w+://(?:[^/?#]*@)?)([^/?#]+)(.*)", url.strip())
+    if found is None:
+        return [source_options(url)]
+    return [source_options(found[1] + address + found[3]) for address in found[2].split(",") if address]
+
+
+def reachable_options(url: str) -> dict[str, Any]:
+    """Return `source_options` for the first address in a URL that answers, or else for the first one."""
+    first, candidates = source_options(url), options_by_address(url)
+    for options in candidates if len(candidates) > 1 else ():
+        with closing(BulkConnection(options | PROBE_TIMEOUTS)) as probe:
+            try:
+                probe.call(b"PING")
+            except (redis.AuthenticationError, redis.ResponseError):
+                pass  # The server is running.
+            except (redis.ConnectionError, redis.TimeoutError):
+                continue
+        return options
+    return first
 
 
 def parse_address(text: str, default_host: str) -> Address:
