@@ -109,6 +109,35 @@ def test_write_on_lost_connection_does_not_overtake_newer_one(relayed):
         assert client.get("key") == b"newer"
 
 
+def test_strings_sent_together_on_lost_connection_do_not_overtake_newer_one(relayed):
+    relay, client = relayed
+    with following(relay.url) as target:
+        relay.cut_at = b"older"
+        for key in (b"a", b"b"):
+            target.put_string(0, key, 0, b"older")
+        target.put_string(0, b"b", FAR_MS, b"newer")
+        assert not target.has_lost_writes()
+        assert (b"MSET" in relay.held[0][1]) == target.limits.is_comity
+        relay.deliver()
+        assert (client.mget("a", "b"), client.pexpiretime("b")) == ([b"older", b"newer"], FAR_MS)
+        assert target.report.keys == 3
+
+
+def test_string_that_is_refused_does_not_hold_back_those_sent_with_it(relayed):
+    relay, client = relayed
+    with following(relay.url) as target:
+        client.set("b", "old", px=100_000)
+        client.execute_command("ACL", "SETUSER", "default", "resetkeys", "~[ab]")
+        for key in (b"a", b"denied", b"b"):
+            target.put_string(0, key, 0, b"new")
+        target.flush()
+        assert (client.mget("a", "b"), client.pttl("b")) == ([b"new", b"new"], -1)
+        assert [each.key for each in target.report.rejections()] == [b"denied"]
+        client.set("a", "changed")
+        target.verify()
+        assert target.report.different == [(0, b"a")] * target.limits.is_comity
+
+
 def test_edit_with_unknown_outcome_is_reported_and_cannot_arrive_later(relayed):
     relay, client = relayed
     with following(relay.url) as target:

@@ -10,15 +10,15 @@ from typing import Any
 from comity.ops.follow.edits import EditTracker
 from comity.ops.follow.source import Stored
 from comity.ops.importer.connection import Command
-from comity.ops.importer.payloads import spool
+from comity.ops.importer.payloads import spool, string_payload
 from comity.ops.importer.rdb_values import file_of_pieces
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.target import Target
 from comity.store.errors import CommandError
-from comity.store.rdb.files import NO_CHECKSUM, SMALL_VALUE_BYTES, VERSION, Entry, RdbFile
+from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.types.data_type import RdbValue
-from comity.store.types.registry import find_codec, key_pieces, open_payload, type_of
+from comity.store.types.registry import find_codec, key_pieces, open_payload
 from comity.store.values.field_ttl import has_expired
 
 
@@ -29,13 +29,15 @@ def now_ms() -> int:
 
 def is_alive(stored: Stored) -> bool:
     """Return whether a key has not expired, by this machine's clock or by that of the copy."""
+    if not stored.cell[2] and isinstance(stored.cell[0], bytes):
+        return True
     return not has_expired(stored.cell, max(now_ms(), stored.context.now_ms))
 
 
 def small_payload(key: bytes, stored: Stored) -> bytes:
     """Return a value's DUMP payload, or b"" if it is large. Raises `CommandError`."""
     if isinstance(value := stored.cell[0], bytes) and len(value) < SMALL_VALUE_BYTES:  # The common case.
-        return b"".join((*type_of(value).to_rdb(value, 0, Flavor.VALKEY), VERSION, NO_CHECKSUM))
+        return string_payload(value)
     return _encode(key, stored, SMALL_VALUE_BYTES)[1].dump
 
 
@@ -98,12 +100,15 @@ class Sender:
                 target.delete(database, key)
             return
         self._edits.track(database, key, stored)
+        value, _, expires_ms = stored.cell
         if not (reason := stored.rejection):
             try:
-                if (dump := small_payload(key, stored)) and open_payload(dump)[1].route != "commands":
-                    target.put_dump(database, key, stored.cell[2], dump)
+                if isinstance(value, bytes) and len(value) < SMALL_VALUE_BYTES:
+                    target.put_string(database, key, expires_ms, value)
+                elif (dump := small_payload(key, stored)) and open_payload(dump)[1].route != "commands":
+                    target.put_dump(database, key, expires_ms, dump)
                 else:
-                    target.put_commands(database, key, stored.cell[2], partial(_commands, key, stored))
+                    target.put_commands(database, key, expires_ms, partial(_commands, key, stored))
             except CommandError as error:
                 reason = error.text.decode(errors="replace")
         if reason:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
+import hiredis
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
@@ -49,7 +50,8 @@ class BulkConnection:
 
     def send(self, commands: Sequence[Command]) -> None:
         """Send commands without waiting for their replies."""
-        self._connection.send_packed_command(self._connection.pack_commands(commands))
+        # redis-py's own packing inspects every argument, which takes several times as long.
+        self._connection.send_packed_command([b"".join(map(hiredis.pack_command, map(tuple, commands)))])
 
     def receive(self, count: int) -> Iterator[Any]:
         """Yield the next `count` replies as they arrive."""

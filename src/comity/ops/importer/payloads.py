@@ -8,12 +8,14 @@ from contextlib import ExitStack, closing, suppress
 from comity.formats.errors import FormatError
 from comity.ops.importer.spool import Spool, SpoolError
 from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import NO_CHECKSUM, VERSION
+from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.listpack import AMBIGUOUS_SIZES, may_be_ambiguous
 from comity.store.rdb.payloads import FOOTER_BYTES, flavor_of_payload
 from comity.store.rdb.reading import lzf_decompress
 from comity.store.rdb.skipping import skip_value
 from comity.store.types.data_type import RdbValue, Words
-from comity.store.types.registry import open_payload
+from comity.store.types.registry import open_payload, type_of
 
 SPOOL_MEMORY_BYTES = 4 << 20
 """Spooled data beyond this size waits in an encrypted temporary file."""
@@ -47,6 +49,11 @@ def spool(pieces: Iterable[bytes]) -> Iterator[bytes]:
 
     next(spooled := chunks())
     return spooled
+
+
+def string_payload(value: bytes) -> bytes:
+    """Return the DUMP payload of a string."""
+    return b"".join((*type_of(value).to_rdb(value, 0, Flavor.VALKEY), VERSION, NO_CHECKSUM))
 
 
 def payload_commands(key: bytes, dump: bytes) -> list[Words]:

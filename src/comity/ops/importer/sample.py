@@ -1,9 +1,9 @@
-"""A random sample of the small values that were sent with RESTORE, which the import reads back."""
+"""A random sample of the small values that were sent with RESTORE or SET, which the import reads back."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 SAMPLE_KEYS = 1000
 MAX_SAMPLED_VALUE_BYTES = 16 << 10
@@ -20,9 +20,16 @@ class WrittenSample:
         self._candidates = 0
         """The number of values offered so far that were small enough."""
 
-    def offer(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
-        """Consider a key that has just been written."""
-        if len(dump) > MAX_SAMPLED_VALUE_BYTES:
+    def offer(
+        self,
+        database: int,
+        key: bytes,
+        expires_ms: int,
+        value: bytes,
+        to_dump: Callable[[bytes], bytes] = bytes,
+    ) -> None:
+        """Consider a key that has just been written. `to_dump` is for a value that is not a payload yet."""
+        if len(value) > MAX_SAMPLED_VALUE_BYTES:
             return
         self._candidates += 1
         if len(self._slots) < SAMPLE_KEYS:
@@ -32,7 +39,7 @@ class WrittenSample:
             self._slots[slot] = database, key
         else:
             return
-        self._values[database, key] = expires_ms, dump
+        self._values[database, key] = expires_ms, to_dump(value)
 
     def discard(self, database: int, key: bytes) -> None:
         """Forget a key whose value has changed."""

@@ -19,6 +19,7 @@ from comity.ops.importer.payloads import (
     is_portable,
     needs_restore,
     payload_commands,
+    string_payload,
 )
 from comity.ops.importer.report import NO_DATABASE, ImportReport
 from comity.ops.importer.sample import WrittenSample
@@ -73,7 +74,7 @@ class Target:
             [options] if isinstance(options, Mapping) else options, master_name, waiting
         )
         self.limits = TargetLimits(self._links)
-        self._writer = PipelinedWriter(self._links, self.limits.supports_once)
+        self._writer = PipelinedWriter(self._links, self.limits)
         self._is_following = waiting is not None
         self._history = self.limits.history()
         self._evicted_before = self.limits.evicted_keys()
@@ -105,7 +106,7 @@ class Target:
         if self.database_for(database) is None:
             self.report.skipped_databases.add(database)
             return False
-        return bool(self._matches(key)) and not is_probe_key(key)
+        return (self.match == b"*" or bool(self._matches(key))) and not is_probe_key(key)
 
     # -- writing
 
@@ -129,6 +130,28 @@ class Target:
         else:
             done = partial(self._restored, database, key, expires_ms, dump)
             self._queue(database, key, [command], done, len(dump))
+
+    def put_string(self, database: int, key: bytes, expires_ms: int, value: bytes) -> None:
+        """Replace a key with a small string. This costs both sides much less than `put_dump`."""
+        if self.dry_run:
+            self.put_dump(database, key, expires_ms, string_payload(value))
+            return
+        if not self._admits(database, key, expires_ms):
+            return
+        number = self._number(database)
+        command = (b"SET", key, value, b"PXAT", b"%d" % expires_ms) if expires_ms else (b"SET", key, value)
+        keyspace, size = self.limits.keyspace_of(number, key), len(key) + len(value)
+        if objection := self.limits.objection(keyspace, command, size):
+            self.reject(database, key, objection)
+            return
+
+        def done(replies: list[Any]) -> None:
+            error = str(replies[0]) if is_error(replies[0]) else ""
+            self._record(database, key, error)
+            if not error and self.limits.supports_restore(keyspace):
+                self._sample.offer(database, key, expires_ms, value, string_payload)
+
+        self._writer.add(number, Write(key, (command,), done), size)
 
     def put_commands(self, database: int, key: bytes, expires_ms: int, commands: Commands) -> None:
         """Replace a key with the value that the commands build."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from typing import Any
 
 from comity.formats.resp import as_mapping
 from comity.ops.importer.connection import Command, is_error, is_unknown_command
@@ -43,6 +44,7 @@ class TargetLimits:
         """The replication mode of each keyspace. It is "" for one that could not be created."""
         self._closed: dict[bytes, str] = {}
         """The keyspaces whose keys are all rejected, each with the reason."""
+        self._with_one_log: set[bytes] = set()
         self._has_field_ttls = self.is_comity or not is_unknown_command(links.call(0, (b"HPEXPIREAT",)))
         versions = [fields.get("redis_version", "7.0.") for fields in links.info(b"server").values()]
         self._has_active_times = not any(version.startswith("7.0.") for version in versions)
@@ -52,8 +54,12 @@ class TargetLimits:
     def read_keyspaces(self) -> None:
         """Record the keyspaces that the destination has now. Call it only while no write is in flight."""
         rows = self._links.call(0, (b"KEYSPACE", b"LIST")) if self.is_comity else []
+        self._with_one_log.clear()
         for name, mode, _, state in [] if is_error(rows) else rows:
             self.add_keyspace(name, mode.decode())
+            info = {} if mode.decode() in MODES_WITHOUT_ONCE else self._keyspace_info(name)
+            if info and len(info.get("shards", ())) <= 1:
+                self._with_one_log.add(name)
             if state == b"signed":
                 self.close_keyspace(name, "its keyspace accepts only signed writes")
 
@@ -92,6 +98,10 @@ class TargetLimits:
     def supports_once(self, database: int, key: bytes) -> bool:
         """Return whether a key can be written with `CLIENT ONCE`."""
         return self.is_comity and self._modes.get(self.keyspace_of(database, key)) not in MODES_WITHOUT_ONCE
+
+    def has_one_log(self, keyspace: bytes) -> bool:
+        """Return whether a keyspace is known to execute MSET without a transaction across shards."""
+        return keyspace in self._with_one_log
 
     def objection(self, keyspace: bytes, command: Command, value_bytes: int) -> str:
         """Return why a keyspace cannot take a command that brings a value to `value_bytes`, or ""."""
@@ -136,9 +146,12 @@ class TargetLimits:
         promotions = [fields.get("master_replid2") for fields in links.info(b"replication").values()]
         return {None: (links.servers.layout, runs, promotions, 0 if all(runs) else links.interruptions)}
 
-    def _asynchronous_primaries(self, name: bytes) -> object:
+    def _keyspace_info(self, name: bytes) -> dict[str, Any]:
         reply = self._links.call(0, (b"KEYSPACE", b"INFO", name))
-        info = {} if is_error(reply) else json.loads(reply)
+        return {} if is_error(reply) else dict(json.loads(reply))
+
+    def _asynchronous_primaries(self, name: bytes) -> object:
+        info = self._keyspace_info(name)
         if info.get("options", {}).get("mode") != "async":
             return None
         leaders = [shard["leader"] for shard in info.get("shards", ())]

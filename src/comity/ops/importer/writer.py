@@ -3,15 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
 from comity.ops.importer.connection import Command, is_error
+from comity.ops.importer.target_limits import TargetLimits
 from comity.ops.importer.target_links import Flight, TargetLinks, is_unknown
 
 BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20
 """A batch is sent once it has `BATCH_COMMANDS` commands or this many bytes."""
+MSET_KEYS = 100
 
 
 class Write(NamedTuple):
@@ -28,9 +31,10 @@ class Write(NamedTuple):
 class PipelinedWriter:
     """Keeps one batch in flight while the caller prepares the next."""
 
-    def __init__(self, links: TargetLinks, can_number: Callable[[int, bytes], bool]) -> None:
-        """`can_number` says whether the keyspace of a database and key supports `CLIENT ONCE`."""
-        self._links, self._can_number = links, can_number
+    def __init__(self, links: TargetLinks, limits: TargetLimits) -> None:
+        self._links, self._limits = links, limits
+        self._can_merge = limits.is_comity
+        """Whether to use MSET. It is given up once the destination has refused one."""
         self._database = 0
         """The database of the writes in `_batch`."""
         self._batch: dict[bytes, Write] = {}
@@ -76,14 +80,45 @@ class PipelinedWriter:
             return
         self._settle()
         batch, self._batch, self._commands, self._bytes = list(self._batch.values()), {}, 0, 0
+        if self._can_merge:
+            batch = self._merged(self._database, batch)
         self._in_flight = batch, self._launch(self._database, batch)
+
+    def _merged(self, database: int, batch: list[Write]) -> list[Write]:
+        """Join plain SETs into MSETs, which need one `CLIENT ONCE` each. The keys of a batch are distinct."""
+        merged: list[Write] = []
+        by_keyspace: dict[bytes, list[Write]] = {}
+        for write in batch:
+            commands = write.commands
+            is_plain = len(commands) == 1 and len(commands[0]) == 3 and commands[0][0] == b"SET"
+            if is_plain and write.is_repeatable:
+                by_keyspace.setdefault(self._limits.keyspace_of(database, write.key), []).append(write)
+            else:
+                merged.append(write)
+        for keyspace, writes in by_keyspace.items():
+            if len(writes) == 1 or not self._limits.has_one_log(keyspace):
+                merged += writes
+                continue
+            for start in range(0, len(writes), MSET_KEYS):
+                parts = writes[start : start + MSET_KEYS]
+                command = b"MSET", *(word for part in parts for word in part.commands[0][1:])
+                merged.append(Write(parts[0].key, [command], partial(self._finish_parts, database, parts)))
+        return merged
+
+    def _finish_parts(self, database: int, parts: list[Write], replies: list[Any]) -> None:
+        """Pass on the reply to an MSET. If it was refused, find out which of its keys can be written."""
+        if is_refused := is_error(replies[0]):
+            self._can_merge = False
+        for part in parts:
+            part.done(self.run(database, part.key, part.commands, repeatable=True) if is_refused else replies)
 
     def _launch(self, database: int, batch: list[Write]) -> Flight:
         commands = [each for write in batch for each in self._numbered(database, write.key, write.commands)]
         return self._links.send(database, commands)
 
     def _numbered(self, database: int, key: bytes, commands: Sequence[Command]) -> Sequence[Command]:
-        return list(map(self._links.numbered, commands)) if self._can_number(database, key) else commands
+        can_number = self._limits.supports_once(database, key)
+        return list(map(self._links.numbered, commands)) if can_number else commands
 
     def _settle(self) -> None:
         """Read the replies to the batch in flight, and repeat its failed writes."""
