@@ -7,7 +7,7 @@ from typing import Any
 
 import redis
 
-from comity.ops.importer.destination_tls import NameCheckingConnection
+from comity.ops.importer.destination_tls import has_node_certificate
 from comity.ops.importer.target import Target
 from comity.ops.login import current
 from comity.ops.redis_connection import resolve_url
@@ -26,14 +26,16 @@ def open_target(
     waiting: Callable[[str], None] | None = None,
 ) -> Target:
     """Connect to comity, or to a server, sentinel or cluster of Redis or Valkey. See `Target`."""
-    addresses = resolve_url(url)
+    parts = (address.rpartition(":") for address in resolve_url(url))
+    addresses = [(host.strip("[]"), int(port)) for host, _, port in parts]
     shared: dict[str, Any] = {"socket_timeout": FOLLOWER_REPLY_TIMEOUT_S} if waiting else {}
     shared |= current().for_redis | current().connection_options
     if shared.pop("ssl", False):
+        shared["connection_class"] = redis.SSLConnection
         is_chosen = "ssl_check_hostname" in dict(current().options) or shared.get("ssl_cert_reqs") == "none"
-        shared["connection_class"] = redis.SSLConnection if is_chosen else NameCheckingConnection
-    parts = (address.rpartition(":") for address in addresses)
-    seeds = [{"host": host.strip("[]"), "port": int(port), **shared} for host, _, port in parts]
+        if not is_chosen and (context := current().context):
+            shared["ssl_check_hostname"] = not has_node_certificate(context, addresses)
+    seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
     return Target(
         seeds, match=match, databases=databases, dry_run=dry_run, master_name=master, waiting=waiting
     )

@@ -1,29 +1,34 @@
-"""TLS connections to a destination, which may be a comity node or any other server."""
+"""Decides whether a TLS destination's certificate must name its host.
+
+A cluster's own CA identifies nodes by ID, and they may be reached at any address. Other servers often have a
+public CA, which signs certificates for anyone.
+"""
 
 from __future__ import annotations
 
+import socket
+import ssl
+from collections.abc import Iterable
 from typing import Any
 
-import redis
-
+from comity.ops.importer.servers import Address
 from comity.server.certificates import NODE, identity_in
 
+HANDSHAKE_TIMEOUT_S = 5.0
 
-class NameCheckingConnection(redis.SSLConnection):
-    """Requires a certificate for the host's name, unless the certificate is a comity node's.
 
-    A cluster's own CA identifies nodes by ID, and they may be reached at any address. Other servers often
-    have a public CA, which signs certificates for anyone.
-    """
-
-    def _connect(self) -> Any:
-        connect: Any = super()._connect
-        self.check_hostname = False
-        sock = connect()
-        names = sock.getpeercert().get("subjectAltName", ())
+def has_node_certificate(context: ssl.SSLContext, addresses: Iterable[Address]) -> bool:
+    """Return whether the first server that completes a handshake has the certificate of a comity node."""
+    for address in addresses:
+        try:
+            with (
+                socket.create_connection(address, HANDSHAKE_TIMEOUT_S) as plain,
+                context.wrap_socket(plain, server_hostname=address[0]) as secure,
+            ):
+                certificate: Any = secure.getpeercert() or {}
+        except OSError:
+            continue
+        names = certificate.get("subjectAltName", ())
         identity = identity_in(value for kind, value in names if kind == "URI")
-        if identity is not None and identity.kind == NODE:
-            return sock
-        sock.close()  # Nothing was sent. Python compares host names only during a handshake.
-        self.check_hostname = True
-        return connect()
+        return identity is not None and identity.kind == NODE
+    return False

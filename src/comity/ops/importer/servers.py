@@ -249,7 +249,7 @@ class SourceServers:
             endpoint, _, names = fields[1].partition(",")
             address = parse_address(endpoint.partition("@")[0], entry[0])
             if hostname := names.partition(",")[0]:  # A certificate names the host, not its IP address.
-                is_tls = issubclass(self._options.get("connection_class", object), redis.SSLConnection)
+                is_tls = self._options.get("connection_class") is redis.SSLConnection
                 address = (hostname, address[1]) if is_tls else address
             masters.append(address)
             for span in slots:
