@@ -14,7 +14,7 @@ format what is new in it
        digests for CLIENT ONCE, directory names in the catalogue, clock checks, edits of large collections
 9      numbered databases, short SCAN cursors, larger transactions and values, new data commands
 10     a transaction or script runs whole, whatever shares its log entry; Bloom filters; commands on
-       millions of elements; the change feed; write blocks and standbys
+       millions of elements; the change feed; write blocks and standbys; JSON; search indexes
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -91,6 +91,8 @@ WITH_DESTRUCTIVE_EVENTS = 10
 WITH_CHANGE_FEED = 10
 WITH_SHORT_BACKLENS = 10
 WITH_WRITE_STATE = 10
+WITH_JSON = 10
+WITH_SEARCH = 10
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""

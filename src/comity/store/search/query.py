@@ -1,0 +1,115 @@
+"""A parsed FT.SEARCH. A `field` is a position in `Definition.fields`, and text is already case-folded."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal, NamedTuple
+
+
+class Pattern(NamedTuple):
+    """A tag or a word, or a part of one."""
+
+    text: bytes
+    part: Literal["whole", "prefix", "suffix", "infix"] = "whole"
+
+
+@dataclass(frozen=True, slots=True)
+class And:
+    """Matches if all parts do. Without parts, it matches every document."""
+
+    parts: tuple[Condition, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Or:
+    """Matches if any part does. Without parts, it matches no document."""
+
+    parts: tuple[Condition, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Not:
+    """Matches the documents that `part` does not."""
+
+    part: Condition
+
+
+@dataclass(frozen=True, slots=True)
+class Term:
+    """Matches if a TAG field has such a tag, or a TEXT field such a word."""
+
+    field: int
+    pattern: Pattern
+
+
+@dataclass(frozen=True, slots=True)
+class Phrase:
+    """Matches if one text of a field has these words in a row."""
+
+    field: int
+    words: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Range:
+    """Matches if a field has a number from `low` to `high`. An open bound has been moved to the next float."""
+
+    field: int
+    low: float
+    high: float
+
+
+@dataclass(frozen=True, slots=True)
+class Missing:
+    """Matches if a document lacks a field."""
+
+    field: int
+
+
+@dataclass(frozen=True, slots=True)
+class Near:
+    """VECTOR_RANGE. `distance_name` is the name under which the distance is returned, or b""."""
+
+    field: int
+    vector: bytes
+    radius: float
+    distance_name: bytes = b""
+
+
+Condition = And | Or | Not | Term | Phrase | Range | Missing | Near
+
+
+class Nearest(NamedTuple):
+    """KNN: keeps the `count` matches that are nearest to a vector."""
+
+    field: int
+    vector: bytes
+    count: int
+    distance_name: bytes
+
+
+class Returned(NamedTuple):
+    """One item of RETURN."""
+
+    source: bytes
+    """The name of a field or a distance, a field of the hash, or a JSON path."""
+    name: bytes
+    """The name in the reply."""
+
+
+class Search(NamedTuple):
+    """The query and the options."""
+
+    condition: Condition
+    nearest: Nearest | None = None
+    offset: int = 0
+    count: int = 10
+    sort_by: bytes = b""
+    """The name of a field or a distance. Ties, and all results without it, are ordered by key."""
+    is_descending: bool = False
+    returned: tuple[Returned, ...] | None = None
+    """None returns whole documents."""
+    has_content: bool = True
+    dialect: int = 1
+    only_keys: frozenset[bytes] | None = None
+    """INKEYS."""
