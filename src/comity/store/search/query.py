@@ -52,7 +52,7 @@ class Phrase:
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Matches if a field has a number from `low` to `high`. An open bound has been moved to the next float."""
+    """Matches if a field has a number from `low` to `high`. An open bound is moved to the next float."""
 
     field: int
     low: float
