@@ -1,0 +1,119 @@
+"""The reply to FT.INFO. Its names and shapes are those of Redis 8, from which libraries rebuild a schema."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from comity.formats.resp import array, bulk, double, integer, mapping
+from comity.store.search.definition import Definition, Field, VectorSpace
+from comity.store.search.pages import Counts, State
+from comity.units import MIB
+
+MAX_UNFINISHED_PROGRESS = 0.99
+"""Progress is an estimate, and clients take 1 to mean that indexing has finished."""
+
+_HNSW_OPTIONS = {b"M": 16, b"ef_construction": 200, b"ef_runtime": 10}
+"""The options of a graph that Redis reports, with its defaults."""
+
+Pairs = list[tuple[bytes, bytes]]
+"""Names, with encoded values."""
+
+
+def info_reply(definition: Definition, counts: Sequence[Counts], protocol: int) -> bytes:
+    """Return the reply for an index whose shards have these counts."""
+    is_indexing = any(shard.state is not State.READY for shard in counts)
+    progress = 1.0
+    if is_indexing:
+        done = sum(1.0 if shard.state is State.READY else shard.progress for shard in counts)
+        progress = min(round(done / len(counts), 4), MAX_UNFINISHED_PROGRESS)
+    failures = sum(shard.failures for shard in counts)
+    failed_key = min((shard.failed_key for shard in counts if shard.failed_key is not None), default=b"N/A")
+    errors = [
+        (b"indexing failures", integer(failures)),
+        (b"last indexing error", bulk(b"A value does not fit its field or a limit" if failures else b"N/A")),
+        (b"last indexing error key", bulk(failed_key)),
+        (b"background indexing status", bulk(b"OK")),
+    ]
+    sizes = {
+        b"inverted_sz_mb": sum(shard.term_bytes for shard in counts),
+        b"vector_index_sz_mb": sum(shard.vector_bytes for shard in counts),
+        b"doc_table_size_mb": sum(shard.document_bytes for shard in counts),
+    }
+    sizes[b"total_index_memory_sz_mb"] = sum(sizes.values())
+    pairs = [
+        (b"index_name", bulk(definition.name)),
+        (b"index_options", array([])),
+        (b"index_definition", _encoded(_key_selection(definition, protocol), protocol)),
+        (b"attributes", array([_attribute(field, protocol) for field in definition.fields])),
+        (b"num_docs", integer(sum(shard.documents for shard in counts))),
+        (b"num_records", integer(sum(shard.records for shard in counts))),
+        *((name, double(size / MIB, protocol)) for name, size in sizes.items()),
+        (b"hash_indexing_failures", integer(failures)),
+        (b"indexing", integer(int(is_indexing))),
+        (b"percent_indexed", double(progress, protocol)),
+        (b"Index Errors", _encoded(errors, protocol)),
+        (b"create_arguments", _strings(definition.arguments)),
+    ]
+    if definition.stop_words or b"STOPWORDS" in map(bytes.upper, definition.arguments):
+        pairs.append((b"stopwords_list", _strings(definition.stop_words)))
+    return _encoded(pairs, protocol)
+
+
+def _key_selection(definition: Definition, protocol: int) -> Pairs:
+    return [
+        (b"key_type", bulk(definition.on.encode())),
+        (b"prefixes", _strings(definition.prefixes)),
+        (b"default_score", double(1.0, protocol)),
+        (b"indexes_all", bulk(b"false")),
+    ]
+
+
+def _attribute(field: Field, protocol: int) -> bytes:
+    pairs = [
+        (b"identifier", bulk(field.identifier)),
+        (b"attribute", bulk(field.name)),
+        (b"type", bulk(field.kind.encode())),
+    ]
+    if field.kind == "TEXT":
+        pairs.append((b"WEIGHT", double(field.weight, protocol)))
+    elif field.kind == "TAG":
+        pairs.append((b"SEPARATOR", bulk(field.separator)))
+    elif field.vectors is not None:
+        pairs += _vector_options(field.vectors)
+    flags = [
+        flag
+        for flag, is_set in (
+            (b"CASESENSITIVE", field.is_case_sensitive),
+            (b"SORTABLE", field.is_sortable),
+            (b"NOINDEX", not field.is_searchable),
+            (b"INDEXEMPTY", field.indexes_empty),
+            (b"INDEXMISSING", field.indexes_missing),
+        )
+        if is_set
+    ]
+    if protocol == 2:
+        return array([*(part for name, value in pairs for part in (bulk(name), value)), *map(bulk, flags)])
+    return _encoded([*pairs, (b"flags", _strings(flags))], protocol)
+
+
+def _vector_options(space: VectorSpace) -> Pairs:
+    pairs = [
+        (b"algorithm", bulk(space.algorithm.encode())),
+        (b"data_type", bulk(space.element.encode())),
+        (b"dim", integer(space.dimensions)),
+        (b"distance_metric", bulk(space.metric.encode())),
+    ]
+    if space.algorithm == "HNSW":
+        given = dict(zip(map(bytes.upper, space.options[::2]), space.options[1::2], strict=True))
+        pairs += [
+            (name, integer(int(given.get(name.upper(), usual)))) for name, usual in _HNSW_OPTIONS.items()
+        ]
+    return pairs
+
+
+def _strings(words: Sequence[bytes]) -> bytes:
+    return array(list(map(bulk, words)))
+
+
+def _encoded(pairs: Pairs, protocol: int) -> bytes:
+    return mapping([(bulk(name), value) for name, value in pairs], protocol)

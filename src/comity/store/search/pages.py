@@ -1,0 +1,79 @@
+"""What a shard tells the node that has asked it for a search, or for the size of an index."""
+
+from __future__ import annotations
+
+from enum import IntEnum
+
+import msgspec
+
+from comity.store.compat.replies import bulk
+
+
+class State(IntEnum):
+    """The state of an index in one shard."""
+
+    READY = 0
+    INDEXING = 1
+    """Some keys that existed before the index have not been indexed yet."""
+    UNKNOWN = 2
+    """The shard has not activated the index yet, or has dropped it."""
+
+
+class Page(msgspec.Struct, array_like=True):
+    """A shard's first hits, as parallel lists. They are ordered by distance in a KNN query, and otherwise by
+    sort key. Ties are ordered by key.
+    """
+
+    state: State
+    total: int = 0
+    """The number of all matches."""
+    keys: list[bytes] = []
+    sort_keys: list[bytes] = []
+    """Byte strings in the order that SORTBY asks for. Empty without SORTBY."""
+    distances: list[float] = []
+    """Empty unless the query is KNN."""
+    window_start: int = 0
+    """The position of the first hit that has content."""
+    contents: list[tuple[int, bytes]] = []
+    """For the hits from there on, the number of returned fields, and their names and values in RESP."""
+
+
+class Counts(msgspec.Struct, array_like=True):
+    """A shard's share of FT.INFO."""
+
+    state: State
+    documents: int = 0
+    records: int = 0
+    failures: int = 0
+    """The number of documents that could not be indexed."""
+    failed_key: bytes | None = None
+    """One of them."""
+    progress: float = 0.0
+    """The fraction of the existing keys that has been indexed."""
+    term_bytes: int = 0
+    document_bytes: int = 0
+    vector_bytes: int = 0
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_page = msgspec.msgpack.Decoder(Page).decode
+_decode_counts = msgspec.msgpack.Decoder(Counts).decode
+
+
+def encode_reply(answer: Page | Counts) -> bytes:
+    """Return the reply to an internal read."""
+    return bulk(_encode(answer))
+
+
+def decode_page(reply: bytes) -> Page:
+    """Decode a reply to `shard_search.search_command` that is no error."""
+    return _decode_page(_payload(reply))
+
+
+def decode_counts(reply: bytes) -> Counts:
+    """Decode a reply to `shard_search.info_command` that is no error."""
+    return _decode_counts(_payload(reply))
+
+
+def _payload(reply: bytes) -> memoryview:
+    return memoryview(reply)[reply.index(b"\n") + 1 : -2]
