@@ -17,6 +17,12 @@ class VectorSpace(msgspec.Struct, frozen=True, array_like=True):
     dimensions: int
     metric: Literal["L2", "IP", "COSINE"]
     options: tuple[bytes, ...] = ()
+    """The other attributes of FT.CREATE: each name in upper case, followed by its value."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The length of one vector."""
+        return self.dimensions * (4 if self.element == "FLOAT32" else 8)
 
 
 class Field(msgspec.Struct, frozen=True, array_like=True):
@@ -39,6 +45,8 @@ class Field(msgspec.Struct, frozen=True, array_like=True):
     weight: float = 1.0
     """Only reported, because results are not ranked."""
     vectors: VectorSpace | None = None
+    sorts_in_lower_case: bool = False
+    """True for SORTABLE words and tags, unless UNF or CASESENSITIVE is given."""
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):

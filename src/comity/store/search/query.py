@@ -113,3 +113,5 @@ class Search(NamedTuple):
     dialect: int = 1
     only_keys: frozenset[bytes] | None = None
     """INKEYS."""
+    distance_names: frozenset[bytes] = frozenset()
+    """The names that the query gives to distances."""

@@ -1,0 +1,162 @@
+"""The values that an index holds of a document. Every replica computes them in the log.
+
+They depend only on the definition, the stored value and the replicated time, and no value causes an
+exception. As in Redis, a document with one unsuitable field is not indexed at all.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, NamedTuple
+
+from comity.store.errors import CommandError
+from comity.store.search.case_folding import fold
+from comity.store.search.definition import Definition, Field
+from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
+from comity.store.search.sources import SOURCES, source_of
+from comity.store.search.tokens import number_of, tags_of, words_of
+from comity.store.values.value import Value
+
+FieldValue = list[bytes] | list[float] | list[list[bytes]] | bytes
+"""The distinct tags or numbers in ascending order, the words of each text, or a little-endian vector.
+
+A field that exists but has nothing to find is an empty list, as for JSON's null or with NOINDEX.
+"""
+Values = list[FieldValue | None]
+"""One for each field of the definition. None means that the field is missing, or is a null vector."""
+SortValue = float | bytes | None
+
+_NUMBER_TYPES = frozenset({int, float})
+
+
+class Extracted(NamedTuple):
+    """What each field of a document is found by, and sorted by."""
+
+    values: Values
+    sort_values: list[SortValue]
+
+
+class _UnsuitableError(Exception):
+    """A field's value has the wrong type or size."""
+
+
+def covers(definition: Definition, key: bytes, value: bytes | Value) -> bool:
+    """Return whether a key has a prefix of an index, and its value the index's type."""
+    return (
+        not isinstance(value, bytes)
+        and value.kind is SOURCES[definition.on].kind
+        and key.startswith(definition.prefixes)
+    )
+
+
+def _elements(selected: list[Any]) -> list[Any]:
+    """Return the values at a path, or the elements of the only one if it is an array, without nulls."""
+    if len(selected) == 1 and selected[0].__class__ is list:
+        selected = selected[0]
+    if len(selected) > MAX_FIELD_VALUES:
+        raise _UnsuitableError
+    return [each for each in selected if each is not None]
+
+
+def _numbers(selected: list[Any]) -> list[float]:
+    if selected[0].__class__ is bytes:
+        if (number := number_of(selected[0])) is None:
+            raise _UnsuitableError
+        return [number]
+    found = _elements(selected)
+    if not _NUMBER_TYPES.issuperset(map(type, found)):
+        raise _UnsuitableError
+    return [number + 0.0 for number in found]
+
+
+def _texts(field: Field, selected: list[Any], max_bytes: int) -> list[bytes]:
+    if selected[0].__class__ is bytes:
+        texts = selected
+    elif field.kind == "TAG":
+        found = _elements(selected)
+        texts = _encoded(["true" if x is True else "false" if x is False else x for x in found], max_bytes)
+    else:
+        texts = _encoded(_elements(selected), max_bytes)
+    if sum(map(len, texts)) > max_bytes:
+        raise _UnsuitableError
+    return texts
+
+
+def _encoded(found: list[Any], max_bytes: int) -> list[bytes]:
+    # A path can select one long string many times, so measure before copying.
+    if not {str}.issuperset(map(type, found)) or sum(map(len, found)) > max_bytes:
+        raise _UnsuitableError
+    return list(map(str.encode, found))
+
+
+def _vector(field: Field, selected: list[Any]) -> bytes | None:
+    space, found = field.vectors, selected[0]
+    assert space is not None
+    if found is None:
+        return None
+    if isinstance(found, bytes) and len(found) == space.size_bytes:
+        return found
+    if found.__class__ is not list or len(found) != space.dimensions:
+        raise _UnsuitableError
+    if not _NUMBER_TYPES.issuperset(map(type, found)):
+        raise _UnsuitableError
+    try:
+        return struct.pack(f"<{len(found)}{'f' if space.element == 'FLOAT32' else 'd'}", *found)
+    except OverflowError:
+        raise _UnsuitableError from None
+
+
+def _extract(definition: Definition, value: Value, now_ms: int) -> Extracted:
+    select, remaining_bytes = source_of(definition, value, now_ms).select, MAX_INDEXED_BYTES
+    stop_words = frozenset(definition.stop_words)
+    values: Values = []
+    sort_values: list[SortValue] = []
+    for field in definition.fields:
+        found: FieldValue | None = None
+        first: SortValue = None
+        if not (selected := select(field.identifier)):
+            pass
+        elif field.kind == "VECTOR":
+            found = _vector(field, selected)
+        elif field.kind == "NUMERIC":
+            if numbers := _numbers(selected):
+                first = numbers[0]
+            remaining_bytes -= 8 * len(numbers)
+            found = sorted(set(numbers)) if field.is_searchable else []
+        else:
+            if texts := _texts(field, selected, remaining_bytes):
+                first = fold(texts[0]) if field.sorts_in_lower_case else texts[0]
+            remaining_bytes -= sum(map(len, texts)) + len(texts)
+            if not field.is_searchable:
+                found = []
+            elif field.kind == "TAG":
+                found = tags_of(field, texts)
+            else:
+                found = [
+                    words_of(text, stop_words) if text or not field.indexes_empty else [b""] for text in texts
+                ]
+        if remaining_bytes < 0:
+            raise _UnsuitableError
+        values.append(found)
+        sort_values.append(first)
+    return Extracted(values, sort_values)
+
+
+def extract(definition: Definition, value: Value, now_ms: int) -> Extracted | None:
+    """Read a value that an index covers. Return None if it cannot be indexed."""
+    try:
+        return _extract(definition, value, now_ms)
+    except (_UnsuitableError, CommandError):
+        return None
+
+
+def values_of(definition: Definition, value: Value, now_ms: int) -> Values | None:
+    """Return only the values of `extract`."""
+    found = extract(definition, value, now_ms)
+    return None if found is None else found.values
+
+
+def sort_value(definition: Definition, field: int, value: Value, now_ms: int) -> SortValue:
+    """Return only one sort value of `extract`."""
+    found = extract(definition, value, now_ms)
+    return None if found is None else found.sort_values[field]

@@ -1,0 +1,31 @@
+"""The limits of index definitions, documents and queries."""
+
+MAX_FIELDS = 1024
+MAX_PREFIXES = 1024
+MAX_STOP_WORDS = 1024
+MAX_DIMENSIONS = 32_768
+MAX_DEFINITION_BYTES = 128 << 10
+"""The total length of the arguments of FT.CREATE."""
+
+MAX_INDEXED_BYTES = 4 << 20
+"""The texts, tags and numbers that one index takes from one document. Like the next two limits, it decides
+which documents are indexed, and so is part of the cluster format.
+"""
+MAX_FIELD_VALUES = 100_000
+"""The values in one field of a JSON document."""
+MAX_PATH_VISITS = 1_000_000
+"""The nodes of one JSON document that all paths of an index, or of RETURN, may visit together."""
+
+MAX_QUERY_BYTES = 1 << 20
+"""The length of a query, including the parameters that it uses as words and tags."""
+MAX_QUERY_TOKENS = 50_000
+"""The words, numbers and operators in a query."""
+MAX_QUERY_TERMS = 20_000
+"""The tags, words and ranges in a query. A word counts once for each field in which it is searched."""
+MAX_QUERY_DEPTH = 64
+"""The depth of a parsed query, in which a run of the same operator is one level."""
+MAX_VECTOR_RANGES = 16
+MAX_RETURNED = 1024
+MAX_RESULTS = 10_000
+"""The results in one reply, and the neighbors that KNN keeps."""
+MAX_OFFSET = 1_000_000

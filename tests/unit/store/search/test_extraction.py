@@ -1,0 +1,116 @@
+"""What an index holds of a document, and what a result shows of it."""
+
+from __future__ import annotations
+
+import random
+import unicodedata
+
+import pytest
+from tests.support.state_machines import Log, Replica
+
+from comity.store.search.case_folding import fold
+from comity.store.search.content import content_of
+from comity.store.search.definition import Definition, Field, VectorSpace
+from comity.store.search.extraction import covers, extract
+from comity.store.search.limits import MAX_INDEXED_BYTES
+from comity.store.search.query import And, Returned, Search
+from comity.store.search.tokens import SEPARATORS, number_of, tags_of, words_of
+
+HASHES = Definition(
+    1,
+    b"i",
+    "HASH",
+    (b"k",),
+    (
+        Field(b"t", b"text", "TEXT", sorts_in_lower_case=True),
+        Field(b"g", b"g", "TAG", separator=b","),
+        Field(b"n", b"n", "NUMERIC"),
+        Field(b"v", b"v", "VECTOR", vectors=VectorSpace("FLAT", "FLOAT32", 1, "L2")),
+    ),
+)
+
+
+def stored(*commands):
+    """Return the value of the key `k` after some commands, and the time."""
+    replica = Replica(Log())
+    replica.run(*map(list, commands))
+    context = replica.machine.context
+    return context.cell(b"k")[0], context.now_ms
+
+
+def words_one_byte_at_a_time(text):
+    words, is_escaped = [b""], False
+    for byte in text:
+        if byte in SEPARATORS and not is_escaped:
+            words.append(b"")
+        elif byte >= 32 and byte != 127 and (is_escaped or byte != ord("\\")):
+            words[-1] += bytes([byte])
+        is_escaped = byte == ord("\\") and not is_escaped
+    return [fold(word) for word in words if word]
+
+
+def test_words_agree_with_a_slow_tokenizer():
+    generator = random.Random(1)
+    pieces = [b"\\", b"\\", b" ", b"\t", b"\n", b"\0", b"\1", b"\2", b".", b"a", b"B", b"_", b"\xc3", b"\x84"]
+    for _ in range(5000):
+        text = b"".join(generator.choices(pieces, k=generator.randrange(10)))
+        assert words_of(text) == words_one_byte_at_a_time(text), text
+
+
+def test_escaped_punctuation_stays_inside_a_word():
+    assert words_of(rb"Users\.u\-1 users.u-1") == [b"users.u-1", b"users", b"u", b"1"]
+
+
+def test_lower_case_is_that_of_unicode_14():
+    assert fold("ÀİΣ Straße ДА".encode() + b"\xff") == "ài\u0307σ straße да".encode() + b"\xff"
+    assert fold("\u1c89".encode()) == "\u1c89".encode()  # A capital letter since Unicode 16.
+    if unicodedata.unidata_version == "14.0.0":
+        letters = " ".join(map(chr, [*range(0xD800), *range(0xE000, 0x1F000)]))
+        assert fold(letters.encode()) == letters.lower().encode()
+
+
+def test_tags_are_trimmed_only_at_a_separator():
+    field = Field(b"g", b"g", "TAG", separator=b",")
+    assert tags_of(field, [b" B c ,,a", b"A"]) == [b"a", b"b c"]
+    assert tags_of(Field(b"g", b"g", "TAG", is_case_sensitive=True), [b" B,c", b""]) == [b" B,c"]
+    assert tags_of(Field(b"g", b"g", "TAG", b",", indexes_empty=True), [b"a, "]) == [b"", b"a"]
+
+
+@pytest.mark.parametrize("text", [b"", b" 1", b"1 ", b"1_0", b"nan", b"1e999", b"1e", b".", b"1\n"])
+def test_what_python_would_read_as_a_number_is_not_one(text):
+    assert number_of(text) is None
+
+
+def test_hash_gives_values_and_sort_values():
+    value, now_ms = stored([b"HSET", b"k", b"t", b"Green Tea", b"g", b"B,a", b"n", b"-1.5", b"v", b"1234"])
+    assert covers(HASHES, b"k", value)
+    assert not covers(HASHES, b"other", value)
+    assert not covers(HASHES, b"k", b"string")
+    assert extract(HASHES, value, now_ms) == (
+        [[[b"green", b"tea"]], [b"a", b"b"], [-1.5], b"1234"],
+        [b"green tea", b"B,a", -1.5, None],
+    )
+
+
+@pytest.mark.parametrize(
+    "pair", [(b"n", b"one"), (b"v", b"123"), (b"t", bytes(MAX_INDEXED_BYTES))], ids=lambda p: p[0]
+)
+def test_hash_with_an_unsuitable_field_is_not_indexed(pair):
+    assert extract(HASHES, *stored([b"HSET", b"k", b"g", b"a", *pair])) is None
+
+
+def test_expired_field_is_missing_and_not_returned():
+    value, now_ms = stored(
+        [b"HSET", b"k", b"n", b"1", b"t", b"x"], [b"HPEXPIRE", b"k", b"5", b"FIELDS", b"1", b"n"]
+    )
+    assert extract(HASHES, value, now_ms + 4).values[2] == [1.0]
+    assert extract(HASHES, value, now_ms + 5).values[2] is None
+    assert content_of(HASHES, Search(And(())), value, now_ms + 5) == [(b"t", b"x")]
+
+
+def test_return_names_fields_by_alias_or_as_stored():
+    value, now_ms = stored([b"HSET", b"k", b"t", b"X", b"other", b"y", b"distance", b"z"])
+    names = (b"text", b"other", b"absent", b"distance", b"text")
+    returned = (*(Returned(name, name) for name in names), Returned(b"t", b"as"))
+    search = Search(And(()), returned=returned, distance_names=frozenset({b"distance"}))
+    assert content_of(HASHES, search, value, now_ms) == [(b"text", b"X"), (b"other", b"y"), (b"as", b"X")]
