@@ -1,0 +1,160 @@
+"""JSON documents as Python values: parsing, rendering, comparing, and the limits on their size.
+
+Texts and error messages are replicated state, so they must not depend on a library's version. msgspec only
+handles the cases that JSON leaves no choice about. Very long numbers go through `int` and `float`, errors are
+described by `text_errors`, and `rendering` defines the output.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Callable
+from itertools import accumulate
+from typing import Any
+
+import msgspec
+
+from comity.store.errors import CommandError, LimitError
+from comity.store.types.json import rendering, text_errors
+from comity.store.types.json.text_errors import MAX_DEPTH, structure_of
+from comity.units import MIB
+
+__all__ = [
+    "MAX_BYTES",
+    "MAX_DEPTH",
+    "MAX_VALUES",
+    "are_equal",
+    "check_size",
+    "depth_of",
+    "parse",
+    "render",
+]
+
+MAX_BYTES = 16 * MIB
+"""The length of a JSON argument, and of a document as compact text."""
+MAX_VALUES = 2_000_000
+"""The values in a document, arrays and objects included. They decide the time and memory of parsing it."""
+TOO_LARGE = b"ERR a JSON document can have at most %d bytes" % MAX_BYTES
+TOO_MANY_VALUES = b"ERR a JSON document can have at most %d values" % MAX_VALUES
+CHARACTERS_PER_VISIT = 512
+"""Comparing this many characters takes about as long as visiting a value."""
+
+_decode = msgspec.json.Decoder().decode
+_SHAPES = bytes.maketrans(b"123456789{,: \t\r\n", b"000000000[[[[[[[")
+"""Makes all digits alike, and everything that may precede a number, except a minus."""
+_DIGITS = b"0" * 19
+_NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
+
+
+def parse(text: bytes) -> Any:
+    """Return the value of a JSON text. Integers that need more than 64 bits become doubles.
+
+    Raise `CommandError` with a line and a column if the text is malformed or too deep, and `LimitError` if it
+    is too large.
+    """
+    if len(text) > MAX_VALUES:
+        check_size(text)
+    try:
+        return _value_of(text)
+    except ValueError:
+        raise CommandError(text_errors.first_error(text, _value_of)) from None
+
+
+def _value_of(text: bytes) -> Any:
+    """Like `parse`, but raise a `ValueError` whose message is of no use."""
+    if text.count(b"[") + text.count(b"{") > MAX_DEPTH:
+        nesting = memoryview(structure_of(text).translate(_NESTING, b",")).cast("b")
+        if max(accumulate(nesting), default=0) > MAX_DEPTH:
+            raise ValueError("too deep")
+    shape = text.translate(_SHAPES)
+    if _DIGITS in shape and _may_have_long_number(b"[" + shape):
+        value = json.loads(text.decode(), parse_int=_integer, parse_float=_double, parse_constant=_double)
+        render(value)  # Raises for half a surrogate pair, which `json` accepts.
+        return value
+    try:
+        return _decode(text)
+    except msgspec.DecodeError as error:
+        raise ValueError("malformed") from error
+
+
+def _may_have_long_number(shape: bytes) -> bool:
+    """Whether a text may have an integer beyond 64 bits, or more digits than a library may care to read."""
+    return b"[0" + _DIGITS in shape or b"[-" + _DIGITS in shape or b"." + _DIGITS * 10 in shape
+
+
+def _integer(digits: str) -> int | float:
+    if len(digits) <= 20 and -(1 << 63) <= (number := int(digits)) < 1 << 64:
+        return number
+    return _double(digits)
+
+
+def _double(digits: str) -> float:
+    number = float(digits)
+    if not math.isfinite(number):
+        raise ValueError("out of range")
+    return number
+
+
+def check_size(text: bytes) -> None:
+    """Raise `LimitError` if a JSON text has too many bytes or values, without parsing it."""
+    if len(text) > MAX_BYTES:
+        raise LimitError(TOO_LARGE)
+    if len(text) > MAX_VALUES and text.count(b",") + text.count(b"[") + text.count(b"{") >= MAX_VALUES:
+        # Every value but the root follows a comma, or is the first in an array or object.
+        structure = structure_of(text.translate(None, b" \t\r\n").replace(b"[]", b"").replace(b"{}", b""))
+        if len(structure.translate(None, b"]}")) >= MAX_VALUES:
+            raise LimitError(TOO_MANY_VALUES)
+
+
+def render(document: Any, indent: bytes = b"", newline: bytes = b"", space: bytes = b"") -> bytes:
+    """Return the text of a value whose numbers are finite. The options are those of JSON.GET.
+
+    Raise `LimitError` if they make the text longer than `rendering.MAX_RESULT_BYTES`.
+    """
+    if indent or newline or space:
+        return rendering.formatted(document, indent, newline, space)
+    return rendering.compact(document)
+
+
+def depth_of(document: Any) -> int:
+    """Return how deep arrays and objects are nested: 0 for a scalar, and 1 for an array of scalars."""
+    depth, level = 0, [document]
+    while containers := [value for value in level if value.__class__ is dict or value.__class__ is list]:
+        depth += 1
+        level = []
+        for container in containers:
+            level += container.values() if container.__class__ is dict else container
+    return depth
+
+
+def are_equal(
+    one: Any, other: Any, charge: Callable[[int], None] | None = None, *, mixes_numbers: bool = False
+) -> bool:
+    """Whether two values are equal, whatever the order of members. `true` never equals 1, and 1 equals 1.0
+    only with `mixes_numbers`. `charge` is told of the work beyond one comparison of short scalars.
+    """
+    pairs = [(one, other)]
+    while pairs:
+        one, other = pairs.pop()
+        kind = one.__class__
+        if kind is not other.__class__:
+            if not (mixes_numbers and {kind, other.__class__} == {int, float} and one == other):
+                return False
+        elif kind is list or kind is dict:
+            if len(one) != len(other):
+                return False
+            if charge:
+                charge(len(one) + (sum(map(len, one)) // CHARACTERS_PER_VISIT if kind is dict else 0))
+            if kind is list:
+                pairs += zip(one, other, strict=True)
+            elif one.keys() == other.keys():
+                pairs += [(value, other[name]) for name, value in one.items()]
+            else:
+                return False
+        else:
+            if charge and kind is str and len(one) == len(other) >= CHARACTERS_PER_VISIT:
+                charge(len(one) // CHARACTERS_PER_VISIT)
+            if one != other:
+                return False
+    return True
