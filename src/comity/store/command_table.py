@@ -33,6 +33,7 @@ from comity.store.commands import (
     two_phase,
 )
 from comity.store.scripts import effects, listings
+from comity.store.search import activation
 from comity.store.types.registry import TYPES
 from comity.store.types.streams.read_options import streams_position
 
@@ -77,6 +78,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
     {
         entry.name: entry
         for entry in (
+            *activation.COMMANDS,
             *catalogue.COMMANDS,
             *effects.COMMANDS,
             *eviction.COMMANDS,

@@ -11,6 +11,7 @@ rows     ... | value u64 | row u32                -> msgpack, see values/rows.py
 order    ...                                      -> msgpack, see ordered_index.py
 deletions .. | slot u8                            -> msgpack, see state/deletions.py
 feed     ... | [log index u64]                    -> a header, or an entry's events, see feed/log.py
+search   ... | [index number u64]                 -> a version, or an index, see state/index_set.py
 Generation 0 holds the meta record of the group, generations 1 and up its data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
 """
@@ -50,6 +51,8 @@ FAMILY_DELETIONS = 9
 """The hashes of recently deleted keys, for WATCH."""
 FAMILY_FEED = 10
 """The header and the records of the change feed."""
+FAMILY_SEARCH = 11
+"""The definitions and the roots of the search indexes."""
 
 GENERATION_META = 0
 GENERATION_FIRST = 1

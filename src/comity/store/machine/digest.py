@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from hashlib import blake2b
-from itertools import chain, islice
+from itertools import chain, islice, zip_longest
 
 import msgspec
 
@@ -43,6 +43,14 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
     state.update(context.feed.header())
     for events in context.feed.records_after(context.feed.trimmed_through):
         state.update(encode(events))
+    if context.search_indexes.version:
+        state.update(encode(context.search_indexes.version))
+    for _, index in sorted(context.search_indexes.items()):
+        state.update(encode((index.definition, index.next_position, [len(tree) for tree in index.trees])))
+        for tree in index.trees:
+            for leaf in tree.spans():
+                for entry in zip_longest(*leaf):
+                    state.update(encode(entry))
     return state.digest()
 
 

@@ -27,7 +27,7 @@ from comity.store.feed.records import (
     FeedState,
     StoredEvent,
 )
-from comity.store.state.change_feed import EXPIRED, ChangeFeed, KeyChange, Put, Touched
+from comity.store.state.change_feed import EXPIRED, ChangeFeed, KeyChange, Put, Relay, Touched
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import SUFFIX
 
@@ -45,15 +45,13 @@ _FIXED_NAMES = {
 """A shortcut for `_name_of`: the names that depend only on the command, provided that the key exists."""
 
 
-class Recorder(ChangeFeed):
+class Recorder(Relay):
     """Records the changes in `context` under its current settings, and passes them on to `local`."""
 
-    __slots__ = ("_context", "_events", "_is_paused", "_last_part", "_value_room", "local", "next_settings")
+    __slots__ = ("_context", "_events", "_is_paused", "_last_part", "_value_room", "next_settings")
 
     def __init__(self, context: CommandContext, local: ChangeFeed) -> None:
-        super().__init__()
-        self.enabled = True
-        self.local = local
+        super().__init__(local)
         self._context = context
         self._events: list[StoredEvent] = []
         self._value_room = MAX_ENTRY_VALUE_BYTES
@@ -164,11 +162,7 @@ class Recorder(ChangeFeed):
         if (settings := self.next_settings) is not None:
             feed.configure(settings, context.index)
         feed.trim(context.now_ms, added_bytes)
-        if self.local.enabled:
-            self.local.entry_command_count += self.entry_command_count
-        self.entry_command_count = 0
-        if self.expired_keys or self.evicted_keys or self.locked_keys or self.all_keys_changed:
-            self._forward_totals()
+        self.forward_totals()
         return added_bytes > 0 or settings is not None
 
     def next_expiry_ms(self, keys_due_ms: int | None) -> int | None:
@@ -179,16 +173,6 @@ class Recorder(ChangeFeed):
             keys_due_ms = max(keys_due_ms, context.now_ms + 1)
         trim_ms = context.feed.next_trim_ms()
         return trim_ms if keys_due_ms is None else min(keys_due_ms, trim_ms or keys_due_ms)
-
-    def _forward_totals(self) -> None:
-        local = self.local
-        local.expired_keys += self.expired_keys
-        local.evicted_keys += self.evicted_keys
-        if local.enabled:
-            local.locked_keys += self.locked_keys
-            local.all_keys_changed |= self.all_keys_changed
-        self.expired_keys = self.evicted_keys = 0
-        self.locked_keys, self.all_keys_changed = [], False
 
 
 def _name_of(change: KeyChange) -> bytes:

@@ -35,6 +35,7 @@ from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PE
 from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
+from comity.store.machine.indexer import Indexer
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
 from comity.store.machine.migration_cursor import REPLACED, REWOUND, MigrationCursor
@@ -57,6 +58,7 @@ from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import speculate
 from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
+from comity.store.state.index_definition import Definition
 from comity.store.state.probe_keys import count_probe_keys
 from comity.store.types.strings.expiring_sets import set_all_expiring
 from comity.store.values.rows import ignore_progress
@@ -66,6 +68,9 @@ PREFETCH_THRESHOLD_MISSES = 8
 
 VALUE_COUNTER_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
+
+AT_ONCE_MS = 1
+"""The `next_expiry_ms` of a group that needs log entries to index its keys."""
 
 _NEWEST_FORMAT = SUPPORTED.newest
 _name_of = itemgetter(0)
@@ -150,6 +155,8 @@ class StateMachine:
         context.rows.on_progress = self._report_progress
         context.blocked_keys = self.blocked_keys
         context.configure_feed = self._configure_feed
+        context.configure_indexes = self._configure_indexes
+        self._indexer = self._new_indexer(context) if context.search_indexes else None
         self._adopt_feed_settings(context)
         context.ready_keys = dict.fromkeys(self.blocked_keys)
         self._last_batch_cache_misses = 0
@@ -174,16 +181,21 @@ class StateMachine:
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""
         self.changes = changes
-        if self._recorder is None:
-            self._context.changes = changes
-        else:
-            self._recorder.local = changes
+        self._connect_relays(self._context)
+
+    def _connect_relays(self, context: CommandContext) -> None:
+        """Have commands report their changes to the node through the indexer and the recorder, if any."""
+        changes = self.changes
+        for relay in filter(None, (self._recorder, self._indexer)):
+            relay.local, changes = changes, relay
+        context.changes = changes
+        self._has_relays = changes is not self.changes
 
     def _adopt_feed_settings(self, context: CommandContext) -> None:
         """Have commands report their changes to a recorder if the feed is on, and otherwise to the node."""
         settings = context.feed.settings
         self._recorder = Recorder(context, self.changes) if settings.epoch else None
-        context.changes = self._recorder or self.changes
+        self._connect_relays(context)
         state = settings.state if settings.epoch else FeedState.RECORDING
         context.keeps_expired_copies = state is FeedState.PAUSED
         self._reclaimed_per_entry = (
@@ -191,8 +203,32 @@ class StateMachine:
         )
 
     def _configure_feed(self, settings: FeedSettings) -> None:
-        self._recorder = self._recorder or Recorder(self._context, self.changes)
-        self._recorder.configure(settings)
+        recorder = self._recorder or Recorder(self._context, self.changes)
+        recorder.configure(settings)
+        if recorder.next_settings is not None:
+            self._recorder, self._has_relays = recorder, True
+
+    def _new_indexer(self, context: CommandContext) -> Indexer:
+        return Indexer(context, self.changes, self._on_command_failure)
+
+    def _configure_indexes(self, version: int, definitions: list[Definition]) -> None:
+        self._indexer = self._indexer or self._new_indexer(self._context)
+        self._indexer.configure(version, definitions)
+        self._has_relays = True
+
+    def _end_relayed_entry(self, context: CommandContext) -> None:
+        """Bring the indexes and the feed up to date, and adopt the settings that the entry has brought."""
+        if indexer := self._indexer:
+            indexer.end_entry(self.last_entry_command_count)
+            if not context.search_indexes:
+                self._indexer = None
+            if context.changes is not indexer or not self._indexer:
+                self._connect_relays(context)
+        if self._recorder and self._recorder.end_entry():
+            if self._recorder.next_settings is not None:
+                self._adopt_feed_settings(context)
+            if self.on_feed_change is not None:
+                self.on_feed_change()
 
     # -- the log
 
@@ -270,11 +306,8 @@ class StateMachine:
             answer = self._apply_batch(context, batch, index)
             if answer is not None:
                 answers.append(answer)
-        if self._recorder and self._recorder.end_entry():
-            if self._recorder.next_settings is not None:
-                self._adopt_feed_settings(context)
-            if self.on_feed_change is not None:
-                self.on_feed_change()
+        if self._has_relays:
+            self._end_relayed_entry(context)
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return answers
@@ -432,6 +465,16 @@ class StateMachine:
         return self._context.feed
 
     @property
+    def search_version(self) -> int:
+        """The catalogue version whose search indexes the group has, or 0 if it was never given any."""
+        return self._context.search_indexes.version
+
+    @property
+    def is_indexing(self) -> bool:
+        """Whether the group needs more log entries to index the keys that are older than an index."""
+        return self._indexer is not None and self._indexer.is_indexing
+
+    @property
     def frozen_version(self) -> int:
         """The oldest catalogue version whose batches this group still accepts; see `Batch.version`."""
         return self._context.frozen_version
@@ -533,17 +576,22 @@ class StateMachine:
             found += place.startswith(prefix, layout.HASH_BYTES)
         return found, 0
 
-    def next_expiry_ms(self) -> int | None:
-        """Return the earliest expiry time of any unreclaimed key, hash field or event, or None."""
+    def next_expiry_ms(self, counts_indexing: bool = True) -> int | None:
+        """Return the earliest expiry time of any unreclaimed key, hash field or event, or None. While the
+        group `is_indexing`, its next log entry is due `AT_ONCE_MS`.
+        """
         context = self._context
-        if not (context.expiry.count or context.field_expiry.count or self._recorder):
+        if not (context.expiry.count or context.field_expiry.count or self._has_relays):
             return None
         first = context.expiry.first() if context.expiry.count else None
         field = context.field_expiry.first() if context.field_expiry.count else None
         if first is None or (field is not None and field < first):
             first = field
-        if self._recorder:
-            return self._recorder.next_expiry_ms(None if first is None else first[0])
+        if self._has_relays:
+            if counts_indexing and self.is_indexing:
+                return AT_ONCE_MS
+            if self._recorder:
+                return self._recorder.next_expiry_ms(None if first is None else first[0])
         return None if first is None else first[0]
 
     # -- flushing

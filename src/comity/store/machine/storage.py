@@ -24,6 +24,7 @@ from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.state.context import CommandContext
 from comity.store.state.deletions import encode_words
+from comity.store.state.index_set import IndexSet
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.txn_table import TxnTable
 
@@ -75,6 +76,7 @@ class StateStorage:
         context.frozen_version = meta.sealed
         context.txns = TxnTable(meta.ledger)
         context.feed = FeedLog(self.engine, prefix, meta.version >= WITH_CHANGE_FEED)
+        context.search_indexes = IndexSet(context.rows, self._scan_family(prefix, layout.FAMILY_SEARCH))
         self.generation = meta.generation
         self._version = meta.version
         self._has_stored_state = data is not None
@@ -137,6 +139,7 @@ class StateStorage:
             traces=traces,
             deletions=context.deletions.begin_flush(),
             feed_writes=feed_writes,
+            search_records=context.search_indexes.begin_flush(),
             meta_key=layout.meta_key(self.group),
             meta=encode_meta(self._meta(position)),
             clears=clears,

@@ -19,7 +19,9 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.batch_dedup import OriginRecord
 from comity.store.persistence.meta import EMPTY, decode_meta
 from comity.store.sessions.client_sessions import ClientRecord
+from comity.store.state.index_set import VERSION_KEY
 from comity.store.state.ordered_index import OrderedIndex
+from comity.store.state.shard_index import ShardIndex
 from comity.store.state.write_back_cache import weight_of
 from comity.store.values.node import Node
 from comity.store.values.records import decode_cell
@@ -128,6 +130,17 @@ class StoredDigest:
             if index := OrderedIndex(self._rows, record):
                 yield from _entries(index.tree)
 
+    def read_search_indexes(self, records: Records) -> Iterator[Any]:
+        """Yield the version of the search indexes, and the definition, progress and entries of each."""
+        for key, record in records:
+            if key == VERSION_KEY:
+                yield key, record
+                continue
+            index = ShardIndex.decode(record, self._rows)
+            yield key, index.definition, index.next_position
+            for tree in index.trees:
+                yield from _entries(tree)
+
     def read_sessions(self, records: Records) -> Iterator[Any]:
         """Yield the client sessions without their replies, which releases may word differently."""
         for client, data in records:
@@ -172,6 +185,7 @@ CONTENT_BY_FAMILY: dict[int, Callable[[StoredDigest, Records], Iterator[Any]]] =
     layout.FAMILY_ORDER: StoredDigest.read_ordered_index,
     layout.FAMILY_DELETIONS: StoredDigest.read_verbatim,
     layout.FAMILY_FEED: StoredDigest.read_verbatim,
+    layout.FAMILY_SEARCH: StoredDigest.read_search_indexes,
 }
 """For each family, the function that yields its content as tuples. An integer instead only counts as that
 many bytes of work. A change here needs a new cluster format, because replicas of two releases must agree.

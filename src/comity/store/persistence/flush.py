@@ -38,6 +38,7 @@ class FlushJob:
         "ranges_to_clear",
         "removed_expiries",
         "rows",
+        "search_records",
         "sender",
         "session_tombstone_keys",
         "stamp_ms",
@@ -68,6 +69,7 @@ class FlushJob:
         order: bytes | None = None,
         deletions: Iterable[tuple[bytes, bytes]] = (),
         feed_writes: Iterable[tuple[bytes, bytes | None]] = (),
+        search_records: Iterable[tuple[bytes, bytes | None]] = (),
     ) -> None:
         self._engine = engine
         self.index = index
@@ -92,6 +94,8 @@ class FlushJob:
         self.deletions = deletions
         """The changed blocks of deleted keys; see `Deletions.rows`."""
         self.feed_writes = feed_writes
+        self.search_records = search_records
+        """The changed records of search indexes; see `IndexSet.begin_flush`."""
         self.meta_key = meta_key
         self.meta = meta
         self.ranges_to_clear = clears
@@ -141,4 +145,6 @@ class FlushJob:
         family = layout.family_prefix(self.prefix, layout.FAMILY_DELETIONS)
         yield [(family + slot, block) for slot, block in self.deletions]
         yield self.feed_writes
+        family = layout.family_prefix(self.prefix, layout.FAMILY_SEARCH)
+        yield [(family + key, record) for key, record in self.search_records]
         yield [(self.meta_key, self.meta)]

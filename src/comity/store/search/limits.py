@@ -8,13 +8,17 @@ MAX_DEFINITION_BYTES = 128 << 10
 """The total length of the arguments of FT.CREATE."""
 
 MAX_INDEXED_BYTES = 4 << 20
-"""The texts, tags and numbers that one index takes from one document. Like the next two limits, it decides
+"""The texts, tags and numbers that one index takes from one document. Like the next four limits, it decides
 which documents are indexed, and so is part of the cluster format.
 """
 MAX_FIELD_VALUES = 100_000
 """The values in one field of a JSON document."""
 MAX_PATH_VISITS = 1_000_000
 """The nodes of one JSON document that all paths of an index, or of RETURN, may visit together."""
+MAX_DOCUMENT_TERMS = 200_000
+"""The distinct tags, words and numbers that one index takes from one document."""
+MAX_DOCUMENT_KEY_BYTES = 32 << 20
+"""The length of a document's key times the number of those terms, each of which is stored with the key."""
 
 MAX_QUERY_BYTES = 1 << 20
 """The length of a query, including the parameters that it uses as words and tags."""

@@ -152,5 +152,31 @@ class ChangeFeed:
             self.publish()
 
 
+class Relay(ChangeFeed):
+    """Takes the place of the feed `local` in a context whose replicated state follows the key changes."""
+
+    __slots__ = ("local",)
+
+    def __init__(self, local: ChangeFeed) -> None:
+        super().__init__()
+        self.enabled = True
+        self.local = local
+
+    def forward_totals(self) -> None:
+        """Pass on what the entry that has been applied has counted."""
+        local = self.local
+        if local.enabled:
+            local.entry_command_count += self.entry_command_count
+        self.entry_command_count = 0
+        if self.expired_keys or self.evicted_keys or self.locked_keys or self.all_keys_changed:
+            local.expired_keys += self.expired_keys
+            local.evicted_keys += self.evicted_keys
+            if local.enabled:
+                local.locked_keys += self.locked_keys
+                local.all_keys_changed |= self.all_keys_changed
+            self.expired_keys = self.evicted_keys = 0
+            self.locked_keys, self.all_keys_changed = [], False
+
+
 UNWATCHED = ChangeFeed()
 """A feed that never has listeners, for state machines whose changes are not published."""

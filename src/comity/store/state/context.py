@@ -34,6 +34,8 @@ from comity.store.limits import (
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.state.deletions import Deletions
 from comity.store.state.expiry import READ_AHEAD_ENTRIES, ExpiryIndex
+from comity.store.state.index_definition import Definition
+from comity.store.state.index_set import IndexSet
 from comity.store.state.key_versions import INDEX_MASK, WATCHED, unwatched_version, watched_index
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.probe_keys import is_probe_key
@@ -104,6 +106,7 @@ class CommandContext(WriteBackCache):
         "catalogue_version",
         "clients",
         "configure_feed",
+        "configure_indexes",
         "deletions",
         "encoding_limits",
         "evicted_key_count",
@@ -137,6 +140,7 @@ class CommandContext(WriteBackCache):
         "ready_keys",
         "reply_budget",
         "scanned_count",
+        "search_indexes",
         "speculate",
         "txns",
         "unpredictable_commands",
@@ -207,6 +211,9 @@ class CommandContext(WriteBackCache):
         self.flush_all: Callable[[], None]
         self.feed: FeedLog
         self.configure_feed: Callable[[FeedSettings], None]
+        self.search_indexes: IndexSet
+        """Current between log entries. Only a state machine's context and a view of all its keys have it."""
+        self.configure_indexes: Callable[[int, list[Definition]], None]
         self.before_transaction: Callable[[Sequence[list[bytes] | bytes]], None] | None = None
         """Lets a restore see the commands of a transaction, or a script's writes, before they run."""
         self.validations: list[tuple[list[tuple[bytes, int, int]], bool]] = []

@@ -28,6 +28,7 @@ class KeysView(CommandContext):
         if keys is None:
             self.flushing = source.flushing | source.dirty
             self.created_keys = source.created_keys.joined(source.flushing_created)
+            self.search_indexes = source.search_indexes.on_rows(self.rows)
         else:
             self.flushing = {key: source.dirty.get(key) or source.load(key) for key in keys}
         self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index

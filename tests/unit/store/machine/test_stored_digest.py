@@ -10,6 +10,8 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.feed.records import FeedSettings, configure_command
 from comity.store.machine.state_machine import StateMachine
 from comity.store.machine.stored_digest import CONTENT_BY_FAMILY, COVERED_INDIRECTLY, StoredDigest
+from comity.store.search import activation
+from comity.store.state.index_definition import Definition, Field
 
 NUMBERS = " ".join(map(str, range(400)))
 COMMANDS = [
@@ -23,6 +25,8 @@ COMMANDS = [
 def stored(engine, inline_entries=128, flushes_often=False):
     log = Log()
     log.commands(configure_command(FeedSettings(1, 1, 1000, 1 << 20)))
+    index = Definition(1, b"index", "HASH", (b"",), (Field(b"0", b"number", "NUMERIC"),))
+    log.commands(activation.configure_command(1, [index]))
     for command in COMMANDS:
         log.commands(words(command))
     machine = StateMachine(7, engine, ordered=True)

@@ -182,10 +182,12 @@ class Proposer:
 
     def _propose_expiry(self, now_ns: int) -> None:
         """Propose empty entries, which advance the log's time. Each reclaims a limited number of expired
-        keys, so their number doubles while keys that have expired by the log's time remain.
+        keys, so their number doubles while keys that have expired by the log's time remain. Each also
+        indexes some existing keys for a new search index.
         """
         machine = self.replica.machine
         is_behind = (machine.next_expiry_ms() or 0) <= machine.stamp_ms and not self.replica.has_locks
+        is_behind = is_behind and not machine.is_indexing  # Clients would wait behind all its long steps.
         self._expiry_entries = min(2 * self._expiry_entries, MAX_EXPIRY_ENTRIES) if is_behind else 1
         for _ in range(self._expiry_entries):
             self._propose_batches([], [], [], now_ns)

@@ -215,7 +215,7 @@ class ReadPipeline:
             return False
         if machine.stamp_ms >= requested_ms or not log.is_leader or self.disk.wal_blocked_reason:
             return True
-        due = machine.next_expiry_ms()
+        due = machine.next_expiry_ms(counts_indexing=False)
         return due is None or due > requested_ms
 
     def _has_reply_budget(self) -> bool:

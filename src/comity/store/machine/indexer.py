@@ -1,0 +1,186 @@
+"""Keeps a group's search indexes current with each log entry, and indexes the keys that existed before them.
+
+Like the recorder, the indexer takes the place of the `ChangeFeed` in the context, so a group without an index
+pays nothing for it. The constants here decide what a log entry does, and so are part of the cluster format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+
+from comity.formats.versions import WITH_SEARCH
+from comity.store.engines.layout import HASH_BYTES, Cell
+from comity.store.execution import FailureHandler
+from comity.store.search.activation import CONFIGURE
+from comity.store.search.upkeep import Upkeep
+from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
+from comity.store.state.context import CommandContext
+from comity.store.state.index_definition import Definition
+from comity.store.state.shard_index import ShardIndex
+from comity.store.values.value import Value
+
+KEYS_PER_UPDATE = 16
+"""Changed keys are indexed once there are this many, so that the work counts toward the entry's budget."""
+
+STEP_VISITS = 20_000
+"""The work of background indexing in a log entry without commands, and the most in any entry."""
+MIN_STEP_VISITS, STEP_VISITS_PER_COMMAND = 1_000, 20
+"""The work of background indexing in an entry for which clients are waiting."""
+SCANNED_KEY_VISITS = 4
+SCANNED_BYTES_PER_VISIT = 1 << 10
+
+
+class Indexer(Relay):
+    """Updates the indexes of `context` for the changes that it is told of, and passes these on to `local`."""
+
+    __slots__ = (
+        "_before_by_key",
+        "_context",
+        "_dirtied_bytes",
+        "_failed",
+        "_next_set",
+        "_prefixes",
+        "_upkeeps",
+        "is_indexing",
+    )
+
+    def __init__(self, context: CommandContext, local: ChangeFeed, failed: FailureHandler) -> None:
+        super().__init__(local)
+        self._context, self._failed = context, failed
+        self._before_by_key: dict[bytes, bytes | Value | None] = {}
+        """The changed keys that are not indexed yet, each with its value before the first change."""
+        self._next_set: tuple[int, list[Definition]] | None = None
+        """The version and the definitions that the current entry has brought."""
+        self._dirtied_bytes = 0
+        self._adopt_indexes()
+
+    def _adopt_indexes(self) -> None:
+        indexes = [index for _, index in sorted(self._context.search_indexes.items())]
+        self._upkeeps = [Upkeep(index, self._on_failure) for index in indexes]
+        self._prefixes = tuple(set(chain.from_iterable(index.definition.prefixes for index in indexes)))
+        self.is_indexing = not all(index.is_complete for index in indexes)
+        """Whether existing keys have yet to be indexed, for which the group needs log entries."""
+
+    def _on_failure(self, error: Exception) -> None:
+        self._failed([CONFIGURE], error)
+
+    def configure(self, version: int, definitions: list[Definition]) -> None:
+        """Adopt a set of indexes at the end of the current entry, unless it is outdated."""
+        if version >= (self._next_set[0] if self._next_set else self._context.search_indexes.version):
+            self._next_set = version, definitions
+
+    # -- changes
+
+    def touch(self, key: bytes, before: Cell, now: Cell) -> None:
+        if (now[0].__class__ is Value or before[0].__class__ is Value) and key.startswith(self._prefixes):
+            self._before_by_key.setdefault(key, before[0])
+        if self.local.enabled:
+            self.local.touch(key, before, now)
+
+    def end_command(self, args: list[bytes]) -> None:
+        if self.local.enabled:
+            self.local.end_command(args)
+        # A rewind reports expired keys before the entry's budget and collection IDs begin.
+        if len(self._before_by_key) >= KEYS_PER_UPDATE and args is not EXPIRED:
+            self._update_changed_keys()
+
+    def put_all(
+        self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
+    ) -> None:
+        if self.local.enabled:
+            self.local.put_all(put, keys, values, expiry_times)
+            return
+        for key, data, expires_ms in zip(keys, values, expiry_times, strict=False):
+            put(key, data, expires_ms)
+
+    def on_flush(self) -> None:
+        """Empty the indexes, whose rows and weight go with those of the keys."""
+        self.local.on_flush()
+        indexes = self._context.search_indexes
+        for number, index in indexes.items():
+            indexes[number] = ShardIndex.empty(index.definition, self._context.rows, is_complete=True)
+        self._before_by_key = {}
+        self._adopt_indexes()
+
+    def on_rewind(self) -> None:
+        self.local.on_rewind()
+
+    def _update_changed_keys(self) -> None:
+        context, work = self._context, 0
+        changed, self._before_by_key = self._before_by_key, {}
+        self._dirtied_bytes -= context.rows.dirty_bytes
+        for key, before in changed.items():
+            cell = context.dirty.get(key) or context.load(key)
+            for upkeep in self._upkeeps:
+                work += upkeep.update(key, cell, before)
+        self._dirtied_bytes += context.rows.dirty_bytes
+        if context.format >= WITH_SEARCH:  # In an older format, a spent budget would reject commands.
+            context.add_finished_work(0, work)
+
+    # -- the end of an entry
+
+    def end_entry(self, command_count: int) -> None:
+        """Make the indexes current after an entry with this many commands, and index some existing keys."""
+        context = self._context
+        if self._before_by_key:
+            self._update_changed_keys()
+        dirty_bytes = context.rows.dirty_bytes
+        step_visits = MIN_STEP_VISITS + STEP_VISITS_PER_COMMAND * command_count
+        if self._next_set is not None:
+            self._finish_upkeeps()
+            self._replace_indexes(*self._next_set)
+            self._next_set, step_visits = None, STEP_VISITS
+        if self.is_indexing:
+            self._index_existing_keys(min(step_visits, STEP_VISITS) if command_count else STEP_VISITS)
+        self._finish_upkeeps()
+        # The node flushes by this count, and a short entry can change many rows.
+        context.generated_bytes += max(0, self._dirtied_bytes + context.rows.dirty_bytes - dirty_bytes)
+        self._dirtied_bytes = 0
+        self.forward_totals()
+
+    def _finish_upkeeps(self) -> None:
+        for upkeep in self._upkeeps:
+            self._context.weight += upkeep.finish()
+
+    def _replace_indexes(self, version: int, definitions: list[Definition]) -> None:
+        context, indexes = self._context, self._context.search_indexes
+        wanted = {definition.number: definition for definition in definitions}
+        for number, index in [*indexes.items()]:
+            if wanted.get(number) != index.definition:
+                del indexes[number]
+                context.weight -= index.weight
+                if index.nodes.collection_id:
+                    context.rows.delete_value(index.nodes.collection_id)
+        for number, definition in wanted.items():
+            if number not in indexes:
+                indexes[number] = ShardIndex.empty(definition, context.rows, is_complete=not context.keys)
+        indexes.version = version
+        context.rows.format = max(context.rows.format, WITH_SEARCH)
+        self._adopt_indexes()
+
+    def _index_existing_keys(self, max_visits: int) -> None:
+        """Advance the oldest incomplete index, and those that are as far as it is.
+
+        Changed keys are indexed wherever they are, so a key that the scan has yet to reach may be up to date.
+        """
+        context = self._context
+        incomplete = [upkeep for upkeep in self._upkeeps if not upkeep.index.is_complete]
+        start = incomplete[0].index.next_position
+        upkeeps = [upkeep for upkeep in incomplete if upkeep.index.next_position == start]
+        work, last_hash, next_position = 0, b"", None
+        for place, cell in context.walk(start or 0):
+            if work >= max_visits and not place.startswith(last_hash):
+                next_position = int.from_bytes(place[:HASH_BYTES], "big")
+                break
+            last_hash, value = place[:HASH_BYTES], cell[0]
+            work += SCANNED_KEY_VISITS
+            if value.__class__ is bytes:
+                work += len(value) // SCANNED_BYTES_PER_VISIT
+                continue
+            for upkeep in upkeeps:
+                work += upkeep.update(place[HASH_BYTES:], cell, value)
+        for upkeep in upkeeps:
+            upkeep.index.next_position, upkeep.index.is_unflushed = next_position, True
+        self.is_indexing = next_position is not None or len(upkeeps) < len(incomplete)
+        context.scanned_count += work

@@ -1,0 +1,181 @@
+"""Brings one index up to date with changed keys. Every replica does this in the log.
+
+Hashes change in place, so a document's old entries follow from what `ShardIndex.documents` holds of it.
+Expired keys and fields are indexed until they are reclaimed, so that the index does not depend on the time.
+
+Work is measured in visits, the unit of `ReplicatedLimits.visited_per_entry`. It decides where log entries and
+steps of background indexing end, so the constants here are part of the cluster format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from comity.store.engines.layout import Cell
+from comity.store.search.extraction import Extracted, covers, extract
+from comity.store.search.limits import MAX_DOCUMENT_KEY_BYTES, MAX_DOCUMENT_TERMS
+from comity.store.search.terms import prefixes_of
+from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
+from comity.store.values.rows import encode
+from comity.store.values.tree import Tree, is_dense
+from comity.store.values.value import Value
+
+MAX_STORED_SORT_BYTES = 128
+"""A search reads a longer sort value from the document."""
+
+DOCUMENT_VISITS = 16
+TERM_VISITS = 4
+BYTES_PER_VISIT = 32
+
+MAX_PENDING_TERMS = 20_000
+"""More changed entries than this are written before the end of the log entry, to bound their memory."""
+WINDOW_TERMS = 32
+"""Changed entries are written in windows of this many, each as a batch if its entries are close together."""
+LARGE_VALUE_BYTES = 16 << 10
+"""Progress is reported before a larger value is read."""
+
+_NO_PREFIXES: frozenset[bytes] = frozenset()
+
+
+class Upkeep:
+    """Updates an index. Its terms are current only after `finish`."""
+
+    __slots__ = ("_added", "_charged_weight", "_on_failure", "_removed", "index")
+
+    def __init__(self, index: ShardIndex, on_failure: Callable[[Exception], None]) -> None:
+        """`on_failure` receives each unexpected exception in reading a document, and may raise it."""
+        self.index = index
+        self._on_failure = on_failure
+        self._added: set[bytes] = set()
+        self._removed: set[bytes] = set()
+        self._charged_weight = index.weight
+
+    def update(self, key: bytes, cell: Cell, before: bytes | Value | None) -> int:
+        """Make the index agree with a key's record, and return the work done. `before` is a value of the type
+        that the key had when the index last agreed with it.
+        """
+        index, definition, value = self.index, self.index.definition, cell[0]
+        old_tree = old_record = None
+        if before is not None and covers(definition, key, before):
+            old_tree = index.documents
+            if (old_record := old_tree.get(key)) is None:
+                old_record = (old_tree := index.failed).get(key)
+        if value is not None and covers(definition, key, value):
+            return self._put(key, cell, old_tree, old_record)
+        if old_tree is None or old_record is None:
+            return 1
+        old_tree.drop(key)
+        for field in index.vectors:
+            self._set_vector(field, key, None)
+        return self._replace_terms(key, old_record, _NO_PREFIXES)
+
+    def _put(self, key: bytes, cell: Cell, old_tree: Tree | None, old_record: bytes | None) -> int:
+        index, definition = self.index, self.index.definition
+        value, _, expires_ms = cell
+        # A whole JSON document is decoded. The size of a hash is an estimate that replicas may differ in.
+        read_bytes = value.rows.content_bytes if definition.on == "JSON" else 0
+        indexed = Indexed(expires_ms, (value.kind.has_field_ttls and value.metadata) or 0, [], [])
+        vectors: dict[int, bytes | None] = dict.fromkeys(index.vectors)
+        if (found := self._extract(value)) is not None:
+            indexed.values = found.values
+            indexed.sort_values = [
+                True if isinstance(each, bytes) and len(each) > MAX_STORED_SORT_BYTES else each
+                for each in found.sort_values
+            ]
+            for field in vectors:
+                if isinstance(vector := found.values[field], bytes):
+                    vectors[field], indexed.values[field] = vector, b""
+                    read_bytes += len(vector)
+        record = encode(indexed)
+        work = DOCUMENT_VISITS + (read_bytes + len(record)) // BYTES_PER_VISIT
+        if record != old_record:
+            prefixes = prefixes_of(definition, indexed)
+            if len(prefixes) > MAX_DOCUMENT_TERMS or len(prefixes) * len(key) > MAX_DOCUMENT_KEY_BYTES:
+                indexed.values, indexed.sort_values, vectors = [], [], dict.fromkeys(vectors)
+                record, prefixes = encode(indexed), prefixes_of(definition, indexed)
+            tree = index.documents if indexed.values else index.failed
+            if old_tree is not None and old_record is not None and old_tree is not tree:
+                old_tree.drop(key)
+            tree.put(key, record)
+            work += self._replace_terms(key, old_record, prefixes)
+        for field, vector in vectors.items():
+            self._set_vector(field, key, vector)
+        return work
+
+    def _extract(self, value: Value) -> Extracted | None:
+        rows = self.index.nodes.rows
+        if value.rows.content_bytes > LARGE_VALUE_BYTES:
+            rows.report_progress()
+        else:
+            rows.step()
+        try:
+            return extract(self.index.definition, value, 0)
+        except msgspec.DecodeError:
+            return None  # A migration or a transaction stores a large document in parts.
+        except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all
+            self._on_failure(error)
+            return None
+
+    def _set_vector(self, field: int, key: bytes, vector: bytes | None) -> None:
+        index = self.index
+        tree = index.vectors[field]
+        if tree.get(key) != vector:
+            if vector is None:
+                tree.drop(key)
+            else:
+                tree.put(key, vector)
+            index.vector_journals[field].record(key)
+            index.is_unflushed = True
+
+    def _replace_terms(
+        self, key: bytes, old_record: bytes | None, prefixes: set[bytes] | frozenset[bytes]
+    ) -> int:
+        """Note the entries in which a document differs from its old record, and return the work done."""
+        self.index.is_unflushed = True
+        work = 0
+        if old_record is not None:
+            old_prefixes = prefixes_of(self.index.definition, decode_indexed(old_record))
+            gone, prefixes = old_prefixes - prefixes, prefixes - old_prefixes
+            _note(self._removed, self._added, {prefix + key for prefix in gone})
+            work = len(old_record) // BYTES_PER_VISIT + TERM_VISITS * len(gone) + 1
+        _note(self._added, self._removed, {prefix + key for prefix in prefixes})
+        if len(self._added) + len(self._removed) > MAX_PENDING_TERMS:
+            self._write_terms()
+        return work + (TERM_VISITS + len(key) // BYTES_PER_VISIT) * len(prefixes)
+
+    def _write_terms(self) -> None:
+        tree, step = self.index.terms, self.index.nodes.rows.step
+        removed, added = sorted(self._removed), sorted(self._added)
+        self._removed, self._added = set(), set()
+        for start in range(0, len(removed), WINDOW_TERMS):
+            tree.remove_all(removed[start : start + WINDOW_TERMS])
+            step()
+        for start in range(0, len(added), WINDOW_TERMS):
+            window = added[start : start + WINDOW_TERMS]
+            if tree.is_batch(len(window)) and is_dense(
+                len(window), tree.rank(window[-1]) - tree.rank(window[0])
+            ):
+                tree.put_sorted(window, [])
+            else:
+                for entry in window:
+                    tree.add(entry)
+            step()
+
+    def finish(self) -> int:
+        """Write the pending entries, and return by how much the index's weight has grown since last time."""
+        if not self.index.is_unflushed:
+            return 0
+        if self._added or self._removed:
+            self._write_terms()
+        before, self._charged_weight = self._charged_weight, self.index.weight
+        return self._charged_weight - before
+
+
+def _note(pending: set[bytes], opposite: set[bytes], entries: set[bytes]) -> None:
+    """Add entries to the pending additions or removals, unless they cancel pending ones of the other kind."""
+    if opposite and (cancelled := entries & opposite):
+        opposite -= cancelled
+        entries -= cancelled
+    pending |= entries

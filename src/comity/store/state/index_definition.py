@@ -1,0 +1,64 @@
+"""What FT.CREATE defines. The catalogue, log entries and shards store these structures."""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+FieldKind = Literal["TAG", "NUMERIC", "TEXT", "VECTOR"]
+
+
+class VectorSpace(msgspec.Struct, frozen=True, array_like=True):
+    """The vectors of a field. Search is exact, so `algorithm` and its `options` are only reported."""
+
+    algorithm: Literal["FLAT", "HNSW"]
+    element: Literal["FLOAT32", "FLOAT64"]
+    dimensions: int
+    metric: Literal["L2", "IP", "COSINE"]
+    options: tuple[bytes, ...] = ()
+    """The other attributes of FT.CREATE: each name in upper case, followed by its value."""
+
+    @property
+    def size_bytes(self) -> int:
+        """The length of one vector."""
+        return self.dimensions * (4 if self.element == "FLOAT32" else 8)
+
+
+class Field(msgspec.Struct, frozen=True, array_like=True):
+    """One attribute of an index. Queries and trees identify it by its position in `Definition.fields`."""
+
+    identifier: bytes
+    """The field of a hash, or a JSON path."""
+    name: bytes
+    """The name in queries: the alias, or else the identifier."""
+    kind: FieldKind
+    separator: bytes = b""
+    """What separates the tags within one string, if anything does."""
+    is_case_sensitive: bool = False
+    is_sortable: bool = False
+    """Only reported, because results can be sorted by any field."""
+    is_searchable: bool = True
+    """False for NOINDEX."""
+    indexes_empty: bool = False
+    indexes_missing: bool = False
+    weight: float = 1.0
+    """Only reported, because results are not ranked."""
+    vectors: VectorSpace | None = None
+    sorts_in_lower_case: bool = False
+    """True for SORTABLE words and tags, unless UNF or CASESENSITIVE is given."""
+
+
+class Definition(msgspec.Struct, frozen=True, array_like=True):
+    """One index of one database."""
+
+    number: int
+    """The catalogue version that created it, which no other index has."""
+    name: bytes
+    on: Literal["HASH", "JSON"]
+    prefixes: tuple[bytes, ...]
+    """Never empty. The empty prefix selects all keys."""
+    fields: tuple[Field, ...]
+    stop_words: tuple[bytes, ...] = ()
+    arguments: tuple[bytes, ...] = ()
+    """The arguments of FT.CREATE after the name, with which another server can create the same index."""

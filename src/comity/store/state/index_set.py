@@ -1,0 +1,47 @@
+"""All search indexes of a shard, and their records in the storage engine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from comity.store.state.shard_index import ShardIndex
+from comity.store.values.rows import Rows
+
+NUMBER_BYTES = 8
+VERSION_KEY = b""
+"""The key of the record that holds the version. The key of an index's record is its number."""
+
+
+class IndexSet(dict[int, ShardIndex]):
+    """The indexes by `Definition.number`. `version` is the catalogue version that last configured them."""
+
+    __slots__ = ("_flushed_numbers", "_flushed_version", "version")
+
+    def __init__(self, rows: Rows, records: Iterable[tuple[bytes, bytes]] = ()) -> None:
+        """`records` are the stored ones, with keys that lack their family's prefix."""
+        self.version = 0
+        for key, record in records:
+            if key == VERSION_KEY:
+                self.version = int.from_bytes(record, "big")
+            else:
+                self[int.from_bytes(key, "big")] = ShardIndex.decode(record, rows)
+        self._flushed_version, self._flushed_numbers = self.version, set(self)
+
+    def on_rows(self, view: Rows) -> IndexSet:
+        """Return the indexes as they are now, with their nodes read through a view of the shard's rows."""
+        copy = IndexSet(view)
+        copy.version = self.version
+        copy.update({number: index.on_rows(view) for number, index in self.items()})
+        return copy
+
+    def begin_flush(self) -> list[tuple[bytes, bytes | None]]:
+        """Return the records that have changed since the previous call. None deletes a record."""
+        changed: dict[int, bytes | None] = dict.fromkeys(sorted(self._flushed_numbers.difference(self)))
+        for number, index in self.items():
+            if index.is_unflushed:
+                changed[number], index.is_unflushed = index.record(), False
+        writes = [(number.to_bytes(NUMBER_BYTES, "big"), record) for number, record in changed.items()]
+        if self.version != self._flushed_version:
+            writes.append((VERSION_KEY, self.version.to_bytes(NUMBER_BYTES, "big")))
+        self._flushed_version, self._flushed_numbers = self.version, set(self)
+        return writes

@@ -1,0 +1,141 @@
+"""One search index of one shard: replicated B-trees whose roots share a record.
+
+The trees are a function of the stored keys. They include keys and hash fields that have expired and are not
+reclaimed yet, which a search finds through the entries for expiry times; see `search.terms`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import msgspec
+
+from comity.store.state.index_definition import Definition
+from comity.store.state.vector_cache import VectorJournal
+from comity.store.values.node import ENTRY_BYTES, Node
+from comity.store.values.rows import Packed, Rows, ValueRows, encode, pack_node, unpack_node
+from comity.store.values.tree import Tree
+
+POSITIONS = 1 << 64
+"""The number of positions in the hash order of keys."""
+
+
+class Indexed(msgspec.Struct, array_like=True, gc=False):
+    """What an index holds of one document. A time of 0 means never."""
+
+    expires_ms: int
+    first_field_expiry_ms: int
+    values: list[Any]
+    """The `Values` of the document, in which `b""` stands for each vector."""
+    sort_values: list[float | bytes | bool | None]
+    """For each field, the value to sort by, None if it has none, or True if it is too long to store."""
+
+
+decode_indexed = msgspec.msgpack.Decoder(Indexed).decode
+
+
+class _Record(msgspec.Struct, array_like=True):
+    """The stored form of an index, without the nodes below the roots."""
+
+    definition: Definition
+    next_position: int | None
+    collection_id: int
+    last_row: int
+    content_bytes: int
+    roots: list[Packed]
+
+
+_decode = msgspec.msgpack.Decoder(_Record).decode
+
+
+class ShardIndex:
+    """The trees of an index. They are stored like those of one large collection."""
+
+    __slots__ = (
+        "definition",
+        "documents",
+        "failed",
+        "is_unflushed",
+        "next_position",
+        "nodes",
+        "terms",
+        "trees",
+        "vector_journals",
+        "vectors",
+    )
+
+    def __init__(
+        self, definition: Definition, next_position: int | None, nodes: ValueRows, roots: Iterator[Node]
+    ) -> None:
+        self.definition, self.nodes = definition, nodes
+        self.next_position = next_position
+        """The position in the hash order from which existing keys have yet to be indexed, or None."""
+        self.terms = Tree(nodes, next(roots), valued=False)
+        """The set of entries that `search.terms` describes."""
+        self.documents = Tree(nodes, next(roots))
+        """The encoded `Indexed` of each key that searches can find."""
+        self.failed = Tree(nodes, next(roots))
+        """An encoded `Indexed` without values for each key that the index covers but cannot hold."""
+        self.vectors = {
+            at: Tree(nodes, next(roots)) for at, field in enumerate(definition.fields) if field.vectors
+        }
+        """For each vector field, the vector of each key that has one."""
+        self.trees = (self.terms, self.documents, self.failed, *self.vectors.values())
+        self.vector_journals = {at: VectorJournal() for at in self.vectors}
+        self.is_unflushed = False
+        """Whether `record` has changed since the last flush began."""
+
+    @classmethod
+    def empty(cls, definition: Definition, rows: Rows, is_complete: bool) -> ShardIndex:
+        """Return a new index. Unless it `is_complete`, the shard's keys have yet to be indexed."""
+        roots = iter(lambda: Node([], [], None, rows.epoch, 0), None)
+        index = cls(definition, None if is_complete else 0, ValueRows(rows), roots)
+        index.is_unflushed = True
+        return index
+
+    @classmethod
+    def decode(cls, record: bytes, rows: Rows) -> ShardIndex:
+        """Return the index with this `record`."""
+        found = _decode(record)
+        nodes = ValueRows(rows, found.collection_id, found.last_row, found.content_bytes)
+        roots = (unpack_node(root, found.collection_id) for root in found.roots)
+        return cls(found.definition, found.next_position, nodes, roots)
+
+    def record(self) -> bytes:
+        """Return the stored form."""
+        nodes, roots = self.nodes, [pack_node(tree.root) for tree in self.trees]
+        numbers = nodes.collection_id, nodes.last_row, nodes.content_bytes
+        return encode(_Record(self.definition, self.next_position, *numbers, roots))
+
+    def on_rows(self, view: Rows) -> ShardIndex:
+        """Return the index as it is now, with its nodes read through a view of the shard's rows."""
+        nodes = ValueRows(view, self.nodes.collection_id, self.nodes.last_row, self.nodes.content_bytes)
+        index = ShardIndex(self.definition, self.next_position, nodes, (tree.root for tree in self.trees))
+        index.vector_journals = {at: journal.view() for at, journal in self.vector_journals.items()}
+        return index
+
+    def indexed(self, key: bytes) -> Indexed | None:
+        """Return what `documents` holds of a key."""
+        record = self.documents.get(key)
+        return None if record is None else decode_indexed(record)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the keys that existed before the index have all been indexed."""
+        return self.next_position is None
+
+    @property
+    def progress(self) -> float:
+        """The share of those keys that has been indexed, which is 1 only if the index is complete."""
+        return 1.0 if self.next_position is None else min(self.next_position / POSITIONS, 0.999)
+
+    @property
+    def content_bytes(self) -> int:
+        """The bytes of all entries."""
+        return self.nodes.content_bytes
+
+    @property
+    def weight(self) -> int:
+        """The approximate memory size of all entries, as `maxmemory` counts it."""
+        return self.nodes.content_bytes + ENTRY_BYTES * sum(map(len, self.trees))
