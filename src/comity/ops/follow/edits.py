@@ -100,7 +100,7 @@ class EditTracker:
         elif sent.expires_ms:
             commands.append((b"PERSIST", key))
         self.track(database, key, stored)
-        commands = [(b"EXISTS", key), *commands, (type_of(value).preview.length_command, key)]
+        commands = [(b"EXISTS", key), *commands, type_of(value).preview.length_read(key)]
         has_expiring_fields = value.kind.has_field_ttls and len(value.trees) > 1
         return Edits(commands, None if has_expiring_fields else _length(value))
 

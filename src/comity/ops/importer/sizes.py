@@ -21,8 +21,8 @@ SAMPLES = b"100"
 """The number of a collection's elements from which the server estimates its size."""
 ASSUMED_ELEMENT_BYTES = 16 << 10
 """The size of an element if the server does not tell sizes."""
-LENGTH_COMMANDS = {each.name.encode(): each.preview.length_command for each in TYPES}
-_COUNTED_IN_BYTES = {each.name.encode() for each in TYPES if each.kind is None}
+_PREVIEWS = {each.name.encode(): each.preview for each in TYPES}
+_COUNTED_IN_BYTES = {name for name, preview in _PREVIEWS.items() if "bytes" in preview.units}
 
 
 class ValueSizes:
@@ -35,7 +35,7 @@ class ValueSizes:
         large = [key for key, size in self._bytes.items() if size > FLIGHT_BYTES]
         kinds = self._ask({key: (b"TYPE", key) for key in unknown + large})
         self._lengths = self._counts(
-            {key: (LENGTH_COMMANDS[kind], key) for key, kind in kinds.items() if kind in LENGTH_COMMANDS}
+            {key: _PREVIEWS[kind].length_read(key) for key, kind in kinds.items() if kind in _PREVIEWS}
         )
         for key in unknown:
             if kinds[key] in _COUNTED_IN_BYTES and key in self._lengths:

@@ -67,7 +67,7 @@ async def _details(session: Session, types: dict[bytes, bytes | None]) -> dict[b
     wanted: list[tuple[bytes, str, tuple[bytes, ...]]] = [(key, "ttl_ms", (b"PTTL", key)) for key in existing]
     wanted += [(key, "bytes", (b"MEMORY", b"USAGE", key)) for key in existing]
     wanted += [
-        (key, "length", (data_type.preview.length_command, key))
+        (key, "length", data_type.preview.length_read(key))
         for key in existing
         if (data_type := TYPE_BY_NAME.get(details[key]["type"]))
     ]

@@ -85,6 +85,12 @@ class Reader:
         """Read a length-encoded integer."""
         return self.length()[0]
 
+    def field(self, tag: int) -> Reader:
+        """Read the tag of a module's next field, and return this reader for the field's content."""
+        if self.number() != tag:
+            raise FormatError("a module's value has a field of the wrong type")
+        return self
+
     def item_count(self) -> int:
         """Read the number of items that follow."""
         count = self.number()

@@ -12,6 +12,8 @@ from comity.store.rdb.reading import STREAM_REVISIONS, skip_producers
 
 MODULE, ARRAY = 7, 28
 """The RDB types of every module's values, and of the arrays of Redis, which comity does not have."""
+END, SIGNED, UNSIGNED, FLOAT, DOUBLE, STRING = range(6)
+"""The tags of a module's fields."""
 COMPRESSED = 3
 _MODULE_NAME_ALPHABET = ascii_uppercase + ascii_lowercase + digits + "-_"
 
@@ -34,11 +36,11 @@ def skip_string(reader: FileReader) -> None:
 def skip_module_fields(reader: FileReader) -> None:
     """Skip the tagged fields that a module has saved."""
     while tag := reader.number():
-        if tag in (1, 2):
+        if tag in (SIGNED, UNSIGNED):
             reader.number()
-        elif tag in (3, 4):
-            reader.skip(4 if tag == 3 else 8)
-        elif tag == 5:
+        elif tag in (FLOAT, DOUBLE):
+            reader.skip(4 if tag == FLOAT else 8)
+        elif tag == STRING:
             skip_string(reader)
         else:
             raise FormatError(f"invalid tag {tag} in a module's data")

@@ -134,12 +134,17 @@ class Preview(NamedTuple):
     """How the dashboard's key browser shows a value; see `previews`."""
 
     length_command: bytes
+    """The words before the key."""
     units: tuple[str, str]
     """What the length counts, in the singular and the plural."""
     columns: Mapping[str, Literal["data", "text", "number", "code", "fields"]]
     """The style of each column, by heading. A row's keys are the lower-case headings; Rank is "index"."""
     read_page: Callable[[Call, bytes, bytes, int], Awaitable[Page]]
     """Takes a key, a cursor (empty at first) and a number of rows. A wrong cursor is a `ValueError`."""
+
+    def length_read(self, key: bytes) -> tuple[bytes, ...]:
+        """Return the command that reads a key's length."""
+        return *self.length_command.split(), key
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, eq=False)

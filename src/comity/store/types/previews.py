@@ -10,6 +10,8 @@ from comity.store.types.data_type import Call, Page
 
 MAX_ELEMENT_BYTES = 1024
 """A longer field, member or value within a collection is truncated."""
+PAGE_TEXT_BYTES = 16 << 10
+"""The length of a page of a value that is shown as one text."""
 
 
 def shown(data: bytes, limit: int = MAX_ELEMENT_BYTES) -> dict[str, Any]:
@@ -30,6 +32,12 @@ def position(cursor: bytes) -> int:
     if cursor and not (cursor.isdigit() and int(cursor) < 1 << 62):
         raise ValueError("the cursor does not belong to this key")
     return int(cursor or b"0")
+
+
+def text_page(data: bytes, start: int) -> Page:
+    """Return the page of a text at the offset `start`. One byte more than a page shows that another follows."""
+    end = character_start(data, PAGE_TEXT_BYTES)
+    return [{"offset": start, "value": shown(data[:end], end)}], str(start + end) if len(data) > end else None
 
 
 def pairs(flat: Sequence[bytes]) -> list[tuple[bytes, bytes]]:

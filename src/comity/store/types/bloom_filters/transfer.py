@@ -13,7 +13,7 @@ from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import BAD_FORMAT
 from comity.store.rdb.reading import Reader
-from comity.store.rdb.skipping import MODULE, skip_module_fields
+from comity.store.rdb.skipping import DOUBLE, END, MODULE, STRING, UNSIGNED, skip_module_fields
 from comity.store.rdb.writing import length
 from comity.store.state.context import CommandContext
 from comity.store.types.bloom_filters.commands import CHUNK_BYTES, next_chunk
@@ -35,8 +35,6 @@ from comity.store.values.value import BLOOM_FILTER, Value, new_value
 
 MODULE_ID = 0x3016E5A289BEF804
 """The type name `MBbloom--` in six bits per letter, and then the version of its encoding, 4, in ten."""
-END, UNSIGNED, DOUBLE, STRING = 0, 2, 4, 5
-"""The tags of a module's fields."""
 
 NEWER_ENCODING = "the Bloom filter has an encoding that is newer than version 4"
 
@@ -80,13 +78,6 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
     yield length(END)
 
 
-def _tagged(reader: Reader, tag: int) -> Reader:
-    """Read the tag of the next field, and return the reader for its content."""
-    if reader.number() != tag:
-        raise FormatError("the Bloom filter has a field of the wrong type")
-    return reader
-
-
 def _read_filter(reader: Reader) -> tuple[Header, list[bytes]]:
     """Read and validate a filter, and return its header and the bits of each layer.
 
@@ -94,10 +85,10 @@ def _read_filter(reader: Reader) -> tuple[Header, list[bytes]]:
     """
 
     def unsigned() -> int:
-        return _tagged(reader, UNSIGNED).number()
+        return reader.field(UNSIGNED).number()
 
     def double() -> float:
-        return float(_DOUBLE.unpack(_tagged(reader, DOUBLE).take(_DOUBLE.size))[0])
+        return float(_DOUBLE.unpack(reader.field(DOUBLE).take(_DOUBLE.size))[0])
 
     if (module_id := reader.number()) != MODULE_ID:
         raise UnsupportedValueError(OLD_FILTER if module_id < MODULE_ID else NEWER_ENCODING)
@@ -112,12 +103,12 @@ def _read_filter(reader: Reader) -> tuple[Header, list[bytes]]:
             raise UnsupportedValueError(OLD_FILTER)
         if header.size_bytes + bits // 8 > MAX_FILTER_BYTES:
             raise UnsupportedValueError(TOO_LARGE)
-        arrays.append(_tagged(reader, STRING).string())
+        arrays.append(reader.field(STRING).string())
         if 8 * len(arrays[-1]) != bits:
             raise FormatError("a sub-filter of the Bloom filter has the wrong size")
         header.layers.append(Layer(bits, unsigned(), error_rate, bits_per_item, hashes, capacity))
     header.validate()
-    _tagged(reader, END)
+    reader.field(END)
     if items != header.items:
         raise FormatError("the Bloom filter has the wrong number of items")
     return header, arrays

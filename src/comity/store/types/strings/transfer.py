@@ -21,7 +21,7 @@ from comity.store.types.data_type import (
     RdbValue,
     Words,
 )
-from comity.store.types.previews import character_start, position, shown
+from comity.store.types.previews import PAGE_TEXT_BYTES, position, text_page
 from comity.store.values.paged_string import PAGE_BYTES, PagedString, String, pieces
 from comity.store.values.value import Value
 
@@ -29,7 +29,6 @@ MAX_EMBSTR_BYTES = 44
 """The length of the longest string that Redis reports as `embstr`."""
 MAX_PIECE_BYTES = 15 << 20
 """Longer strings are rebuilt in pieces, because a request is limited to 16 MB."""
-PAGE_STRING_BYTES = 16 << 10
 
 
 def _readable(stored: bytes | Value) -> String:
@@ -86,10 +85,7 @@ def edit_commands(edited: Edited) -> Iterator[Words]:
 
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     start = position(cursor)
-    # Read one extra byte, to learn whether the string is longer.
-    data = await call(b"GETRANGE", key, b"%d" % start, b"%d" % (start + PAGE_STRING_BYTES))
-    end = character_start(data, PAGE_STRING_BYTES)
-    return [{"offset": start, "value": shown(data[:end], end)}], str(start + end) if len(data) > end else None
+    return text_page(await call(b"GETRANGE", key, b"%d" % start, b"%d" % (start + PAGE_TEXT_BYTES)), start)
 
 
 RDB_CODECS = {RdbType(0): _Codec()}
