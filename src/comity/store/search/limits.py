@@ -28,7 +28,10 @@ MAX_QUERY_TERMS = 20_000
 """The tags, words and ranges in a query. A word counts once for each field in which it is searched."""
 MAX_QUERY_DEPTH = 64
 """The depth of a parsed query, in which a run of the same operator is one level."""
+MAX_QUERY_NESTING = 1024
+"""The parentheses and operators that are open at one point of a query."""
 MAX_VECTOR_RANGES = 16
+MAX_OPTIONS = 128
 MAX_RETURNED = 1024
 MAX_RESULTS = 10_000
 """The results in one reply, and the neighbors that KNN keeps."""

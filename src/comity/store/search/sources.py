@@ -17,6 +17,10 @@ class Source(Protocol):
 
     def __init__(self, value: Value, now_ms: int) -> None: ...
 
+    @classmethod
+    def is_single(cls, identifier: bytes) -> bool:
+        """Return whether an identifier selects at most one value. Raise `CommandError` if it is malformed."""
+
     def select(self, identifier: bytes) -> list[Any]:
         """Return the bytes in a hash field or the JSON values at a path. Raise `CommandError` at a limit."""
 
@@ -33,6 +37,10 @@ class _Hash:
     def __init__(self, value: Value, now_ms: int) -> None:
         self._value = value
         self._now_ms = now_ms
+
+    @classmethod
+    def is_single(cls, identifier: bytes) -> bool:
+        return True
 
     def select(self, identifier: bytes) -> list[Any]:
         found = field_value(self._value, identifier, self._now_ms)

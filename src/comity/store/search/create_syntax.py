@@ -1,0 +1,183 @@
+"""The parser of FT.CREATE."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Literal, cast
+
+from comity.store.compat.arguments import arity_error
+from comity.store.errors import CommandError
+from comity.store.search.case_folding import fold
+from comity.store.search.limits import (
+    MAX_DEFINITION_BYTES,
+    MAX_DIMENSIONS,
+    MAX_FIELDS,
+    MAX_PREFIXES,
+    MAX_STOP_WORDS,
+)
+from comity.store.search.options import (
+    NO_GEO,
+    NO_RANKING,
+    NO_STEMMING,
+    Options,
+    over_limit,
+    shown,
+    unsupported,
+)
+from comity.store.search.sources import SOURCES
+from comity.store.state.index_definition import Definition, Field, VectorSpace
+
+_UNSUPPORTED = {
+    b"FILTER": b"select keys with PREFIX, and filter in the query",
+    b"INDEXALL": b"leave it out",
+    b"LANGUAGE": NO_STEMMING,
+    b"LANGUAGE_FIELD": NO_STEMMING,
+    b"NOFIELDS": b"leave it out",
+    b"NOOFFSETS": b"leave it out",
+    b"PAYLOAD_FIELD": b"use RETURN",
+    b"SCORE_FIELD": NO_RANKING,
+    b"SKIPINITIALSCAN": b"an index always includes the existing keys",
+    b"TEMPORARY": b"remove the index with FT.DROPINDEX",
+}
+_WITHOUT_EFFECT = frozenset({b"MAXTEXTFIELDS", b"NOFREQS", b"NOHL"})
+"""These only change how Redis stores an index."""
+
+_FIELD_OPTIONS = {
+    b"TEXT": (b"WEIGHT", b"NOSTEM", b"PHONETIC", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
+    b"TAG": (b"SEPARATOR", b"CASESENSITIVE", b"WITHSUFFIXTRIE", b"INDEXEMPTY", b"INDEXMISSING"),
+    b"NUMERIC": (b"INDEXMISSING",),
+    b"VECTOR": (b"INDEXMISSING",),
+}
+"""The options that precede SORTABLE and NOINDEX. Anywhere else, such a word is the name of the next field."""
+
+_TUNING_COUNTS = frozenset({b"INITIAL_CAP", b"BLOCK_SIZE", b"M", b"EF_CONSTRUCTION", b"EF_RUNTIME"})
+
+
+def parse_definition(number: int, args: Sequence[bytes]) -> Definition:
+    """Parse all words of FT.CREATE, or raise `CommandError`."""
+    if len(args) < 3:
+        raise arity_error(args[0])
+    if len(args) > MAX_DEFINITION_BYTES or sum(map(len, args)) > MAX_DEFINITION_BYTES:
+        raise over_limit(b"the length of the index definition in bytes", MAX_DEFINITION_BYTES)
+    options = Options(args, 2)
+    on: Literal["HASH", "JSON"] = "HASH"
+    prefixes: Sequence[bytes] = ()
+    stop_words: Sequence[bytes] = ()
+    while options and (name := options.value(b"FT.CREATE").upper()) != b"SCHEMA":
+        if name == b"ON":
+            if (found := options.value(name).upper().decode("latin-1")) not in SOURCES:
+                raise CommandError(b"ERR Invalid rule type: ON takes HASH or JSON")
+            on = cast("Literal['HASH', 'JSON']", found)
+        elif name == b"PREFIX":
+            prefixes = options.values(name, MAX_PREFIXES)
+        elif name == b"STOPWORDS":
+            stop_words = options.values(name, MAX_STOP_WORDS)
+        elif name == b"SCORE":
+            options.number(name)
+        elif name in _UNSUPPORTED:
+            raise unsupported(name, _UNSUPPORTED[name])
+        elif name not in _WITHOUT_EFFECT:
+            raise options.unknown()
+    return Definition(
+        number,
+        args[1],
+        on,
+        tuple(dict.fromkeys(prefixes)) or (b"",),
+        _schema(options, on),
+        tuple(sorted(set(map(fold, stop_words)))),
+        tuple(args[2:]),
+    )
+
+
+def _schema(options: Options, on: str) -> tuple[Field, ...]:
+    fields: dict[bytes, Field] = {}
+    while options:
+        if len(fields) == MAX_FIELDS:
+            raise over_limit(b"the number of fields", MAX_FIELDS)
+        field = _field(options, on)
+        if fields.setdefault(field.name, field) is not field:
+            raise CommandError(b"ERR Duplicate field in schema - %b" % shown(field.name))
+    if not fields:
+        raise CommandError(b"ERR Fields arguments are missing: end the command with SCHEMA and the fields")
+    return tuple(fields.values())
+
+
+def _field(options: Options, on: str) -> Field:
+    identifier = name = options.value(b"SCHEMA")
+    if options.accept(b"AS"):
+        name = options.value(b"AS")
+    if not name:
+        raise CommandError(b"ERR Bad arguments for SCHEMA: a field has an empty name")
+    if kind := options.accept(b"GEO", b"GEOSHAPE"):
+        raise unsupported(kind, NO_GEO)
+    if not (kind := options.accept(*_FIELD_OPTIONS)):
+        raise CommandError(
+            b"ERR Invalid field type for field `%b`: use TAG, NUMERIC, TEXT or VECTOR" % shown(name)
+        )
+    is_single = SOURCES[on].is_single(identifier)
+    if kind == b"VECTOR" and not is_single:
+        raise unsupported(
+            b"a VECTOR path with several matches", b"give each vector its own field or document"
+        )
+    vectors = _vector_space(options) if kind == b"VECTOR" else None
+    separator, weight, flags = b"," if kind == b"TAG" and on == "HASH" else b"", 1.0, set()
+    while option := options.accept(*_FIELD_OPTIONS[kind]):
+        flags.add(option)
+        if option == b"WEIGHT":
+            weight = options.number(option)
+        elif option == b"PHONETIC":
+            raise unsupported(option, NO_STEMMING)
+        elif option == b"SEPARATOR" and len(separator := options.value(option)) != 1:
+            raise CommandError(b"ERR Tag separator must be a single character. Got `%b`" % shown(separator))
+    while vectors is None and (option := options.accept(b"SORTABLE", b"NOINDEX")):
+        flags |= {option, options.accept(b"UNF") if option == b"SORTABLE" else b""}
+    if {b"NOINDEX", b"INDEXMISSING"} <= flags:
+        raise CommandError(b"ERR Field `%b` cannot have both NOINDEX and INDEXMISSING" % shown(name))
+    keeps_case = kind == b"NUMERIC" or b"UNF" in flags or b"CASESENSITIVE" in flags
+    return Field(
+        identifier,
+        name,
+        cast("Any", kind.decode()),
+        separator,
+        is_case_sensitive=b"CASESENSITIVE" in flags,
+        is_sortable=b"SORTABLE" in flags,
+        is_searchable=b"NOINDEX" not in flags,
+        indexes_empty=b"INDEXEMPTY" in flags,
+        indexes_missing=b"INDEXMISSING" in flags,
+        weight=weight,
+        vectors=vectors,
+        sorts_in_lower_case=b"SORTABLE" in flags and not keeps_case,
+    )
+
+
+def _choice(options: Options, name: bytes, *choices: bytes) -> Any:
+    if not (found := options.accept(*choices)):
+        raise unsupported(b"%b %b" % (name, options.value(name)), b"use " + b" or ".join(choices))
+    return found.decode()
+
+
+def _vector_space(options: Options) -> VectorSpace:
+    algorithm = _choice(options, b"VECTOR", b"FLAT", b"HNSW")
+    attributes = Options(options.values(b"VECTOR"))
+    element = metric = None
+    dimensions = 0
+    tuning: list[bytes] = []
+    while attributes:
+        name = attributes.value(b"VECTOR").upper()
+        if name == b"TYPE":
+            element = _choice(attributes, name, b"FLOAT32", b"FLOAT64")
+        elif name == b"DISTANCE_METRIC":
+            metric = _choice(attributes, name, b"L2", b"IP", b"COSINE")
+        elif name == b"DIM":
+            dimensions = attributes.count(name, MAX_DIMENSIONS)
+        elif name in _TUNING_COUNTS:
+            tuning += name, b"%d" % attributes.count(name)
+        elif name == b"EPSILON":
+            tuning += name, b"%g" % attributes.number(name)
+        else:
+            raise unsupported(b"the vector attribute " + name, b"vector search is exact, so leave it out")
+    if element is None or metric is None or not dimensions:
+        raise CommandError(
+            b"ERR Missing mandatory parameter: VECTOR needs TYPE, DISTANCE_METRIC and a DIM of at least 1"
+        )
+    return VectorSpace(algorithm, element, dimensions, metric, tuple(tuning))
