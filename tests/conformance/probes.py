@@ -52,6 +52,9 @@ streams = data_type("XADD @stream 1-1 f v", "XLEN @stream", 1, "XADD @stream * f
 bitmaps = data_type("SETBIT @bits 9 1", "BITCOUNT @bits", 1, "SETBIT @bits 70 1", 2)
 hyperloglogs = data_type("PFADD @hll a b", "PFCOUNT @hll", 2, "PFADD @hll b c", 3)
 bloom_filters = data_type("BF.ADD @bloom a", "BF.MEXISTS @bloom a b", [1, 0], "BF.ADD @bloom b", [1, 1])
+json_documents = data_type(
+    "JSON.SET @json $ [1]", "JSON.GET @json", "[1]", "JSON.ARRAPPEND @json $ 2", "[1,2]"
+)
 geo = data_type(
     "GEOADD @geo 13 38 a", "GEOSEARCH @geo FROMLONLAT 13 38 BYRADIUS 50 km ASC", ["a"],
     "GEOADD @geo 13.1 38 b", ["a", "b"],

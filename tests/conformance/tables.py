@@ -46,6 +46,7 @@ FEATURES = {
     "bitmaps": Feature("Bitmaps", probes.bitmaps, NOT_ATOMIC),
     "hyperloglogs": Feature("HyperLogLogs", probes.hyperloglogs, NOT_ATOMIC),
     "bloom-filters": Feature("Bloom filters", probes.bloom_filters, NOT_ATOMIC),
+    "json": Feature("JSON documents", probes.json_documents, NOT_ATOMIC),
     "geo": Feature("Geospatial indexes", probes.geo, ("quorum",)),
     "key-ttl": Feature("Key TTLs, with reclaiming", probes.key_ttl),
     "field-ttl": Feature("Hash field TTLs, with reclaiming", probes.field_ttl, NOT_ATOMIC),

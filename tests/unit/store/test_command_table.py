@@ -120,7 +120,7 @@ def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(e
         words("XADD x 1-1 f v"), words("XGROUP CREATE x g 0"), words("PFADD p a"), words("GEOADD o 1 1 m")
     )
     replica.log.now_ms += 10
-    replica.run(words("SET c v"), words("BF.ADD f m"))
+    replica.run(words("SET c v"), words("BF.ADD f m"), words('JSON.SET j $ {"a":[1],"s":""}'))
     samples = {
         b"GETRANGE": "a 0 1",
         b"SUBSTR": "a 0 1",
@@ -142,10 +142,12 @@ def test_readonly_command_changes_nothing_and_replies_the_same_through_the_log(e
         b"XREAD": "STREAMS x 0", b"XPENDING": "x g", b"XINFO": "STREAM x", b"COMITY.RANGE": "a z",
         b"ZSCAN": "z 0", b"ZUNION": "1 z", b"ZINTER": "1 z", b"ZDIFF": "1 z", b"ZINTERCARD": "1 z",
         b"BF.EXISTS": "f m", b"BF.MEXISTS": "f m", b"BF.SCANDUMP": "f 0",
+        b"JSON.MGET": "j $", b"JSON.STRLEN": "j s", b"JSON.ARRLEN": "j $.a", b"JSON.ARRINDEX": "j $.a 1",
+        b"JSON.DEBUG": "MEMORY j",
     }  # fmt: skip
     of_type = {
         "hash": "h", "list": "l", "set": "s", "sorted-set": "z", "stream": "x", "hyperloglog": "p",
-        "geo": "o", "bf": "f",
+        "geo": "o", "bf": "f", "json": "j",
     }.get(entry.group, "a")  # fmt: skip
     args = [entry.name.lower(), *words(samples.get(entry.name, of_type))]
     digest = replica.machine.digest()

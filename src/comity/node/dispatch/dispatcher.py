@@ -343,7 +343,8 @@ class Dispatcher:
         several = group is self.router.multi_group_placeholder
         # A leaderless shard replicates each key separately, so it also needs multi-key commands split.
         if group.is_leaderless_shard and len(args) > 2:
-            several = info.first_key > 0 and not info.is_range_command
+            has_spare_args = len(args) > -info.command.arity  # JSON.MGET has three with a single key.
+            several = info.first_key > 0 and not info.is_range_command and has_spare_args
         # MSET must be atomic, so it uses two-phase commit instead of scatter-gather where possible.
         if (
             several

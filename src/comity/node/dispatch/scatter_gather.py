@@ -256,7 +256,9 @@ class ScatterGather(GroupHandle):
 
     def _split_by_key(self, request: ClientRequest) -> list[SubRequest]:
         """Split a multi-key command into one sub-request for each group that owns some of its keys."""
-        name, keys = request.commands[0][0], keys_of(request.info.command, request.commands[0])
+        args = request.commands[0]
+        name, keys = args[0], keys_of(request.info.command, args)
+        rest = args[1 + len(keys) :]
         found: dict[GroupHandle, list[int]] = defaultdict(list)
         for position, group in enumerate(self.router.tables[request.connection.database].route_keys(keys)):
             found[group].append(position)
@@ -264,9 +266,9 @@ class ScatterGather(GroupHandle):
         for group, positions in found.items():
             chosen = map(keys.__getitem__, positions)
             if request.mode == READ and (reader := self._local_reader(request.connection, group)):
-                parts.append(SubRequest(group, reader, 1, positions, local_read=[name, *chosen]))
+                parts.append(SubRequest(group, reader, 1, positions, local_read=[name, *chosen, *rest]))
                 continue
-            commands = [[name, *chosen]] if group.has_log else [[name, key] for key in chosen]
+            commands = [[name, *chosen, *rest]] if group.has_log else [[name, key, *rest] for key in chosen]
             parts.append(self.sub_request(request, group, commands, positions))
         return parts
 

@@ -14,12 +14,12 @@ from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import MODULE, module_name
 from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
-from comity.store.types import bloom_filters, hashes, lists, sets, sorted_sets, streams, strings
+from comity.store.types import bloom_filters, hashes, json, lists, sets, sorted_sets, streams, strings
 from comity.store.types.data_type import DataType, RdbCodec, RdbType
 from comity.store.values.value import KINDS
 
 TYPES = tuple(
-    package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams, bloom_filters)
+    package.DATA_TYPE for package in (strings, hashes, lists, sets, sorted_sets, streams, bloom_filters, json)
 )
 
 TYPE_BY_KIND: dict[Any, DataType] = {each.kind: each for each in TYPES}

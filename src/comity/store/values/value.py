@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_COLLECTIONS, WITH_PAGED_STRINGS
+from comity.formats.versions import WITH_BLOOM_FILTERS, WITH_COLLECTIONS, WITH_JSON, WITH_PAGED_STRINGS
 from comity.store.values.node import ENTRY_BYTES, Node, size_of
 from comity.store.values.rows import SHARED_EPOCH, Packed, Rows, ValueRows, encode, pack_node, unpack_node
 from comity.store.values.tree import Tree
@@ -55,8 +55,12 @@ SORTED_SET = Kind(5, b"zset", (True, False), 2, WITH_COLLECTIONS)
 STREAM = Kind(6, b"stream", (True, True), 2, WITH_COLLECTIONS, may_be_empty=True, has_idle_times=True)
 BLOOM_FILTER = Kind(7, b"MBbloom--", (True,), 1, WITH_BLOOM_FILTERS, may_be_empty=True)
 PAGED_STRING = Kind(8, b"string", (True,), 1, WITH_PAGED_STRINGS, may_be_empty=True, is_string=True)
+JSON_DOCUMENT = Kind(9, b"ReJSON-RL", (True,), 1, WITH_JSON, is_sequence=True)
 
-KINDS = {kind.number: kind for kind in (HASH, LIST, SET, SORTED_SET, STREAM, BLOOM_FILTER, PAGED_STRING)}
+KINDS = {
+    kind.number: kind
+    for kind in (HASH, LIST, SET, SORTED_SET, STREAM, BLOOM_FILTER, PAGED_STRING, JSON_DOCUMENT)
+}
 
 
 class _Record(msgspec.Struct, array_like=True):

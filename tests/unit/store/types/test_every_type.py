@@ -42,6 +42,10 @@ SAMPLES = {
         f"BF.RESERVE @ 0.001 100 EXPANSION 200; BF.MADD @ {NUMBERS}",
         f"BF.DEBUG @; BF.SCANDUMP @ 1; BF.SCANDUMP @ 300; BF.MEXISTS @ {NUMBERS} a",
     ),
+    "ReJSON-RL": (
+        'JSON.SET @ $ {"z":[1,1.0,true,null,1e-7],"a":"é"}; JSON.SET @ $.long "' + "x" * 300_000 + '"',
+        "JSON.GET @",
+    ),
 }
 """For each type, the commands that write a value at the key `@`, and those that read all of it."""
 

@@ -1,1 +1,32 @@
-"""JSON documents, as in RedisJSON."""
+"""JSON documents, with the commands and replies of RedisJSON.
+
+`documents` parses and renders JSON text, `paths` selects values, and `stored` turns documents into values.
+The commands in `reads`, `writes`, `scalars` and `arrays` reach them through `access`.
+"""
+
+from __future__ import annotations
+
+from comity.store.rdb.skipping import MODULE
+from comity.store.types.data_type import CommandGroup, DataType, Preview, RdbType
+from comity.store.types.json import arrays, reads, scalars, transfer, writes
+from comity.store.values.value import JSON_DOCUMENT
+
+DATA_TYPE = DataType(
+    kind=JSON_DOCUMENT,
+    plural="JSON documents",
+    commands=(*writes.COMMANDS, *reads.COMMANDS, *scalars.COMMANDS, *arrays.COMMANDS),
+    groups=(CommandGroup("json", "JSON", "json"),),
+    event_class="d",
+    encoding_name=lambda _value, _limits: b"raw",
+    to_rdb=transfer.to_rdb,
+    check_dump=None,
+    check_copy=None,
+    rdb_codecs={RdbType(MODULE, module=JSON_DOCUMENT.name.decode()): transfer.Codec()},
+    rebuild=transfer.rebuild,
+    edit_commands=None,
+    source_reader=None,
+    preview=Preview(b"JSON.DEBUG MEMORY", ("byte", "bytes"), {"Value": "data"}, transfer.read_page),
+    sortable=None,
+    gossip_command=None,
+    gossip_rejection=("concurrent changes to a document cannot be merged", "SET and GET, or a hash"),
+)

@@ -1,0 +1,221 @@
+"""Opens and saves documents for commands, and counts their work.
+
+A command edits its own decoded copy of a document, and stores it last. So a failure changes nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from comity.formats.versions import WITH_JSON
+from comity.store.command import ONE_KEY, command
+from comity.store.compat.arguments import arity_error
+from comity.store.errors import CommandError, LimitError
+from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
+from comity.store.types.elements import check_count
+from comity.store.types.json import documents, paths, stored
+from comity.store.types.json.paths import Match, Path
+from comity.store.values.value import JSON_DOCUMENT, Value
+
+LEGACY_ROOT = b"."
+"""The default path."""
+TEXT_BYTES_PER_VISIT = 64
+"""Decoding or encoding this much text counts as visiting one element."""
+VISITS_PER_CHECK = 4096
+"""A command checks its limit and reports its progress after this many visits."""
+
+WRONG_TYPE = b"WRONGTYPE Existing key has wrong Redis type"
+NO_KEY = b"ERR could not perform this operation on a key that doesn't exist"
+NO_PATH = b"ERR Path does not exist"
+NO_MATCH = b"ERR Path does not exist or %b"
+WRONG_MATCH = b"WRONGTYPE wrong type of path value - expected %b"
+TOO_DEEP = b"ERR recursion limit exceeded: a JSON document can have %d levels" % documents.MAX_DEPTH
+
+json_command = partial(
+    command,
+    group="json",
+    since="1.0.0",
+    key=ONE_KEY,
+    complexity="O(N) in the size of the document",
+    min_format=WITH_JSON,
+)
+"""Builds the table entry of a JSON.* command."""
+
+
+def path_argument(args: list[bytes], at: int = 2) -> Path:
+    """Parse the optional path that ends a command."""
+    if len(args) > at + 1:
+        raise arity_error(args[0])
+    return paths.parse(args[at] if len(args) > at else LEGACY_ROOT)
+
+
+def lookup(ctx: CommandContext, key: bytes) -> Value | None:
+    """Return the stored document at a key, or None if it is missing. Raise WRONGTYPE for other types."""
+    try:
+        return ctx.value(key, JSON_DOCUMENT)
+    except CommandError:
+        raise CommandError(WRONG_TYPE) from None
+
+
+def store(ctx: CommandContext, key: bytes, text: bytes) -> None:
+    """Replace the document at a key with rendered text, and keep its TTL. Raise `LimitError`."""
+    cell = ctx.cell(key)
+    ctx.put(key, stored.from_text(ctx, text), cell[2] if cell else 0)
+
+
+def check_growth(size: int) -> None:
+    """Raise `LimitError` if no document has room for `size` more bytes."""
+    if size > documents.MAX_BYTES:
+        raise LimitError(documents.TOO_LARGE)
+
+
+class Work:
+    """The work of one command. Its methods raise `LimitError` once that is too much."""
+
+    __slots__ = ("_next_check", "_reply_bytes", "_visits", "ctx")
+
+    def __init__(self, ctx: CommandContext) -> None:
+        self.ctx = ctx
+        self._visits = self._reply_bytes = 0
+        self._next_check = VISITS_PER_CHECK
+
+    def visit(self, count: int) -> None:
+        """Count visited elements."""
+        self._visits += count
+        if self._visits >= self._next_check:
+            self._next_check = check_count(self.ctx, self._visits) + VISITS_PER_CHECK
+        self.ctx.charge_visits(count)
+
+    def convert(self, size: int) -> None:
+        """Count the decoding or encoding of `size` bytes of text."""
+        self.visit(size // TEXT_BYTES_PER_VISIT)
+
+    def add_to_reply(self, size: int) -> None:
+        """Count bytes of the reply. Paths can select the same value any number of times."""
+        self._reply_bytes += size
+        if self._reply_bytes > self.ctx.limits.answer_bytes:
+            raise LimitError(COMMAND_OUTPUT_EXCEEDED % self.ctx.limits.answer_bytes)
+
+    def text(self, value: Any) -> bytes:
+        """Return the compact text of a value for the reply."""
+        text = documents.render(value)
+        self.add_to_reply(len(text))
+        self.convert(len(text))
+        return text
+
+
+class Document:
+    """A command's decoded copy of a document."""
+
+    __slots__ = ("_holder", "size", "work")
+
+    def __init__(self, work: Work, text: bytes) -> None:
+        work.convert(len(text))
+        self.work = work
+        self.size = len(text)
+        self._holder = [stored.decode(text)]
+
+    @property
+    def root(self) -> Any:
+        """The whole document."""
+        return self._holder[0]
+
+    def find(self, path: Path) -> list[Match]:
+        """Return the matches of a path. The root has a parent too, so that it is replaced like any value."""
+        if path.is_root:
+            return [Match(self._holder, 0, self.root, 0)]
+        return path.find(self.root, self.work.visit)
+
+    def outermost(self, matches: list[Match]) -> list[Match]:
+        """Return the matches without those that repeat another, or lie inside another."""
+        if len(matches) < 2:
+            return matches
+        distinct = list({(id(match.parent), match.step): match for match in matches}.values())
+        deepest = max([match.depth for match in distinct])
+        covered: set[int] = set()
+        for match in sorted(distinct, key=lambda match: match.depth):
+            if match.depth < deepest and id(match.parent) not in covered:
+                self._cover(match.value, covered)
+        return [match for match in distinct if id(match.parent) not in covered]
+
+    def _cover(self, value: Any, covered: set[int]) -> None:
+        """Add the identities of all arrays and objects in a value to a set."""
+        pending = [value]
+        while pending:
+            if (each := pending.pop()).__class__ in (list, dict):
+                self.work.visit(len(each))
+                covered.add(id(each))
+                pending += each if each.__class__ is list else each.values()
+
+    def check_insertion(self, depths: list[int], values: list[Any]) -> None:
+        """Raise `CommandError` unless the document can hold a copy of all `values` at each of the depths.
+
+        This rejects a command that would multiply its arguments, before the result takes any memory.
+        """
+        if depths:
+            if max(depths) + max(map(documents.depth_of, values)) > documents.MAX_DEPTH:
+                raise CommandError(TOO_DEEP)
+            if len(depths) > 1:
+                check_growth(len(depths) * (len(documents.render(values)) - len(b"[]")))
+
+    def render(self) -> bytes:
+        """Return the text to store, or raise `LimitError`."""
+        text = documents.render(self.root)
+        documents.check_size(text)
+        self.work.convert(len(text))
+        self.work.ctx.charge_bytes(len(text))
+        return text
+
+    def save(self, key: bytes) -> None:
+        """Store the document, or raise `LimitError`."""
+        store(self.work.ctx, key, self.render())
+
+
+def open_document(ctx: CommandContext, key: bytes) -> Document | None:
+    """Return the document at a key, or None if it is missing."""
+    value = lookup(ctx, key)
+    return None if value is None else Document(Work(ctx), stored.text_of(value))
+
+
+def open_existing(ctx: CommandContext, key: bytes) -> Document:
+    """Return the document at a key, or raise `CommandError` if it is missing."""
+    document = open_document(ctx, key)
+    if document is None:
+        raise CommandError(NO_KEY)
+    return document
+
+
+class Targets:
+    """The matches of a path in an existing document, for a command that changes values of certain types."""
+
+    def __init__(self, ctx: CommandContext, key: bytes, path: Path, types: tuple[type, ...]) -> None:
+        self.document = open_existing(ctx, key)
+        self._key = key
+        self._matches = self.document.find(path)
+        self._positions = [at for at, match in enumerate(self._matches) if match.value.__class__ in types]
+        self.suitable = [self._matches[at] for at in self._positions]
+
+    def require_one(self, problem: bytes) -> None:
+        """Raise `CommandError` if no match has a suitable type, as a command with a legacy path does."""
+        if not self.suitable:
+            raise CommandError(NO_MATCH % problem)
+
+    def change(self, edit: Callable[[Match], bytes], skipped: bytes) -> list[bytes]:
+        """Edit the suitable matches, inner ones first. Return the result of each, and `skipped` for the other
+        matches.
+        """
+        results = [skipped] * len(self._matches)
+        for at in sorted(self._positions, key=lambda at: -self._matches[at].depth):
+            results[at] = edit(self._matches[at])
+        return results
+
+    def last(self, results: list[bytes]) -> bytes:
+        """Return the result of the last suitable match, which is the reply for a legacy path."""
+        return results[self._positions[-1]]
+
+    def save(self) -> None:
+        """Store the document, unless no match was suitable."""
+        if self.suitable:
+            self.document.save(self._key)

@@ -1,0 +1,126 @@
+"""The JSON.* commands that change arrays."""
+
+from __future__ import annotations
+
+from comity.formats.resp import array, integer
+from comity.store.command import INSERT_ACCESS
+from comity.store.compat import arguments
+from comity.store.compat.arguments import arity_error
+from comity.store.compat.replies import bulk
+from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
+from comity.store.types.json import documents, paths, replies
+from comity.store.types.json.access import LEGACY_ROOT, Targets, json_command
+from comity.store.types.json.paths import Match, Path
+
+MOVES_PER_VISIT = 256
+"""Shifting or copying this many elements of an array counts as visiting one."""
+
+
+def _arrays(ctx: CommandContext, key: bytes, path: Path) -> Targets:
+    targets = Targets(ctx, key, path, (list,))
+    if path.is_legacy:
+        targets.require_one(b"not an array")
+    return targets
+
+
+def _insert(ctx: CommandContext, args: list[bytes], index: int | None, texts: list[bytes]) -> bytes:
+    """Insert values before `index`, or at the end, and return the new lengths."""
+    path, values = paths.parse(args[2]), [documents.parse(text) for text in texts]
+    targets = _arrays(ctx, args[1], path)
+    targets.document.check_insertion([match.depth + 1 for match in targets.suitable], values)
+
+    def edit(match: Match) -> bytes:
+        elements = match.value
+        at = len(elements) if index is None else index
+        if not -len(elements) <= at <= len(elements):
+            raise CommandError(b"ERR index out of bounds")
+        targets.document.work.visit(len(elements) // MOVES_PER_VISIT)
+        elements[at:at] = values
+        return integer(len(elements))
+
+    results = targets.change(edit, ctx.null)
+    targets.save()
+    return targets.last(results) if path.is_legacy else array(results)
+
+
+def arrappend(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.ARRAPPEND: append values to arrays."""
+    return _insert(ctx, args, None, args[3:])
+
+
+def arrinsert(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.ARRINSERT: insert values into arrays. A negative index counts from the end."""
+    return _insert(ctx, args, arguments.integer(args[3]), args[4:])
+
+
+def arrpop(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.ARRPOP: remove and return an element of arrays. An index out of range means the nearest end."""
+    rest, reply_format = args[2:], b""
+    if len(rest) > 1 and rest[0].upper() == b"FORMAT":
+        rest, reply_format = rest[2:], replies.parse_format(iter(rest[1:]), b"STRINGS")
+        if ctx.protocol == 2:
+            raise CommandError(replies.FORMAT_NEEDS_RESP3)
+    if len(rest) > 2:
+        raise arity_error(args[0])
+    path = paths.parse(rest[0] if rest else LEGACY_ROOT)
+    index = arguments.integer(rest[1]) if len(rest) == 2 else -1
+    if reply_format and path.is_legacy:
+        raise CommandError(b"ERR Legacy paths are supported only with FORMAT STRINGS")
+    targets = _arrays(ctx, args[1], path)
+    work, has_elements = targets.document.work, any(match.value for match in targets.suitable)
+
+    def edit(match: Match) -> bytes:
+        elements = match.value
+        if not elements:
+            return ctx.null
+        work.visit(len(elements) // MOVES_PER_VISIT)
+        popped = elements.pop(max(-len(elements), min(index, len(elements) - 1)))
+        return replies.expanded(work, popped, reply_format) if reply_format else bulk(work.text(popped))
+
+    results = targets.change(edit, ctx.null)
+    if has_elements:
+        targets.save()
+    return targets.last(results) if path.is_legacy else array(results)
+
+
+def arrtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.ARRTRIM: keep only the elements from start to stop of arrays, and return their new lengths."""
+    path, start, stop = paths.parse(args[2]), arguments.integer(args[3]), arguments.integer(args[4])
+    targets = _arrays(ctx, args[1], path)
+
+    def edit(match: Match) -> bytes:
+        elements = match.value
+        targets.document.work.visit(len(elements) // MOVES_PER_VISIT)
+        # Unlike in LTRIM, a stop before the first element means the first.
+        last = max(0, len(elements) + stop) if stop < 0 else stop
+        elements[:] = elements[start : min(last + 1, len(elements))]
+        return integer(len(elements))
+
+    results = targets.change(edit, ctx.null)
+    targets.save()
+    return targets.last(results) if path.is_legacy else array(results)
+
+
+_ADDS, _REMOVES = "write denyoom unpredictable", "write removes unpredictable"
+
+# fmt: off
+COMMANDS = (
+    json_command(
+        "JSON.ARRAPPEND key path json...", -4, _ADDS, arrappend, summary="Append values to JSON arrays",
+        access=INSERT_ACCESS,
+    ),
+    json_command(
+        "JSON.ARRINSERT key path index json...", -5, _ADDS, arrinsert,
+        summary="Insert values into JSON arrays", access=INSERT_ACCESS,
+    ),
+    json_command(
+        "JSON.ARRPOP key [FORMAT {STRINGS|EXPAND1|EXPAND}] [path [index]]", -2, _REMOVES, arrpop,
+        summary="Remove and return an element of JSON arrays", access=("RW access delete",),
+    ),
+    json_command(
+        "JSON.ARRTRIM key path start stop", 5, _REMOVES, arrtrim,
+        summary="Keep only a range of the elements of JSON arrays", access=("RW delete",),
+    ),
+)
+# fmt: on

@@ -1,0 +1,318 @@
+"""The JSON.* commands that only read.
+
+With a path that starts with `$`, a command replies for each match. With a legacy path, it replies for the
+first match alone.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from comity.formats.resp import array, integer
+from comity.store.command import METADATA_ACCESS, MULTI_SHARD_TIP, READ_ACCESS
+from comity.store.compat import arguments
+from comity.store.compat.arguments import arity_error
+from comity.store.compat.replies import ZERO, bulk, joined_bulks
+from comity.store.errors import CommandError
+from comity.store.state.context import CommandContext
+from comity.store.types.json import documents, paths, replies
+from comity.store.types.json.access import (
+    LEGACY_ROOT,
+    NO_KEY,
+    NO_MATCH,
+    NO_PATH,
+    WRONG_MATCH,
+    Document,
+    Work,
+    json_command,
+    lookup,
+    open_document,
+    path_argument,
+)
+from comity.store.types.json.paths import Path
+from comity.store.types.json.stored import length_of, text_of
+from comity.store.values.value import JSON_DOCUMENT, Value
+
+_WHITESPACE_OPTIONS = (b"INDENT", b"NEWLINE", b"SPACE")
+_TYPE_NAMES = {
+    type(None): b"null",
+    bool: b"boolean",
+    int: b"integer",
+    float: b"number",
+    str: b"string",
+    list: b"array",
+    dict: b"object",
+}
+_DEBUG_HELP = (b"MEMORY <key> [path] - the size of a value as compact JSON text", b"HELP - this list")
+
+# -- values
+
+
+def get(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.GET: return the values at some paths as JSON text."""
+    if len(args) == 2 or (len(args) == 3 and args[2] in (LEGACY_ROOT, b"$")):
+        value = lookup(ctx, args[1])
+        if value is None:
+            return ctx.null
+        text = text_of(value)
+        if len(args) == 3 and args[2] == b"$":
+            return b"$%d\r\n[%b]\r\n" % (len(text) + 2, text)
+        return b"$%d\r\n%b\r\n" % (len(text), text)
+    texts, whitespace, reply_format = _parse_get(ctx, args)
+    named = {text: paths.parse(text) for text in texts}
+    document = open_document(ctx, args[1])
+    if document is None:
+        return ctx.null
+    work = document.work
+    if reply_format:
+        found = (document.find(named[text]) for text in texts)
+        return array(
+            [array([replies.expanded(work, match.value, reply_format) for match in each]) for each in found]
+        )
+    is_legacy = all(path.is_legacy for path in named.values())
+    parts = []
+    for name, path in named.items():
+        if (part := _selected_text(document, path, is_legacy)) is None:
+            raise CommandError(NO_PATH)
+        parts.append(b"%b:%b" % (work.text(name.decode()), part) if len(texts) > 1 else part)
+    text = b"{%b}" % b",".join(parts) if len(texts) > 1 else parts[0]
+    return bulk(replies.formatted(work, text, *whitespace) if any(whitespace) else text)
+
+
+def _parse_get(ctx: CommandContext, args: list[bytes]) -> tuple[list[bytes], list[bytes], bytes]:
+    """Return the paths of JSON.GET, the values of `_WHITESPACE_OPTIONS`, and the format of the reply."""
+    texts: list[bytes] = []
+    whitespace, reply_format = dict.fromkeys(_WHITESPACE_OPTIONS, b""), b""
+    words = iter(args[2:])
+    for word in words:
+        option = word.upper()
+        if option in whitespace:
+            if (following := next(words, None)) is None:
+                raise arity_error(args[0])
+            whitespace[option] = following
+        elif option == b"FORMAT":
+            if ctx.protocol == 2:
+                raise CommandError(replies.FORMAT_NEEDS_RESP3)
+            reply_format = replies.parse_format(words, b"STRING")
+        elif option != b"NOESCAPE":  # Characters outside ASCII are never escaped.
+            texts.append(word)
+    return texts or [LEGACY_ROOT], list(whitespace.values()), reply_format
+
+
+def _selected_text(document: Document, path: Path, only_first: bool) -> bytes | None:
+    """Return the text of an array of all matches, or that of the first match if there is one."""
+    matches = document.find(path)
+    if only_first:
+        return document.work.text(matches[0].value) if matches else None
+    return b"[%b]" % b",".join([document.work.text(match.value) for match in matches])
+
+
+def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.MGET: return the values at a path in several documents. Other keys give null."""
+    keys, path, work = args[1:-1], paths.parse(args[-1]), Work(ctx)
+    ctx.prefetch(keys)
+    parts = []
+    for key in keys:
+        cell, text = ctx.cell(key), None
+        if cell is not None and cell[0].__class__ is Value and cell[0].kind is JSON_DOCUMENT:
+            text = text_of(cell[0])
+            if path.is_root:
+                work.add_to_reply(len(text))
+                text = text if path.is_legacy else b"[%b]" % text
+            else:
+                text = _selected_text(Document(work, text), path, path.is_legacy)
+        parts.append(ctx.null if text is None else bulk(text))
+    return array(parts)
+
+
+# -- properties of values
+
+Describe = Callable[[Work, Any], bytes | None]
+"""Returns the reply for a match, or None if its type does not suit the command."""
+
+
+def _describe(
+    document: Document, path: Path, describe: Describe, wrong_type: bytes = b"", needs_match: bool = True
+) -> bytes:
+    """Return the reply for the matches of a path. With a legacy path, an unsuitable match is the error
+    `wrong_type`, and no match is an error if `needs_match`.
+    """
+    work, matches = document.work, document.find(path)
+    if not path.is_legacy:
+        return array([describe(work, match.value) or work.ctx.null for match in matches])
+    if not matches:
+        if needs_match:
+            raise CommandError(NO_PATH)
+        return work.ctx.null
+    reply = describe(work, matches[0].value)
+    if reply is None:
+        raise CommandError(wrong_type)
+    return reply
+
+
+def _without_key(ctx: CommandContext, path: Path, error: bytes = NO_KEY) -> bytes:
+    """Return null for a missing key if the path is a legacy one, and otherwise raise `error`."""
+    if not path.is_legacy:
+        raise CommandError(error)
+    return ctx.null
+
+
+def type_(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.TYPE: return the types of values. RESP3 has the reply inside one more array."""
+    path, reply = path_argument(args), ctx.null
+    if document := open_document(ctx, args[1]):
+        reply = _describe(document, path, lambda _, value: bulk(_TYPE_NAMES[type(value)]), needs_match=False)
+    return reply if ctx.protocol == 2 else array([reply])
+
+
+def _string_length(work: Work, value: Any) -> bytes | None:
+    if value.__class__ is not str:
+        return None
+    work.convert(len(value))
+    return integer(len(value.encode()))
+
+
+def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.STRLEN: return the lengths of strings, in bytes."""
+    path = path_argument(args)
+    if document := open_document(ctx, args[1]):
+        return _describe(document, path, _string_length, WRONG_MATCH % b"string")
+    return _without_key(ctx, path)
+
+
+def _length_of(kind: type) -> Describe:
+    return lambda _, value: integer(len(value)) if value.__class__ is kind else None
+
+
+def arrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.ARRLEN: return the lengths of arrays."""
+    path = path_argument(args)
+    if document := open_document(ctx, args[1]):
+        return _describe(document, path, _length_of(list), NO_MATCH % b"not an array")
+    return _without_key(ctx, path)
+
+
+def objlen(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.OBJLEN: return the numbers of members of objects."""
+    path = path_argument(args)
+    if document := open_document(ctx, args[1]):
+        return _describe(document, path, _length_of(dict), WRONG_MATCH % b"object", needs_match=False)
+    return _without_key(ctx, path, NO_MATCH % b"not an object")
+
+
+def _member_names(work: Work, value: Any) -> bytes | None:
+    if value.__class__ is not dict:
+        return None
+    work.visit(len(value))
+    names = joined_bulks(list(map(str.encode, value)))
+    work.add_to_reply(len(names))
+    return b"*%d\r\n%b" % (len(value), names)
+
+
+def objkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.OBJKEYS: return the names of the members of objects."""
+    path = path_argument(args)
+    if document := open_document(ctx, args[1]):
+        return _describe(document, path, _member_names, NO_MATCH % b"not an object", needs_match=False)
+    return _without_key(ctx, path)
+
+
+def resp(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.RESP: return values as nested RESP arrays."""
+    path = path_argument(args)
+    document = open_document(ctx, args[1])
+    return ctx.null if document is None else _describe(document, path, replies.as_nested_arrays)
+
+
+def debug(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.DEBUG: return the sizes of values, or the help text."""
+    subcommand = args[1].upper()
+    if subcommand == b"HELP":
+        return array([bulk(line) for line in _DEBUG_HELP])
+    if subcommand != b"MEMORY":
+        raise CommandError(b"ERR unknown subcommand - try `JSON.DEBUG HELP`")
+    if len(args) < 3:
+        raise arity_error(args[0])
+    path, value = path_argument(args, 3), lookup(ctx, args[2])
+    if value is None:
+        return ZERO if path.is_legacy else array([])
+    if path.is_root and path.is_legacy:
+        return integer(length_of(value))
+    document = Document(Work(ctx), text_of(value))
+    return _describe(document, path, lambda work, found: integer(len(work.text(found))))
+
+
+# -- searching arrays
+
+
+def arrindex(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.ARRINDEX: return the first position of a value in arrays, or -1."""
+    if len(args) > 6:
+        raise arity_error(args[0])
+    path, wanted = paths.parse(args[2]), documents.parse(args[3])
+    start, stop = [*map(arguments.integer, args[4:]), 0, 0][:2]
+    document = open_document(ctx, args[1])
+    if document is None:
+        raise CommandError(NO_PATH)
+
+    def position(work: Work, elements: Any) -> bytes | None:
+        if elements.__class__ is not list:
+            return None
+        # As in RedisJSON, a start beyond the end means the last element, and a stop of 0 means no stop.
+        span = range(len(elements))[min(start, len(elements) - 1) : stop or None]
+        work.visit(len(span))
+        found = (at for at in span if documents.are_equal(elements[at], wanted, work.visit))
+        return integer(next(found, -1))
+
+    return _describe(document, path, position, WRONG_MATCH % b"array")
+
+
+_READ = "readonly unpredictable"
+
+# fmt: off
+COMMANDS = (
+    json_command(
+        "JSON.GET key [INDENT indent] [NEWLINE newline] [SPACE space] [FORMAT {STRING|EXPAND1|EXPAND}] "
+        "[path...]", -2, _READ, get, summary="Return values of a JSON document", access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.MGET key... path", -3, _READ, mget, summary="Return values of several JSON documents",
+        key=(1, -2, 1), access=READ_ACCESS, complexity="O(N) in the size of the documents",
+        tips=MULTI_SHARD_TIP,
+    ),
+    json_command(
+        "JSON.TYPE key [path]", -2, _READ, type_, summary="Return the types of JSON values",
+        access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.STRLEN key [path]", -2, _READ, strlen, summary="Return the lengths of JSON strings in bytes",
+        access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.ARRLEN key [path]", -2, _READ, arrlen, summary="Return the lengths of JSON arrays",
+        access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.ARRINDEX key path json [start [stop]]", -4, _READ, arrindex,
+        summary="Return the first position of a value in JSON arrays", access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.OBJLEN key [path]", -2, _READ, objlen, summary="Count the members of JSON objects",
+        access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.OBJKEYS key [path]", -2, _READ, objkeys, summary="Return the member names of JSON objects",
+        access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.RESP key [path]", -2, _READ, resp, summary="Return JSON values as nested RESP arrays",
+        access=READ_ACCESS,
+    ),
+    json_command(
+        "JSON.DEBUG subcommand key [path]", -2, _READ, debug,
+        summary="MEMORY returns the sizes of JSON values as compact text", key=(2, 2, 1),
+        access=METADATA_ACCESS,
+    ),
+)
+# fmt: on

@@ -1,0 +1,265 @@
+"""The JSON.* commands that set, merge and remove values of any type."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from comity.formats.resp import OK, integer
+from comity.store.command import UPDATE_ACCESS
+from comity.store.compat.arguments import arity_error, syntax_error
+from comity.store.compat.replies import ONE, ZERO
+from comity.store.errors import CommandError
+from comity.store.state.change_feed import KeyChange
+from comity.store.state.context import CommandContext
+from comity.store.types.json import documents, paths, stored
+from comity.store.types.json.access import (
+    Document,
+    Work,
+    json_command,
+    lookup,
+    open_existing,
+    path_argument,
+    store,
+)
+from comity.store.types.json.paths import Match, Path
+
+ONLY_NEW, ONLY_EXISTING = b"NX", b"XX"
+
+NOT_AT_ROOT = b"ERR new objects must be created at the root"
+NOT_DEFINITE = b"ERR wrong static path: only a path of names and indexes can add a member"
+NO_SUCH_INDEX = b"ERR array index out of range"
+
+# -- setting
+
+
+def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.SET: create or replace a document, or values in it. The key keeps its TTL."""
+    condition = _parse_options(args[4:], (ONLY_NEW, ONLY_EXISTING)) if len(args) > 4 else b""
+    key, path = args[1], paths.parse(args[2])
+    value, new = lookup(ctx, key), documents.parse(args[3])
+    if condition == ONLY_EXISTING and value is None:
+        return ctx.null
+    if path.is_root:
+        if condition == ONLY_NEW and value is not None:
+            return ctx.null
+        store(ctx, key, documents.render(new))
+        return OK
+    if value is None:
+        raise CommandError(NOT_AT_ROOT)
+    document = Document(Work(ctx), stored.text_of(value))
+    if not _set_values(document, path, new, condition):
+        return ctx.null
+    document.save(key)
+    return OK
+
+
+def _parse_options(options: list[bytes], conditions: tuple[bytes, ...]) -> bytes:
+    """Check the options of JSON.SET or JSON.MERGE, and return the one of `conditions` among them, or b""."""
+    condition, words = b"", map(bytes.upper, options)
+    for word in words:
+        if word in conditions and not condition:
+            condition = word
+        elif word == b"FORMAT":
+            if next(words, None) not in (b"JSON", b"STRING"):
+                raise CommandError(b"ERR wrong format: only FORMAT JSON is supported")
+        elif word == b"FPHA":
+            raise CommandError(b"ERR FPHA is not supported: numbers are stored with full precision")
+        else:
+            raise syntax_error()
+    return condition
+
+
+def _set_values(document: Document, path: Path, new: Any, condition: bytes = b"") -> bool:
+    """Replace the matches of a path, or add a member if there is none. Return whether anything was set."""
+    matches = document.outermost(document.find(path))
+    if not matches:
+        return condition != ONLY_EXISTING and _add_member(document, path, new)
+    if condition == ONLY_NEW:
+        return False
+    document.check_insertion([match.depth for match in matches], [new])
+    for match in matches:
+        match.parent[match.step] = new
+    return True
+
+
+def _add_member(document: Document, path: Path, new: Any) -> bool:
+    """Add the member that a path without matches names. Return False if its object does not exist."""
+    if not path.is_definite:
+        raise CommandError(NOT_DEFINITE)
+    if (place := path.parent_and_name()) is None:
+        raise CommandError(NO_SUCH_INDEX)
+    parents = document.find(place[0])
+    if not parents or parents[0].value.__class__ is not dict:
+        return False
+    document.check_insertion([parents[0].depth + 1], [new])
+    parents[0].value[place[1]] = new
+    return True
+
+
+def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.MSET: do several JSON.SETs in order, or none if one fails. Return null if a path set nothing."""
+    if len(args) % 3 != 1:
+        raise arity_error(args[0])
+    ctx.prefetch(args[1::3])
+    work, reply = Work(ctx), OK
+    changed: dict[bytes, bytes] = {}
+    for at in range(1, len(args), 3):
+        key, path = args[at], paths.parse(args[at + 1])
+        value, new = lookup(ctx, key), documents.parse(args[at + 2])
+        if path.is_root:
+            changed[key] = documents.render(new)
+            documents.check_size(changed[key])
+            continue
+        text = changed.get(key) or (value and stored.text_of(value))
+        if not text:
+            raise CommandError(NOT_AT_ROOT)
+        document = Document(work, text)
+        if _set_values(document, path, new):
+            changed[key] = document.render()
+        else:
+            reply = ctx.null
+    for key, text in changed.items():
+        store(ctx, key, text)
+    return reply
+
+
+# -- merging
+
+
+def merge(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.MERGE: apply a merge patch (RFC 7396) to values. As in RedisJSON, a patch that creates a document
+    or a member is stored as it is, with its nulls.
+    """
+    _parse_options(args[4:], ())
+    key, path = args[1], paths.parse(args[2])
+    value, patch = lookup(ctx, key), documents.parse(args[3])
+    if value is None:
+        if not path.is_root:
+            raise CommandError(NOT_AT_ROOT)
+        store(ctx, key, documents.render(patch))
+        return OK
+    document = Document(Work(ctx), stored.text_of(value))
+    if matches := document.find(path):
+        _merge_into(document, matches, patch)
+    elif not _add_member(document, path, patch):
+        return ctx.null
+    document.save(key)
+    return OK
+
+
+def _merge_into(document: Document, matches: list[Match], patch: Any) -> None:
+    if patch.__class__ is not dict:
+        matches = document.outermost(matches)
+    work = document.work
+    document.check_insertion([match.depth for match in matches], [_merged(work, None, patch)])
+    for match in matches:
+        # The patch of an outer match may have removed this one.
+        if match.parent.__class__ is list or match.step in match.parent:
+            match.parent[match.step] = _merged(work, match.parent[match.step], patch)
+
+
+def _merged(work: Work, target: Any, patch: Any) -> Any:
+    """Return the result of a merge patch. It changes `target`, and shares no object with the patch."""
+    if patch.__class__ is not dict:
+        return patch
+    work.visit(len(patch))
+    if target.__class__ is not dict:
+        target = {}
+    for name, value in patch.items():
+        if value is None:
+            target.pop(name, None)
+        else:
+            target[name] = _merged(work, target.get(name), value)
+    return target
+
+
+# -- removing
+
+
+def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.DEL and JSON.FORGET: remove values. As in Redis 8, a document that becomes empty is deleted."""
+    key, path, value = args[1], path_argument(args), lookup(ctx, args[1])
+    if value is None:
+        return ZERO
+    if path.is_root:
+        ctx.delete(key)
+        return ONE
+    document = Document(Work(ctx), stored.text_of(value))
+    matches = document.outermost(document.find(path))
+    if not matches:
+        return ZERO
+    _remove(document.work, matches)
+    if document.root:
+        document.save(key)
+    else:
+        ctx.delete(key)
+    return integer(len(matches))
+
+
+def _remove(work: Work, matches: list[Match]) -> None:
+    """Remove distinct matches. Each array loses its elements in one pass, so that no index shifts."""
+    arrays: dict[int, tuple[list[Any], set[Any]]] = {}
+    for match in matches:
+        if match.parent.__class__ is dict:
+            del match.parent[match.step]
+        else:
+            arrays.setdefault(id(match.parent), (match.parent, set()))[1].add(match.step)
+    for elements, removed in arrays.values():
+        if len(removed) == 1:
+            del elements[removed.pop()]
+        else:
+            work.visit(len(elements))
+            elements[:] = [each for at, each in enumerate(elements) if at not in removed]
+
+
+def _deletion_events(change: KeyChange) -> list[str]:
+    """As in RedisJSON, no "del" follows when the key is deleted."""
+    return ["json.del"]
+
+
+def clear(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """JSON.CLEAR: empty arrays and objects, and set numbers to 0. Return how many have changed."""
+    path, document = path_argument(args), open_existing(ctx, args[1])
+    empty = {list: [], dict: {}, int: 0, float: 0}
+    matches = document.outermost(
+        [match for match in document.find(path) if match.value and match.value.__class__ in empty]
+    )
+    for match in matches:
+        match.parent[match.step] = empty[match.value.__class__]
+    if matches:
+        document.save(args[1])
+    return integer(len(matches))
+
+
+_ADDS, _REMOVES = "write denyoom unpredictable", "write removes unpredictable"
+_DELETE_ACCESS = ("RW delete",)
+
+# fmt: off
+COMMANDS = (
+    json_command(
+        "JSON.SET key path json [NX|XX]", -4, _ADDS, set_, summary="Set a JSON document, or values in it",
+        access=UPDATE_ACCESS,
+    ),
+    json_command(
+        "JSON.MSET {key path json}...", -4, _ADDS, mset, since="2.6.0",
+        summary="Set values in several JSON documents atomically", key=(1, -1, 3), access=UPDATE_ACCESS,
+        complexity="O(N) in the size of the documents",
+    ),
+    json_command(
+        "JSON.MERGE key path json", -4, _ADDS, merge, since="2.6.0",
+        summary="Apply a merge patch (RFC 7396) to JSON values", access=UPDATE_ACCESS,
+    ),
+    json_command(
+        "JSON.DEL key [path]", -2, _REMOVES, delete, summary="Remove JSON values", access=_DELETE_ACCESS,
+        event=_deletion_events,
+    ),
+    json_command(
+        "JSON.FORGET key [path]", -2, _REMOVES, delete, summary="Remove JSON values, like JSON.DEL",
+        access=_DELETE_ACCESS, event=_deletion_events,
+    ),
+    json_command(
+        "JSON.CLEAR key [path]", -2, _REMOVES, clear, since="2.0.0",
+        summary="Empty JSON arrays and objects, and set numbers to 0", access=UPDATE_ACCESS,
+    ),
+)
+# fmt: on
