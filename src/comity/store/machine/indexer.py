@@ -23,9 +23,9 @@ from comity.store.values.value import Value
 KEYS_PER_UPDATE = 16
 """Changed keys are indexed once there are this many, so that the work counts toward the entry's budget."""
 
-STEP_VISITS = 20_000
+STEP_VISITS = 8_000
 """The work of background indexing in a log entry without commands, and the most in any entry."""
-MIN_STEP_VISITS, STEP_VISITS_PER_COMMAND = 1_000, 20
+MIN_STEP_VISITS, STEP_VISITS_PER_COMMAND = 400, 20
 """The work of background indexing in an entry for which clients are waiting."""
 SCANNED_KEY_VISITS = 4
 SCANNED_BYTES_PER_VISIT = 1 << 10

@@ -8,7 +8,7 @@ MAX_DEFINITION_BYTES = 128 << 10
 """The total length of the arguments of FT.CREATE."""
 
 MAX_INDEXED_BYTES = 4 << 20
-"""The texts, tags and numbers that one index takes from one document. Like the next four limits, it decides
+"""The texts, tags and numbers that one index takes from one document. Like the next five limits, it decides
 which documents are indexed, and so is part of the cluster format.
 """
 MAX_FIELD_VALUES = 100_000
@@ -19,6 +19,8 @@ MAX_DOCUMENT_TERMS = 200_000
 """The distinct tags, words and numbers that one index takes from one document."""
 MAX_DOCUMENT_KEY_BYTES = 32 << 20
 """The length of a document's key times the number of those terms, each of which is stored with the key."""
+MAX_TERM_BYTES = 256 << 10
+"""The length of one tag or word. An inner node of a B-tree may hold hundreds of copies."""
 
 MAX_QUERY_BYTES = 1 << 20
 """The length of a query, including the parameters that it uses as words and tags."""

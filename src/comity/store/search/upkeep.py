@@ -15,8 +15,8 @@ import msgspec
 
 from comity.store.engines.layout import Cell
 from comity.store.search.extraction import Extracted, covers, extract
-from comity.store.search.limits import MAX_DOCUMENT_KEY_BYTES, MAX_DOCUMENT_TERMS
-from comity.store.search.terms import prefixes_of
+from comity.store.search.limits import MAX_DOCUMENT_KEY_BYTES, MAX_DOCUMENT_TERMS, MAX_TERM_BYTES
+from comity.store.search.terms import prefixes_of, split_text
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.values.rows import encode
 from comity.store.values.tree import Tree, is_dense
@@ -92,7 +92,11 @@ class Upkeep:
         work = DOCUMENT_VISITS + (read_bytes + len(record)) // BYTES_PER_VISIT
         if record != old_record:
             prefixes = prefixes_of(definition, indexed)
-            if len(prefixes) > MAX_DOCUMENT_TERMS or len(prefixes) * len(key) > MAX_DOCUMENT_KEY_BYTES:
+            if (
+                len(prefixes) > MAX_DOCUMENT_TERMS
+                or len(prefixes) * len(key) > MAX_DOCUMENT_KEY_BYTES
+                or (len(record) > MAX_TERM_BYTES and _longest_term(prefixes) > MAX_TERM_BYTES)
+            ):
                 indexed.values, indexed.sort_values, vectors = [], [], dict.fromkeys(vectors)
                 record, prefixes = encode(indexed), prefixes_of(definition, indexed)
             tree = index.documents if indexed.values else index.failed
@@ -171,6 +175,10 @@ class Upkeep:
             self._write_terms()
         before, self._charged_weight = self._charged_weight, self.index.weight
         return self._charged_weight - before
+
+
+def _longest_term(prefixes: set[bytes]) -> int:
+    return max([len(split_text(each)[0]) for each in prefixes if len(each) > MAX_TERM_BYTES], default=0)
 
 
 def _note(pending: set[bytes], opposite: set[bytes], entries: set[bytes]) -> None:

@@ -92,6 +92,8 @@ class Eviction:
         """Propose an eviction if the shard is over its budget. Only the leader calls this."""
         if self._in_flight or self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             return
+        if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
+            excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
         args = [NAME]
         for _ in range(MAX_SAMPLES):
             for key, cell in self._sample_victims():
