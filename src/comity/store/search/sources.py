@@ -5,9 +5,15 @@ from __future__ import annotations
 from typing import Any, ClassVar, Protocol
 
 from comity.store.search.definition import Definition
-from comity.store.types import hashes
+from comity.store.search.limits import MAX_PATH_VISITS
+from comity.store.search.options import over_limit
+from comity.store.types import hashes, json
 from comity.store.types.hashes.searchable import all_fields, field_value
+from comity.store.types.json import documents, paths, stored
 from comity.store.values.value import Kind, Value
+
+_DIALECT_WITH_ALL_MATCHES = 3
+"""From this dialect on, a result shows a JSON array of all matches of a path, not the first one."""
 
 
 class Source(Protocol):
@@ -15,10 +21,10 @@ class Source(Protocol):
 
     kind: ClassVar[Kind | None]
 
-    def __init__(self, value: Value, now_ms: int) -> None: ...
+    def __init__(self, value: Value, now_ms: int, /) -> None: ...
 
-    @classmethod
-    def is_single(cls, identifier: bytes) -> bool:
+    @staticmethod
+    def is_single(identifier: bytes, /) -> bool:
         """Return whether an identifier selects at most one value. Raise `CommandError` if it is malformed."""
 
     def select(self, identifier: bytes) -> list[Any]:
@@ -34,12 +40,12 @@ class Source(Protocol):
 class _Hash:
     kind: ClassVar[Kind | None] = hashes.DATA_TYPE.kind
 
-    def __init__(self, value: Value, now_ms: int) -> None:
+    def __init__(self, value: Value, now_ms: int, /) -> None:
         self._value = value
         self._now_ms = now_ms
 
-    @classmethod
-    def is_single(cls, identifier: bytes) -> bool:
+    @staticmethod
+    def is_single(_identifier: bytes, /) -> bool:
         return True
 
     def select(self, identifier: bytes) -> list[Any]:
@@ -53,7 +59,57 @@ class _Hash:
         return all_fields(self._value, self._now_ms)
 
 
-SOURCES: dict[str, type[Source]] = {"HASH": _Hash}
+class _Json:
+    kind: ClassVar[Kind | None] = json.DATA_TYPE.kind
+
+    def __init__(self, value: Value, _now_ms: int, /) -> None:
+        self._value = value
+        self._decoded: Any = None
+        self._visits = 0
+
+    @staticmethod
+    def is_single(identifier: bytes, /) -> bool:
+        return paths.parse(identifier).is_definite
+
+    def _document(self) -> Any:
+        if self._decoded is None:
+            self._decoded = stored.load(self._value)
+        return self._decoded
+
+    def _charge(self, visits: int) -> None:
+        self._visits += visits
+        if self._visits > MAX_PATH_VISITS:
+            raise over_limit(b"the number of values that the paths visit in one document", MAX_PATH_VISITS)
+
+    def select(self, identifier: bytes) -> list[Any]:
+        return [match.value for match in paths.parse(identifier).find(self._document(), self._charge)]
+
+    def returned(self, identifier: bytes, dialect: int) -> list[bytes | None]:
+        if not identifier.startswith(b"$"):
+            return []
+        if dialect < _DIALECT_WITH_ALL_MATCHES:
+            return list(map(_as_text, self.select(identifier)[:1]))
+        (found,) = paths.select_all([paths.parse(identifier)], self._document(), self._charge)
+        return [documents.render(found)] if found and found[0] != [] else []
+
+    def whole(self, dialect: int) -> list[tuple[bytes, bytes]]:
+        text = stored.text_of(self._value)
+        return [(b"$", text if dialect < _DIALECT_WITH_ALL_MATCHES else b"[%b]" % text)]
+
+
+def _as_text(found: Any) -> bytes | None:
+    """Show a JSON value as Redis does: a string without quotes, and a boolean as 1 or 0.
+
+    Unlike Redis, keep all digits of a fraction.
+    """
+    if isinstance(found, str):
+        return found.encode()
+    if isinstance(found, int) or (isinstance(found, float) and found.is_integer() and abs(found) < 1 << 63):
+        return b"%d" % found
+    return None if found is None else documents.render(found)
+
+
+SOURCES: dict[str, type[Source]] = {"HASH": _Hash, "JSON": _Json}
 """By `Definition.on`."""
 
 

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import random
+import struct
 import unicodedata
 
 import pytest
 from tests.support.state_machines import Log, Replica
 
+from comity.store.errors import CommandError
 from comity.store.search.case_folding import fold
 from comity.store.search.content import content_of
+from comity.store.search.create_syntax import parse_definition
 from comity.store.search.definition import Definition, Field, VectorSpace
 from comity.store.search.extraction import covers, extract
-from comity.store.search.limits import MAX_INDEXED_BYTES
+from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.query import And, Returned, Search
 from comity.store.search.tokens import SEPARATORS, number_of, tags_of, words_of
 
@@ -114,3 +118,93 @@ def test_return_names_fields_by_alias_or_as_stored():
     returned = (*(Returned(name, name) for name in names), Returned(b"t", b"as"))
     search = Search(And(()), returned=returned, distance_names=frozenset({b"distance"}))
     assert content_of(HASHES, search, value, now_ms) == [(b"text", b"X"), (b"other", b"y"), (b"as", b"X")]
+
+
+def json_index(schema):
+    return parse_definition(1, b"FT.CREATE i ON JSON SCHEMA".split() + schema.encode().split())
+
+
+def stored_json(document):
+    return stored([b"JSON.SET", b"k", b"$", json.dumps(document).encode()])
+
+
+VECTOR = "VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2"
+FAILURE = "not indexed"
+
+
+@pytest.mark.parametrize(
+    ("field", "found", "expected"),
+    [
+        ("$.a TAG", " A,b", [b" a,b"]),
+        ("$.a TAG SEPARATOR ,", ["B, a", None, "c"], [b"a", b"b", b"c"]),
+        ("$.a[*] TAG", ["b", "a"], [b"a", b"b"]),
+        ("$.a TAG", True, [b"true"]),
+        ("$.a TAG", None, []),
+        ("$.a TAG", "", []),
+        ("$.a TAG", 1, FAILURE),
+        ("$.a TAG", [["a"]], FAILURE),
+        ("$.b TAG", "a", None),
+        ("$.a[*] TAG", [], None),
+        ("$.a TEXT", ["A b", "", "c"], [[b"a", b"b"], [], [b"c"]]),
+        ("$.a TEXT INDEXEMPTY", "", [[b""]]),
+        ("$.a TEXT NOINDEX", "a", []),
+        ("$.a TEXT", True, FAILURE),
+        ("$.a TEXT", {}, FAILURE),
+        ("$..b NUMERIC", [{"b": 2}, {"b": -0.0}, {"b": None}, {"b": 2.0}], [0.0, 2.0]),
+        ("$.a NUMERIC", 2**64 - 1, [2.0**64]),
+        ("$.a NUMERIC", "1", FAILURE),
+        ("$.a NUMERIC", True, FAILURE),
+        (f"$.a {VECTOR}", [1, 0.1], struct.pack("<2f", 1, 0.1)),
+        (f"$.a {VECTOR}", None, None),
+        (f"$.a {VECTOR}", [1], FAILURE),
+        (f"$.a {VECTOR}", [1, True], FAILURE),
+        (f"$.a {VECTOR}", [1, 1e300], FAILURE),
+        (f"$.a {VECTOR}", "12345678", FAILURE),
+    ],
+    ids=str,
+)
+def test_json_value_is_indexed_as_in_redis(field, found, expected):
+    extracted = extract(json_index(field), *stored_json({"a": found}))
+    assert repr(FAILURE if extracted is None else extracted.values[0]) == repr(expected)
+
+
+def test_json_beyond_a_limit_is_not_indexed():
+    assert extract(json_index("$ NUMERIC"), *stored_json([0] * MAX_FIELD_VALUES))
+    assert not extract(json_index("$ NUMERIC"), *stored_json([0] * (MAX_FIELD_VALUES + 1)))
+    assert not extract(json_index(f"$[{'0,' * 999}0] TEXT"), *stored_json(["a" * 5000]))
+
+
+def test_index_covers_only_its_type():
+    assert covers(json_index("$.a TAG"), b"k", stored_json({})[0])
+    assert not covers(HASHES, b"k", stored_json({})[0])
+
+
+@pytest.mark.parametrize(
+    ("field", "error"), [("$[ TAG", "position|offset"), (f"$[*] {VECTOR}", "not supported")]
+)
+def test_unusable_path_is_rejected(field, error):
+    with pytest.raises(CommandError, match=error):
+        json_index(field)
+
+
+def test_json_results_show_the_first_match_before_dialect_3():
+    index = json_index("$.a[*] AS a TAG")
+    document = {"a": ["x", "y"], "b": True, "c": None, "d": [2.0, 1767000000.123456], "e": {"f": "é"}}
+    value, now_ms = stored_json(document)
+    paths = (b"a", b"b", b"$.b", b"$.c", b"$.d[0]", b"$.d[1]", b"$.e", b"$.z")
+    search = Search(And(()), returned=tuple(Returned(path, path) for path in paths))
+    assert content_of(index, search, value, now_ms) == [
+        (b"a", b"x"),
+        (b"$.b", b"1"),
+        (b"$.c", None),
+        (b"$.d[0]", b"2"),
+        (b"$.d[1]", b"1767000000.123456"),
+        (b"$.e", '{"f":"é"}'.encode()),
+    ]
+    assert content_of(index, search._replace(dialect=3), value, now_ms)[:2] == [
+        (b"a", b'["x","y"]'),
+        (b"$.b", b"[true]"),
+    ]
+    first, whole = content_of(index, Search(And(()), sort_by=b"a"), value, now_ms)
+    assert (first, whole[0], json.loads(whole[1])) == ((b"a", b"x"), b"$", document)
+    assert json.loads(content_of(index, Search(And(()), dialect=3), value, now_ms)[0][1]) == [document]
