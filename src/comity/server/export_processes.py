@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
+import subprocess
 import sys
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
@@ -25,7 +27,31 @@ from comity.server.errors import SettingsError
 
 MODULE = "comity.ops.export.node_process"
 EXIT_TIMEOUT_S = 2.0
+EXIT_POLL_S = 0.01
 READ_BUFFER_BYTES = 1 << 20
+
+
+def _spawn() -> tuple[subprocess.Popen[bytes], socket.socket, socket.socket]:
+    """Start a process, and return it with the other ends of its standard input and output.
+
+    `Popen` uses vfork. The event loop would use fork, whose handler in OpenBLAS never returns if a vector
+    search is multiplying on another thread.
+    """
+    with ExitStack() as always, ExitStack() as on_failure:
+        ends = []
+        for _ in range(2):
+            ours, theirs = socket.socketpair()
+            ends.append((on_failure.enter_context(ours), always.enter_context(theirs)))
+        (to_child, stdin), (from_child, stdout) = ends
+        process = subprocess.Popen(  # noqa: S603  # The command is fixed.
+            [sys.executable, "-P", "-m", MODULE],
+            stdin=stdin.fileno(),
+            stdout=stdout.fileno(),
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
+            start_new_session=True,
+        )
+        on_failure.pop_all()
+    return process, to_child, from_child
 
 
 class ChildProcess:
@@ -59,31 +85,24 @@ class ChildProcess:
     async def run(self) -> None:
         """Start the process, and pass on its messages until it exits."""
         try:
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-P", "-m", MODULE),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                env={**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
-                limit=READ_BUFFER_BYTES,
-                start_new_session=True,
-            )
+            process, to_child, from_child = _spawn()
         except OSError as error:
             self._receive(Outcome(f"the export process could not be started: {error}"))
             return
-        assert process.stdin is not None
-        assert process.stdout is not None
-        self._input = process.stdin
+        output, output_writer = await asyncio.open_connection(sock=from_child, limit=READ_BUFFER_BYTES)
+        _, self._input = await asyncio.open_connection(sock=to_child)
         self._input.write(b"".join(self._unsent))
         if self._is_stopped:
             self.stop()
         with suppress(asyncio.IncompleteReadError, OSError, msgspec.MsgspecError):
             while True:
-                size = int.from_bytes(await process.stdout.readexactly(LENGTH_BYTES), "big")
-                self._receive(
-                    msgspec.msgpack.decode(await process.stdout.readexactly(size), type=FromProcess)
-                )
+                size = int.from_bytes(await output.readexactly(LENGTH_BYTES), "big")
+                self._receive(msgspec.msgpack.decode(await output.readexactly(size), type=FromProcess))
         self.stop()
-        failure = f"the export process exited with status {await process.wait()}"
+        output_writer.close()
+        while process.poll() is None:
+            await asyncio.sleep(EXIT_POLL_S)
+        failure = f"the export process exited with status {process.returncode}"
         # The node ignores this if the process has reported its own outcome.
         self._receive(Outcome(NODE_STOPPING if self._is_cancelled else failure))
 
