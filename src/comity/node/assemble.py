@@ -129,6 +129,7 @@ from comity.replica import (
 )
 from comity.store.engines import Engine
 from comity.store.limits import StoreLimits
+from comity.store.state.vector_cache import VectorCache
 
 
 @dataclass(frozen=True)
@@ -237,6 +238,7 @@ class Components:
             self.wal,
             engine,
             msgspec.structs.replace(limits, turn_bytes=2 * config.bounds.register_bytes),
+            VectorCache(limits.vector_cache_bytes),
             seed,
             hooks.on_replica_created,
         )

@@ -68,6 +68,7 @@ class _Collector:
         yield from self._wal_metrics()
         yield from self._replica_metrics()
         yield from self._feed_metrics()
+        yield from self._vector_metrics()
         yield from self._node_metrics()
         yield from self._integrity_metrics()
 
@@ -228,6 +229,13 @@ class _Collector:
                 age.add_metric([replica.name], max(0, wall_ms - (feed.oldest_ms() or wall_ms)) / 1000)
         yield size
         yield age
+
+    def _vector_metrics(self) -> Iterable[Metric]:
+        cache = self.host.factory.vector_cache
+        text = "Memory in use of `vector_cache_bytes`."
+        yield GaugeMetricFamily("comity_vector_cache_bytes", text, value=cache.used_bytes)
+        text = "Vectors that large searches read from storage."
+        yield CounterMetricFamily("comity_vector_cache_misses", text, value=cache.missed_vectors)
 
     def _integrity_metrics(self) -> Iterable[Metric]:
         status: IntegrityStatus = self.host.cluster_status.integrity.status()

@@ -114,6 +114,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     stop_timeout_s: float = 10.0
     cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(64 << 20))
     block_cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(128 << 20))
+    vector_cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(256 << 20))
     # The size of the ballast file.
     reserve_bytes: int = RESERVE_BYTES
     bounds: dict[str, Any] = {}
@@ -455,6 +456,6 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
         raise SettingsError(f"key_browser is {settings.key_browser!r}; use auto, on or off")
     if settings.reserve_bytes < 0:
         raise SettingsError(f"reserve_bytes is {settings.reserve_bytes}; it must be 0 or more")
-    for name in ("cache_bytes", "block_cache_bytes"):
+    for name in ("cache_bytes", "block_cache_bytes", "vector_cache_bytes"):
         if getattr(settings, name) < 1 << 20:
             raise SettingsError(f"{name} is {getattr(settings, name)}; it must be 1048576 or more")

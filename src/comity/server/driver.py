@@ -82,6 +82,7 @@ class AsyncioDriver(HostLoop):
             ],
         )
         self._loop_lock = self.watchdog.loop_lock
+        host.factory.vector_cache.lock = self.watchdog.read_lock
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
         self._sync_policy = SyncPolicy()

@@ -49,6 +49,7 @@ from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import REBUILD_ADVICE, EngineError, StoreError
 from comity.store.limits import StoreLimits
 from comity.system.calls import trim_heap
+from comity.system.limits import limit_blas_threads
 from comity.version import __version__
 
 if TYPE_CHECKING:
@@ -264,7 +265,7 @@ class Node:
                 protocols,
                 int.from_bytes(os.urandom(16), "big"),
                 self.log_event,
-                StoreLimits(cache_bytes=settings.cache_bytes),
+                StoreLimits(cache_bytes=settings.cache_bytes, vector_cache_bytes=settings.vector_cache_bytes),
                 hooks,
             )
         except StoreError as error:
@@ -474,6 +475,7 @@ def serve(
 
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     keep_freed_memory()
+    limit_blas_threads(os.environ)
 
     def fall_back(settings: ServerConfig) -> ServerConfig:
         note("node failed, and goes on with chartered keyspaces only")

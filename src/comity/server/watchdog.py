@@ -59,10 +59,29 @@ class Wait:
         return self.age_ns
 
 
-def wait_of(work: DiskWork) -> Wait:
+class ReadLock:
+    """A lock between the threads of long reads. A thread that waits for it does not wait for the disk."""
+
+    def __init__(self, interval_ns: int) -> None:
+        self._lock = threading.Lock()
+        self._timeout_s = interval_ns / 2 / SECOND_NS
+        self.waits = 0
+        """Rises between any two checks at `interval_ns` while a thread waits."""
+
+    def __enter__(self) -> None:
+        while not self._lock.acquire(timeout=self._timeout_s):
+            self.waits += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._lock.release()
+
+
+def wait_of(work: DiskWork, read_lock: ReadLock | None = None) -> Wait:
     """Return the measure for a worker. A flush or compaction sleeps while RocksDB's own threads run it. Any
     CPU time of theirs is progress, because they have a low priority and compute nothing when the disk hangs.
     """
+    if work is DiskWork.READ and read_lock is not None:
+        return Wait(lambda: read_lock.waits)
     return Wait(partial(threads_cpu_ticks, ROCKSDB_THREADS)) if work is DiskWork.ENGINE else Wait()
 
 
@@ -81,13 +100,14 @@ class DiskWatchdog:
         workers: Sequence[tuple[DiskWork, Worker]],
     ) -> None:
         self._driver, self._clients, self._peers = driver, clients, peers
-        self._workers = [(work, worker, wait_of(work)) for work, worker in workers]
         self._loop_wait = Wait()
         self._loop_stall: DiskStall | None = None
         """The notice that was last sent for the blocked loop, until the loop runs again."""
         self._is_report_queued = False
         self._stall_ns = driver.host.config.bounds.stall_ns
         self._interval_ns = max(MILLISECOND_NS, min(MAX_INTERVAL_NS, self._stall_ns // CHECKS_PER_STALL))
+        self.read_lock = ReadLock(self._interval_ns)
+        self._workers = [(work, worker, wait_of(work, self.read_lock)) for work, worker in workers]
         self._stopped = threading.Event()
         self.loop_lock = threading.Lock()
         self.loop_lock.acquire()

@@ -170,6 +170,8 @@ class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     cache_bytes: int = 64 << 20
     """The size of the cache of decoded values, not counting unflushed data."""
+    vector_cache_bytes: int = 256 << 20
+    """The size of the cache of vector matrices, which the replicas of a node share."""
     turn_bytes: int = 32 << 20
     """The bytes of values that a leaderless keyspace reads and writes in one event-loop turn."""
     snapshot_views: int = 2

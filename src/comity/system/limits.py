@@ -9,13 +9,15 @@ from __future__ import annotations
 import math
 import os
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, MutableMapping
 from pathlib import Path, PurePosixPath
 
 PROC_SELF = Path("/proc/self")
 FULL_CACHES_MEMORY_BYTES = 1 << 30
 """With at least this much memory, caches have their full default sizes."""
 MIN_CACHE_BYTES = 1 << 20
+MAX_BLAS_THREADS = 4
+"""More threads hardly speed up the product of a matrix and a vector, which is bound by memory."""
 
 
 def usable_cpus() -> int:
@@ -44,6 +46,16 @@ def scaled_cache_bytes(full_bytes: int) -> int:
     """Return a cache's default size: `full_bytes`, reduced in proportion if memory is scarce."""
     scaled = full_bytes * usable_memory_bytes() // FULL_CACHES_MEMORY_BYTES
     return min(full_bytes, max(MIN_CACHE_BYTES, scaled))
+
+
+def limit_blas_threads(environment: MutableMapping[str, str]) -> None:
+    """Configure NumPy's BLAS before it is imported, unless the environment already does.
+
+    By default it starts a thread for each of the host's CPUs, and those spin for a while after each product.
+    That takes CPU time from the event loop, and can exhaust the quota of a cgroup.
+    """
+    environment.setdefault("OPENBLAS_NUM_THREADS", str(min(usable_cpus(), MAX_BLAS_THREADS)))
+    environment.setdefault("OPENBLAS_THREAD_TIMEOUT", "4")  # The minimum: 2**4 processor cycles.
 
 
 def _cgroups(controller: str) -> Iterator[Path]:

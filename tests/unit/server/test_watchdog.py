@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import random
 import sys
+from concurrent import futures
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
 from comity.node.control.disk_stalls import DiskWork
-from comity.server.watchdog import Wait, wait_of
+from comity.server.watchdog import ReadLock, Wait, wait_of
 from comity.store.engines.rocksdb import RocksEngine
 
 INTERVAL_NS = 1000
@@ -51,3 +53,21 @@ def test_job_that_waits_for_rocksdb_ages_only_while_its_threads_are_idle(tmp_pat
         assert ages() == [0, 3]
     finally:
         engine.close()
+
+
+def test_read_that_waits_for_another_read_does_not_age() -> None:
+    lock = ReadLock(1000)
+    wait = wait_of(DiskWork.READ, lock)
+
+    def enter() -> None:
+        with lock:
+            pass
+
+    with ThreadPoolExecutor(1) as pool, lock:
+        waiter = pool.submit(enter)
+        for _ in range(3):
+            seen = lock.waits
+            while lock.waits == seen:
+                futures.wait([waiter], 0.001)
+            assert wait.check(1, 0, INTERVAL_NS) == 0
+    assert [wait.check(1, 0, INTERVAL_NS) for _ in range(2)][-1] > 0

@@ -73,3 +73,14 @@ def test_default_caches_shrink_and_explicit_ones_stay(confine: Confine) -> None:
     usual, explicit = load(None, {}, {}), load(None, {"cache_bytes": "64mb"}, {})
     assert (usual.cache_bytes, usual.block_cache_bytes) == (16 * MIB, 32 * MIB)
     assert (explicit.cache_bytes, explicit.block_cache_bytes) == (64 * MIB, 32 * MIB)
+
+
+def test_blas_threads_follow_the_quota_unless_they_are_set(confine: Confine) -> None:
+    def threads(environment: dict[str, str]) -> str:
+        limits.limit_blas_threads(environment)
+        return environment["OPENBLAS_NUM_THREADS"]
+
+    confine("", "", {})
+    assert (threads({}), threads({"OPENBLAS_NUM_THREADS": "9"})) == ("4", "9")
+    confine("0::/\n", V2, {"cpu.max": "100000 100000"})
+    assert threads({}) == "1"

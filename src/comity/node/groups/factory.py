@@ -37,6 +37,7 @@ from comity.store.leaderless.semantics import Semantics
 from comity.store.limits import StoreLimits
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.state_machine import StateMachine
+from comity.store.state.vector_cache import VectorCache
 
 
 def group_number(name: str) -> int:
@@ -65,6 +66,7 @@ class ReplicaFactory:
     wal: WriteAheadLog
     engine: Engine
     limits: StoreLimits
+    vector_cache: VectorCache
     seed: int
     on_replica_created: Callable[[Replica], None]
     """Called with each new local replica of a group in the catalogue, before its protocol core starts."""
@@ -292,6 +294,7 @@ class ReplicaFactory:
             ordered,
             lambda: context.format,
             context.timeout_extension.on_progress,
+            self.vector_cache,
         )
         machine.format_1_until = self.wal.format_1_until(number)
         recovered = Recovered(

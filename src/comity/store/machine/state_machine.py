@@ -60,6 +60,7 @@ from comity.store.state.change_feed import EXPIRED, UNWATCHED, ChangeFeed
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
 from comity.store.state.probe_keys import count_probe_keys
+from comity.store.state.vector_cache import VectorCache
 from comity.store.types.strings.expiring_sets import set_all_expiring
 from comity.store.values.rows import ignore_progress
 
@@ -100,6 +101,7 @@ class StateMachine:
         ordered: bool = False,
         cluster_format: Callable[[], int] = lambda: FIRST,
         on_progress: Callable[[int], None] = ignore_progress,
+        vector_cache: VectorCache | None = None,
     ) -> None:
         self._cluster_format = cluster_format
         self.group = group
@@ -110,6 +112,7 @@ class StateMachine:
         self.last_command_exception = ""
         self.engine = engine
         self.limits = limits or StoreLimits()
+        self._vector_cache = vector_cache or VectorCache(self.limits.vector_cache_bytes)
         self._replicated_limits = self.limits.replicated
         self._answer_bytes = self._replicated_limits.answer_bytes
         self._storage = StateStorage(group, engine, self.limits)
@@ -151,6 +154,7 @@ class StateMachine:
         context.execute, context.keys_in = execute_nested, keys_in
         context.unpredictable_commands = names_with_flag("unpredictable")
         context.encoding_limits = self.limits.encodings
+        context.vector_cache = self._vector_cache
         context.flush_all = self._flush_all
         context.rows.on_progress = self._report_progress
         context.blocked_keys = self.blocked_keys

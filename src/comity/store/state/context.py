@@ -40,6 +40,7 @@ from comity.store.state.key_versions import INDEX_MASK, WATCHED, unwatched_versi
 from comity.store.state.ordered_index import OrderedIndex
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.txn_table import TxnTable
+from comity.store.state.vector_cache import VectorCache
 from comity.store.state.write_back_cache import WriteBackCache
 from comity.store.values.field_ttl import drop_expired, first_expiry_ms
 from comity.store.values.paged_string import MAX_WHOLE_BYTES, PagedString, String, new_paged_string
@@ -145,6 +146,7 @@ class CommandContext(WriteBackCache):
         "txns",
         "unpredictable_commands",
         "validations",
+        "vector_cache",
     )
 
     has_all_keys = True
@@ -210,6 +212,7 @@ class CommandContext(WriteBackCache):
         self.unpredictable_commands: frozenset[bytes]
         self.flush_all: Callable[[], None]
         self.feed: FeedLog
+        self.vector_cache: VectorCache
         self.configure_feed: Callable[[FeedSettings], None]
         self.search_indexes: IndexSet
         """Current between log entries. Only a state machine's context and a view of all its keys have it."""

@@ -11,7 +11,6 @@ import weakref
 from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
 
-DEFAULT_CACHE_BYTES = 256 << 20
 CHANGE_OVERHEAD_BYTES = 100
 """The memory that a recorded key costs beyond its own bytes."""
 MIN_JOURNAL_BYTES = 256 << 10
@@ -99,14 +98,14 @@ class VectorJournal:
 
 
 class VectorCache:
-    """The limit on the matrices of all shards of a node. A driver that has threads passes a `lock`."""
+    """The limit on the matrices of all shards of a node."""
 
-    def __init__(
-        self, max_bytes: int = DEFAULT_CACHE_BYTES, lock: AbstractContextManager[object] | None = None
-    ) -> None:
+    def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
-        self.lock = lock or nullcontext()
-        """Held while a matrix is read or changed, and for `use` and `make_room`."""
+        self.lock: AbstractContextManager[object] = nullcontext()
+        """Held while a matrix is read or changed, and for `use` and `make_room`. An I/O driver that runs long
+        reads on threads replaces it.
+        """
         self.has_searched = False
         """Whether NumPy is known to be imported."""
         self.missed_vectors = 0
@@ -141,5 +140,5 @@ class VectorCache:
             if free_bytes >= wanted_bytes or other.last_use >= entry.previous_use:
                 break
             free_bytes += other.size_bytes
-            other.matrix = None
+            other.matrix, other.max_position = None, 0
         return free_bytes

@@ -34,6 +34,8 @@ class KeysView(CommandContext):
         self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index
         self.format, self.has_fixed_format = source.format, source.has_fixed_format
         self.limits, self.encoding_limits = source.limits, dict(source.encoding_limits)
+        if keys is None:
+            self.vector_cache = source.vector_cache
 
     def load(self, key: bytes) -> Cell:
         cell = self.flushing.get(key)
