@@ -42,6 +42,8 @@ class Features(msgspec.Struct, frozen=True, omit_defaults=True):
     invalid: bool = False
     """Arguments that are out of range, malformed, missing or superfluous."""
     large: bool = False
+    searches: bool = False
+    """Search indexes and their queries. `types` must then have hashes or JSON."""
     scale: int = 10
     """A large collection grows by up to this many elements at once. A large string has ten times as many
     bytes, and a long script makes ten times as many calls.
@@ -55,10 +57,9 @@ class Features(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @classmethod
     def draw(cls, random: SeededRng, prefixes: tuple[str, ...] = ("",), scale: int = 10) -> Features:
-        """Return a random subset of the features, with some of `prefixes`."""
-        types = random.shuffled([*KEY_LETTERS, *MIXED_TYPES, "list", "string"])[
-            : random.pick((1, 1, 2, 3, 8))
-        ]
+        """Return a random subset of the features, with some of `prefixes`, but no JSON and no searches."""
+        choices = [kind for kind in (*KEY_LETTERS, *MIXED_TYPES, "list", "string") if kind != "json"]
+        types = random.shuffled(choices)[: random.pick((1, 1, 2, 3, 8))]
         return cls(
             types=tuple(sorted(set(types))),
             keys_per_type=random.pick((1, 2, 2, 3)),

@@ -112,6 +112,7 @@ _REPLACED = {
     "BF.MEXISTS": "key element...",
     "BF.SCANDUMP": "key {0|1|9|137000}",
     "BF.LOADCHUNK": "key {1|6|9|4099} value",
+    "JSON.DEBUG": "{MEMORY} key [path]",
 }
 
 _SPECIAL = {
@@ -146,9 +147,10 @@ KEY_LETTERS = {
     "equal-scores": "q",
     "one-member": "o",
     "clock-ids": "c",
+    "json": "j",
 }
 """The data types, and the letter with which their keys start."""
-MIXED_TYPES = ("string", "bitmap", "hash", "list", "set", "sorted-set", "stream", "bf")
+MIXED_TYPES = ("string", "bitmap", "hash", "list", "set", "sorted-set", "stream", "bf", "json")
 """The types whose commands sometimes use each other's keys."""
 
 
@@ -187,6 +189,7 @@ FILLING = {
         "stream": "XADD key next-id field value; XADD key next-id field value; "
         "XGROUP CREATE key group 0 MKSTREAM; XREADGROUP {GROUP} group consumer [COUNT count] {STREAMS} key >",
         "bf": f"BF.INSERT key {{CAPACITY}} {_BLOOM_CAPACITY} {{ITEMS}} element...; BF.ADD key element",
+        "json": "JSON.SET key $ document; JSON.SET key $ document; JSON.SET key path json",
         "geo": "GEOADD key {longitude latitude member}...",
         "hyperloglog": "PFADD key element...",
     }.items()
@@ -201,6 +204,7 @@ READS = {
     "sorted-set": ("ZRANGE {} 0 -1 WITHSCORES",),
     "stream": ("XINFO STREAM {} FULL COUNT 0",),
     "bf": ("BF.DEBUG {}", "BF.SCANDUMP {} 1", "BF.MEXISTS {} a b c 0 1 2"),
+    "json": ("JSON.GET {}",),
 }
 """The commands that read all of a value, by command group."""
 OWN_READS = {
@@ -215,7 +219,8 @@ SCANNING = parse(
     "LREM key rank element; LPOS key element COUNT 0; LINSERT key BEFORE pivot element; LRANGE key 0 -1; "
     "SORT key ALPHA; SMEMBERS key; SUNIONSTORE destination key key; SINTERCARD 2 key key; HGETALL key; "
     "ZRANGE key 0 -1; ZUNIONSTORE destination 2 key key; ZREMRANGEBYSCORE key min max; XRANGE key - +; "
-    "BITCOUNT key; GET key; APPEND key value; COPY source destination REPLACE"
+    "BITCOUNT key; GET key; APPEND key value; COPY source destination REPLACE; "
+    "JSON.GET key $..*; JSON.ARRINDEX key path json; JSON.ARRAPPEND key path json..."
 )
 """Commands whose work grows with the size of the value."""
 

@@ -8,6 +8,7 @@ from comity.replica import SeededRng
 from comity.simulator.generated import forms, programs
 from comity.simulator.generated.features import Features
 from comity.simulator.generated.forms import DATA_COMMANDS, MIXED_TYPES, OWN_READS, READS, Form
+from comity.simulator.generated.searches import Searches
 from comity.simulator.generated.steps import (
     PASSWORD,
     Command,
@@ -86,6 +87,7 @@ class Generator:
         self._forms = {kind: self._favourites(forms.BY_TYPE[kind]) for kind in features.types}
         self._any_type = self._favourites(forms.ANY_TYPE)
         runs_lua = features.scripts or features.functions
+        searches = Searches(random, features)
         self._nestable = self._weighted(
             (12, True, self._command),
             (5, runs_lua, self._script),
@@ -98,6 +100,9 @@ class Generator:
             (1, features.functions, lambda: LoadFunctions(random.between(1, 999_999))),
             (1, features.resp3, lambda: SwitchProtocol(random.pick((2, 3, 3)))),
             (1, features.users, lambda: SwitchUser(random.pick(("default", "default", *USERS)))),
+            (36, features.searches, searches.search),
+            (24, features.searches, searches.write),
+            (4, features.searches, searches.index_change),
         )
         self._outermost = self._nestable + self._weighted(
             (5, features.pipelines, self._pipeline),
@@ -111,6 +116,7 @@ class Generator:
             ),
             (1, features.expiring, self._expiring),
             (1, features.disconnects, self._disconnect),
+            (6, features.searches and features.expiring, searches.expiry),
         )
 
     def step(self) -> Step:
@@ -225,6 +231,8 @@ class Generator:
         if self._random.chance(0.1) and "DUMP" not in self._features.without:
             restore = command("RESTORE", self._values.key(kind), 0, programs.DUMPED, "REPLACE")
             return [command("DUMP", key), restore]
+        if kind == "json":
+            return [command("JSON.SET", key, "$.x", programs.LAST)]
         name = {"hash": "HSET", "list": "RPUSH", "set": "SADD", "sorted-set": "ZADD"}.get(kind, "SET")
         return [command(name, key, *["1"] * (name in ("HSET", "ZADD")), programs.LAST)]
 

@@ -7,6 +7,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from comity.simulator.generated.queries import AllOf, AnyOf, CreateIndex, Not, Search
 from comity.simulator.generated.steps import (
     Command,
     Disconnect,
@@ -63,6 +64,11 @@ def _simpler(step: Step) -> Iterator[Sequence[Step]]:
             yield [inner]
         case Command(words) if len(words) > _SHOWN_WORDS:
             yield [Command(words[: len(words) - len(words) // 4 * 2])]
+        case Search(index, query):
+            parts = query.parts if isinstance(query, AllOf | AnyOf) else ()
+            simpler = (AllOf(), *parts, *([query.part] if isinstance(query, Not) else ()))
+            choices = (Search(index, query), *(replace(step, query=each) for each in simpler))
+            yield from ([each] for each in choices if each != step)
 
 
 def show(step: Step) -> str:
@@ -84,6 +90,8 @@ def show(step: Step) -> str:
             return f"{show(inner)}; wait {milliseconds} ms"
         case Disconnect(inner):
             return f"disconnect({show(inner) if inner else ''})"
+        case CreateIndex() | Search():
+            return ascii(" ".join(step.words()))[1:-1]
         case _:
             return repr(step)
 

@@ -11,6 +11,7 @@ from typing import Literal
 import msgspec
 
 from comity.simulator.generated import programs
+from comity.simulator.generated.queries import CreateIndex, Search
 
 Words = list[bytes]
 """One command as it is sent, name first."""
@@ -111,6 +112,8 @@ Step = (
     | SetMaxmemory
     | Pause
     | Disconnect
+    | CreateIndex
+    | Search
 )
 """`Pause` and `Disconnect` are never nested in another step."""
 
@@ -142,6 +145,8 @@ def wire(step: Step) -> list[Words]:
             return wire(command("CONFIG", "SET", "maxmemory", limit_bytes))
         case Pause(inner) | Disconnect(inner):
             return wire(inner) if inner else []
+        case CreateIndex() | Search():
+            return wire(command(*step.words()))
 
 
 def rounds(step: Step) -> list[list[Words]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from comity.replica import SeededRng
+from comity.simulator.generated.documents import Documents
 from comity.simulator.generated.features import Features
 from comity.simulator.generated.forms import MIXED_TYPES, Form
 from comity.store.introspection.syntax import Argument
@@ -66,6 +67,7 @@ _TABLE: tuple[tuple[str, tuple[object, ...], tuple[object, ...]], ...] = (
     ("consumer", ("A", "B"), ()),
     ("min-idle-time", (0, 0, 0, 10**7), ("x",)),
     ("idle-ms", (0, 10**8), ("x",)),
+    ("indent newline space", (" ", "\n", ""), ()),
     ("short-ms", (SHORT_TTL_MS,), ()),
 )
 _CHOICES = {name: (usual, unusual) for names, usual, unusual in _TABLE for name in names.split()}
@@ -77,6 +79,7 @@ class Values:
     def __init__(self, random: SeededRng, features: Features) -> None:
         self._random = random
         self._features = features
+        self._documents = Documents(random, features)
         self._last_id = 0
         self._name = ""
         self._kind = ""
@@ -138,12 +141,30 @@ class Values:
             return self.keys[-1]
         if name in _COUNT_NAMES:
             return self._repeats
+        if (word := self._in_document(name)) is not None:
+            return word
         if features.large and (large := self._large(name)):
             return large
         if name not in _CHOICES:
             return self._computed(name)
         usual, unusual = _CHOICES[name]
         return random.pick(unusual if unusual and features.invalid and random.chance(0.06) else usual)
+
+    def _in_document(self, name: str) -> str | None:
+        """Return a word that concerns a JSON document or an indexed hash, or None for any other word."""
+        documents, is_indexed = self._documents, self._features.searches and self._kind == "hash"
+        match name:
+            case "path":
+                return documents.path(self._name)
+            case "document":
+                return documents.document()
+            case "json" | "number" | "value" if self._name.startswith("JSON."):
+                return documents.json_value(self._name)
+            case "field" if is_indexed and self._repeats <= 3:
+                return documents.field()
+            case "value" if is_indexed:
+                return documents.field_value()
+        return None
 
     def _large(self, name: str) -> str:
         random, scale = self._random, self._features.scale

@@ -7,23 +7,27 @@ and their replies. It is therefore followed here, once, and the search does not 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Hashable
-from dataclasses import dataclass, field
+from collections.abc import Hashable, Iterator
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
+from comity.security.users import READS
 from comity.simulator.generated import programs
 from comity.simulator.generated.differences import mismatch
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words, without_once
 from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, Key
+from comity.simulator.model.full_scan import FullScan
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
+from comity.simulator.model.indexes import Call, Indexes, is_on_indexes
 from comity.simulator.model.server import (
     ERROR,
     FLUSHES,
     LISTINGS,
+    NO_PERMISSION,
     OUT_OF_MEMORY,
     SORTS,
     Request,
@@ -54,6 +58,8 @@ class Kind(Enum):
     """One shard's part of a command that returns a sum."""
     LISTING = auto()
     """Lists the keys of several shards, which is exact only if nobody writes meanwhile."""
+    SCAN = auto()
+    """Reads one shard's documents for a search."""
 
 
 @dataclass(eq=False)
@@ -69,6 +75,7 @@ class Action:
     shard: Hashable = None
     """The shard of a plain command, which does not wait for the other shards' commands in its pipeline."""
     watches: list[Action] = field(default_factory=list)
+    scan: FullScan | None = None
 
     @property
     def commands(self) -> list[Words]:
@@ -104,7 +111,8 @@ class Action:
 
 
 def _may_write(words: Words) -> bool:
-    return has_flag(words, "write") or has_flag(words, "script") or words[0] == b"FUNCTION"
+    changes_catalogue = words[0] in (b"FUNCTION", b"FT.CREATE", b"FT.DROPINDEX")
+    return has_flag(words, "write") or has_flag(words, "script") or changes_catalogue
 
 
 def actions_of(history: RoundHistory) -> list[Action]:
@@ -115,11 +123,34 @@ def actions_of(history: RoundHistory) -> list[Action]:
     databases.update(number for word in words if len(word) == 1 and (number := parse_database(word)))
     keys.update((database, word) for database in databases for word in words if 1 < len(word) < 20)
     actions = [action for each in history.connections for action in _Session(history, each, keys).actions()]
+    actions = list(_with_scans(history, actions))
     protocols = {(action.request.once, action.request.protocol) for action in actions if action.request.once}
     for action in actions:
         if {(action.request.once, 2), (action.request.once, 3)} <= protocols:
             action.reply = None  # A retry gets the stored reply, which may be in the other protocol.
     return actions
+
+
+def _with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action]:
+    """Check the commands on indexes. Yield the other actions, and each search as a scan of each shard."""
+    calls = [Call(each.connection, each.exchange, each.request, each.reply) for each in actions]
+    indexes = Indexes(history.searches, calls, has_keyspaces=bool(history.rules.keyspaces))
+    if found := indexes.mismatch():
+        raise WrongReply(found)
+    names = {name for database, name in (*history.before, *history.after) if database > LIBRARIES}
+    names.update(key for action in actions for key in action.named_keys())
+    for action, call in zip(actions, calls, strict=True):
+        search = history.searches.searches.get(tuple(action.exchange.words))
+        if not is_on_indexes(action.exchange.words):
+            yield action
+        elif search and action.reply and action.reply[:1] != b"-":
+            scan = FullScan(search, list(filter(None, indexes.possible(call.index, call))), action.reply)
+            shards: dict[Hashable, list[bytes]] = {}
+            for name in filter(scan.covers, sorted(names)):
+                shards.setdefault(history.shard_of((action.request.database, name)), []).append(name)
+            for keys in list(shards.values()) or [[]]:
+                request = Request(scan.reads(keys), action.request.database, is_transaction=True)
+                yield replace(action, request=request, kind=Kind.SCAN, scan=scan)
 
 
 class _Session:
@@ -178,6 +209,8 @@ class _Session:
             for key in words[1:] if reply else ():
                 if (state.database, key) not in self._watches:
                     self._watches[state.database, key] = self._add([[name, key]], reply, Kind.WATCH)
+        elif is_on_indexes(words):
+            self._add_index_command(words, reply)
         elif not self._change_connection(name, words):
             self._add_command(words, reply)
 
@@ -260,6 +293,16 @@ class _Session:
         )
         self._actions.append(Action(self._connection, self._exchange, request, reply, kind))
         return self._actions[-1]
+
+    def _add_index_command(self, words: Words, reply: bytes | None) -> None:
+        """Add a command on indexes. No prefix of an index is wholly open to a user with restricted keys."""
+        rights = self._history.rules.users.get(self._state.user)
+        if rights and not rights.allows_all_keys(READS) and reply:
+            if reply.startswith(b"-NOPERM"):
+                return
+            if words[0] == b"FT.SEARCH" and reply[:1] != b"-":
+                self._expect(NO_PERMISSION)
+        self._add([words], reply)
 
     def _add_command(self, words: Words, reply: bytes | None) -> None:
         """Add a command, in parts if it is not atomic across shards."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections import Counter
+from collections.abc import Callable, Hashable, Mapping
 from dataclasses import dataclass, field
 
+from comity.simulator.generated.queries import CreateIndex, Search
 from comity.simulator.generated.steps import Words
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents
@@ -31,6 +33,19 @@ class ConnectionHistory:
 
 
 @dataclass(eq=False)
+class SearchHistory:
+    """The search indexes before and after a round, by database and name, and what its commands mean."""
+
+    before: Mapping[Key, CreateIndex] = field(default_factory=dict)
+    after: Mapping[Key, CreateIndex] = field(default_factory=dict)
+    indexes: Mapping[tuple[bytes, ...], CreateIndex] = field(default_factory=dict)
+    searches: Mapping[tuple[bytes, ...], Search] = field(default_factory=dict)
+    """`indexes` and `searches` have the step for the words of each command."""
+    counts: Counter[str] = field(default_factory=Counter)
+    """The searches that the model has explained, by their kind of result."""
+
+
+@dataclass(eq=False)
 class RoundHistory:
     """One round. The cluster was idle and its replicas were equal before it and after it."""
 
@@ -44,6 +59,7 @@ class RoundHistory:
     """Returns equal values for keys that one group has held during the whole round."""
     feeds: list[FeedEvents] = field(default_factory=list)
     """The change feeds that were read without a gap."""
+    searches: SearchHistory = field(default_factory=SearchHistory)
 
     @property
     def causes(self) -> frozenset[str]:

@@ -8,8 +8,10 @@ the actions in the order of their replies, and reorders only those that share a 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import NamedTuple
 
 from comity.formats import resp
@@ -39,7 +41,7 @@ class _State(NamedTuple):
     """The actions that have happened, or never will."""
     data: Data
     notes: dict[int, int]
-    """By action: the state of a watched key, or the sum of a command's parts so far."""
+    """By action: the state of a watched key, or the sum or the hits of a command's parts so far."""
     explained: Progress
 
 
@@ -66,6 +68,16 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
         actions = actions_of(history)
     except WrongReply as error:
         return f"{error}\n{describe_round(history)}"
+    if (obstacle := _obstacle(model, history, actions)) is not None:
+        return f"no order of the requests fits; in the best one, {obstacle}\n{describe_round(history)}"
+    for scan, shards in Counter(action.scan for action in actions if action.scan).items():
+        result = "empty" if not scan.total else "partial" if scan.has_rejected else "full"
+        history.searches.counts.update(["checked", result, *["across shards"] * (shards > 1)])
+    return None
+
+
+def _obstacle(model: Model, history: RoundHistory, actions: list[Action]) -> str | None:
+    """Return what ends the best order of the actions, or None if an order fits."""
     # Requests without a reply multiply the orders, and often none of them has been executed.
     answered = [action for action in actions if action.reply is not None]
     with suppress(Undecided):
@@ -78,7 +90,7 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
     with suppress(Undecided):
         if search.run(reorders_all=True):
             return None
-    return f"no order of the requests fits; in the best one, {search.obstacle}\n{describe_round(history)}"
+    return search.obstacle
 
 
 def _members(mask: int) -> Iterator[int]:
@@ -173,6 +185,11 @@ class _Search:
                 if fitting and not fitting[0].writes:
                     yield state._replace(done=state.done | 1 << number)
                     return
+            elif action.scan and (action.scan.shows_all_hits or self._parts[number] == 1 << number):
+                fitting = self._outcomes(number, state)
+                if fitting and not fitting[0].writes:
+                    yield from islice(self._after(number, state), 1)
+                    return
         chosen = left if reorders_all else self._stubborn_set(enabled[0], left)
         for number in enabled:
             if chosen >> number & 1:
@@ -223,6 +240,12 @@ class _Search:
                 if not self._parts[number] & ~done and resp.integer(after.pop(first)) != action.reply:
                     self._note_obstacle(state, f"client {action.connection.client}: a sum is wrong")
                     continue
+            if action.scan:
+                first = next(_members(self._parts[number]))
+                after[first] = action.scan.add(after.get(first, 0), action.commands, outcome.reply)
+                if not self._parts[number] & ~done and (found := action.scan.mismatch(after.pop(first))):
+                    self._note_obstacle(state, f"client {action.connection.client}: {found}")
+                    continue
             data, is_plain = self._apply(outcome, state.data, after), action.shard is not None
             if not (ways := list(self._events.after(state.explained, action.request, outcome, is_plain))):
                 text = self._events.describe_mismatch(state.explained, outcome)
@@ -255,6 +278,10 @@ class _Search:
         if action.reply is None or action.kind is Kind.SUMMAND:
             return None
         request = action.request
+        if (scan := action.scan) and self._parts[self._numbers[action]].bit_count() == 1:
+            return scan.mismatch(scan.add(0, request.commands, outcome.reply))
+        if scan:
+            return scan.part_mismatch(request.commands, outcome.reply)
         if action.reply in NULLS and outcome.reply in NULLS and request.may_block:
             return None  # A timeout has a null reply of its own.
         words = [b"EXEC"] if request.is_transaction else request.commands[0]

@@ -1,0 +1,150 @@
+"""Generates searches, changes of indexes, and the writes that indexes have to follow."""
+
+from __future__ import annotations
+
+from comity.replica import SeededRng
+from comity.simulator.generated import forms
+from comity.simulator.generated.documents import NUMBERS, TAGS, WORDS, Documents
+from comity.simulator.generated.features import Features
+from comity.simulator.generated.queries import (
+    DISTANCE,
+    AllOf,
+    AnyOf,
+    Between,
+    CreateIndex,
+    Lacks,
+    Not,
+    Phrase,
+    Query,
+    Search,
+    Tags,
+    Within,
+    Word,
+)
+from comity.simulator.generated.steps import Command, Pause, Pipeline, Step, Transaction, command
+from comity.simulator.generated.values import SHORT_TTL_MS, Values
+
+INDEXES = ("first", "second")
+
+_RENAMES = "RENAME key newkey; RENAME key newkey; COPY source destination REPLACE; DEL key"
+_CHANGES = {
+    "hash": forms.parse(f"HSET key field value; HSET key field value; HDEL key field; {_RENAMES}"),
+    "json": forms.parse(f"JSON.SET key path json; JSON.MERGE key path json; JSON.DEL key path; {_RENAMES}"),
+}
+INDEXED_TYPES = tuple(_CHANGES)
+
+
+class Searches:
+    """Makes the steps of a workload with `Features.searches`."""
+
+    def __init__(self, random: SeededRng, features: Features) -> None:
+        self._random = random
+        self._features = features
+        self._documents = Documents(random, features)
+        self._values = Values(random, features)
+        self._kinds = [kind for kind in features.types if kind in INDEXED_TYPES]
+
+    def setup(self) -> Step:
+        """Return a step that writes most documents and creates the indexes, in each database."""
+        random, steps = self._random, list[Step]()
+        for database in reversed(range(self._features.databases)):
+            keys = [(kind, key) for kind in self._kinds for key in self._features.keys(kind)]
+            writes = [self._whole(kind, key) for kind, key in keys if random.chance(0.9)]
+            steps += [command("SELECT", database), *writes, *map(self._index, INDEXES)]
+        return Pipeline(tuple(steps))
+
+    def write(self) -> Step:
+        """Return writes of documents, sometimes with a search that must see only the earlier ones."""
+        random, features = self._random, self._features
+        draw = random.unit()
+        if draw < 0.25 and features.transactions:
+            return Transaction(tuple(self._change() for _ in range(random.between(2, 4))))
+        if draw > 0.8 and features.pipelines:
+            return Pipeline((self._change(), self.search(), self._change()))
+        return self._change()
+
+    def expiry(self) -> Step:
+        """Return a step that lets a document or one of its fields expire."""
+        kind = self._random.pick(self._kinds)
+        key = self._values.key(kind)
+        if kind == "hash" and self._random.chance(0.6):
+            step = command("HPEXPIRE", key, SHORT_TTL_MS, "FIELDS", 1, self._documents.field())
+        else:
+            step = command("PEXPIRE", key, SHORT_TTL_MS)
+        return Pause(step, SHORT_TTL_MS + 2)
+
+    def index_change(self) -> Step:
+        """Return a step that creates an index if it is missing, replaces it, drops it or lists all."""
+        name = self._random.pick(INDEXES)
+        create, drop = self._index(name), command("FT.DROPINDEX", name)
+        return self._random.pick((*[create] * 6, *[Pipeline((drop, create))] * 2, drop, command("FT._LIST")))
+
+    def search(self) -> Search:
+        """Return a search."""
+        random = self._random
+        nearest = random.pick((0, 0, 0, random.between(1, 4)))
+        distance = (DISTANCE,) if nearest else ()
+        offset, count = random.pick(((0, 10), (0, 100), (0, 100), (random.below(3), random.below(4))))
+        sort_by = random.pick(("", "", "b", "b", "c", *distance * 4))
+        return Search(
+            random.pick(INDEXES),
+            AllOf() if random.chance(0.3 if nearest else 0.1) else self._query(depth=2),
+            nearest,
+            tuple(self._documents.vector()) if nearest else (),
+            sort_by,
+            bool(sort_by) and random.chance(0.4),
+            offset,
+            count,
+            random.pick((None, None, (), ("b", "c", *distance))),
+        )
+
+    def _whole(self, kind: str, key: str) -> Command:
+        if kind == "hash":
+            return command("HSET", key, *self._documents.hash())
+        return command("JSON.SET", key, "$", self._documents.document())
+
+    def _change(self) -> Command:
+        random = self._random
+        kind = random.pick(self._kinds)
+        if random.chance(0.65):
+            return self._whole(kind, self._values.key(kind))
+        return command(*self._values.words(random.pick(_CHANGES[kind]), kind))
+
+    def _index(self, name: str) -> CreateIndex:
+        """Return an index of all keys, of those of one type, or of all but two of those."""
+        random, features = self._random, self._features
+        kind = random.pick(self._kinds)
+        keys = features.keys(kind)
+        starts = tuple(prefix + forms.KEY_LETTERS[kind] for prefix in features.prefixes)
+        prefixes = random.pick(
+            (("",), starts, (*starts, keys[0]), tuple(random.shuffled(keys)[2:]) or starts)
+        )
+        metric = random.pick(("L2", "L2", "IP"))
+        return CreateIndex(name, kind == "json", prefixes, random.chance(0.3), metric)
+
+    def _query(self, depth: int) -> Query:
+        random = self._random
+        if not depth or random.chance(0.55):
+            return self._condition()
+        first, second = self._query(depth - 1), self._query(depth - 1)
+        choices = AllOf((first, second)), AllOf((first, Not(second))), AnyOf((first, second)), Not(first)
+        return random.pick(choices)
+
+    def _condition(self) -> Query:
+        random = self._random
+        match random.pick(("tags", "word", "range") * 4 + ("vector", "vector", "phrase", "missing")):
+            case "tags":
+                return Tags(tuple(random.shuffled((*TAGS, "ro*", "Re*", "*ed"))[: random.between(1, 3)]))
+            case "word":
+                return Word(random.pick((*WORDS, "pea*", "RI*", "*ach", "*ip*")), random.chance(0.7))
+            case "range":
+                low, high = (
+                    random.pick(("", "(")) + str(each) for each in sorted(random.shuffled(NUMBERS)[:2])
+                )
+                return Between(*random.pick(((low, high), ("-inf", high), (low, "+inf"))))
+            case "vector":
+                return Within(tuple(self._documents.vector()), random.pick((1, 2, 4, 5, 9)))
+            case "phrase":
+                return Phrase(tuple(random.shuffled(WORDS)[:2]))
+            case _:
+                return Lacks(random.pick(("b", "c")))
