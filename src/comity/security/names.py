@@ -30,7 +30,7 @@ _UNIMPLEMENTED_SUBCOMMANDS = {
     "module": "load loadex unload",
     "script": "debug show",
 }
-_OTHER_UNIMPLEMENTED = """@array @cms @cuckoo @json @search @tdigest @timeseries @topk arcount ardel
+_OTHER_UNIMPLEMENTED = """@array @cms @cuckoo @search @tdigest @timeseries @topk arcount ardel
 ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring
 arscan arseek arset clusterscan commandlog hotkeys trimslots vadd vcard vdim vemb vgetattr vinfo vismember
 vlinks vrandmember vrange vrem vsetattr vsim xcfgset xidmprecord xnack"""

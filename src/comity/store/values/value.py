@@ -252,6 +252,13 @@ def new_value(kind: Kind, rows: Rows) -> Value:
     return Value(kind, held, trees, None, epoch, is_empty=True)
 
 
+def new_sequence_of_one(kind: Kind, rows: Rows, entry: bytes) -> Value:
+    """Create a sequence with a single entry, which is always inline. `Value.fill` is far slower."""
+    rows.format = max(rows.format, kind.min_format)
+    held, epoch = ValueRows(rows, 0, 0, len(entry)), rows.epoch
+    return Value(kind, held, (Tree(held, Node([], [entry], None, epoch, len(entry))),), None, epoch)
+
+
 def decode_collection(number: int, record: bytes | memoryview, rows: Rows) -> Value:
     """Decode the output of `Value.record` for the kind with type number `number`."""
     kind = KINDS[number]

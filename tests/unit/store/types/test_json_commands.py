@@ -63,7 +63,7 @@ REPLIES = {
         b"[3,3.0,null,null]", b"[4,5]", b"5.0", b"2.5",
     ],
     "NUMINCRBY k n 9223372036854775807|NUMINCRBY k n 9223372036854775808|NUMINCRBY k n true": [
-        OVERFLOW, b"9.223372036854776e18", "ERR bad input number",
+        OVERFLOW, b"9223372036854775809", "ERR bad input number",
     ],
     "SET k n 2|NUMPOWBY k n 62|NUMPOWBY k n 99999999999|NUMPOWBY k n -1|NUMPOWBY k n 0.5": [
         OK, b"4611686018427387904", OVERFLOW, OVERFLOW, b"2147483648.0",
@@ -197,6 +197,7 @@ def test_document_has_at_most_128_levels(text, room):
     assert documents.depth_of(json.loads(run(replica, "JSON.GET k")[0])) == 128
 
 
+@pytest.mark.slow
 def test_document_has_at_most_16_mib():
     replica = Replica(Log())
     text = b'"%b"' % (b"x" * (documents.MAX_BYTES - 3))

@@ -28,6 +28,7 @@ VISITS_PER_POWER = 250
 POWER_DIGITS = 40
 """The precision of a power before it is rounded to a double."""
 _MAX_INTEGER_EXPONENT = 63
+_UNSIGNED_MAX = (1 << 64) - 1
 
 # -- numbers
 
@@ -45,10 +46,12 @@ def _power(base: Any, exponent: Any) -> Any:
 
 
 def _calculate(operation: Callable[[Any, Any], Any], one: Any, other: Any) -> Any:
-    """Apply an operation to two signed 64-bit integers, or else to the numbers as doubles."""
-    if one.__class__ is other.__class__ is int and max(one, other) <= INTEGER_MAX:
+    """Apply an operation to two integers, or else to the numbers as doubles. An integer result must fit in 64
+    bits, which are signed unless an operand needs all of them.
+    """
+    if one.__class__ is other.__class__ is int:
         result = operation(one, other)
-        if not INTEGER_MIN <= result <= INTEGER_MAX:
+        if not INTEGER_MIN <= result <= (INTEGER_MAX if max(one, other) <= INTEGER_MAX else _UNSIGNED_MAX):
             raise CommandError(OVERFLOW)
     elif not isfinite(result := operation(float(one), float(other))):
         raise CommandError(NOT_FINITE)

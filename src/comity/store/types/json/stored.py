@@ -11,7 +11,7 @@ import msgspec
 
 from comity.store.state.context import CommandContext
 from comity.store.types.json import documents
-from comity.store.values.value import JSON_DOCUMENT, Value, new_value
+from comity.store.values.value import JSON_DOCUMENT, Value, new_sequence_of_one, new_value
 
 PIECE_BYTES = 256 << 10
 """A document of one piece is stored inside its key's record, like a string of that size."""
@@ -44,5 +44,7 @@ def new_document(ctx: CommandContext, document: Any) -> Value:
 def from_text(ctx: CommandContext, text: bytes) -> Value:
     """Return the value to store for text that `documents.render` has produced, or raise `LimitError`."""
     documents.check_size(text)
+    if len(text) <= PIECE_BYTES:
+        return new_sequence_of_one(JSON_DOCUMENT, ctx.rows, text)
     pieces = [text[at : at + PIECE_BYTES] for at in range(0, len(text), PIECE_BYTES)]
     return new_value(JSON_DOCUMENT, ctx.rows).fill(([], pieces))
