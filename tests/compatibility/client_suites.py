@@ -2,7 +2,7 @@
 
     git clone https://github.com/redis/redis-py && git clone https://github.com/cunla/fakeredis-py
     python -m venv suites && suites/bin/pip install pytest pytest-asyncio pytest-timeout pytest-mock \\
-        fakeredis hypothesis lupa numpy packaging pybreaker pyjwt pyprobables requests valkey xxhash
+        fakeredis hypothesis lupa numpy packaging pybreaker pyjwt pyprobables requests ujson valkey xxhash
     python -m tests.compatibility.client_suites --python suites/bin/python \\
         --redis-py redis-py --fakeredis fakeredis-py
 
@@ -40,6 +40,7 @@ _SERVERLESS = ("test_scenario", "test_multidb", "maint_notifications", "test_obs
 """The folders of redis-py's tests that use mocks only, or Redis Enterprise."""
 _REDIS_PY = ("tests", *(f"--ignore-glob=*/{name}" for name in _SERVERLESS))
 _BLOOM = ("tests/test_bloom.py", "tests/test_asyncio/test_bloom.py", "-k", "test_bf_ or test_create")
+_JSON = ("tests/test_json.py", "tests/test_asyncio/test_json.py")
 _NEEDS_MORE = "not redismod and not ssl and not replica and not cp_integration"
 
 
@@ -58,6 +59,8 @@ SUITES = {
     "cluster": Suite("redis_py", (*_REDIS_PY, "-m", f"not onlynoncluster and {_NEEDS_MORE}"), True),
     "fakeredis": Suite("fakeredis", ("test", "-m", "real")),
     "bloom": Suite("redis_py", _BLOOM, has_reference=False),
+    "json-resp2": Suite("redis_py", (*_JSON, "--protocol=2"), has_reference=False),
+    "json-resp3": Suite("redis_py", (*_JSON, "--protocol=3"), has_reference=False),
     "fakeredis-bloom": Suite(
         "fakeredis", ("test/test_stack/test_bloomfilter.py", "-m", "real"), has_reference=False
     ),
