@@ -111,14 +111,14 @@ def test_entries_with_commands_take_small_steps_and_finish_every_index():
 def test_an_update_writes_only_what_differs(monkeypatch):
     replica, edits = indexed(), []
     replica.run([b"HSET", b"doc:1", b"text", b"red green blue", b"n", b"1", b"v", b"1234"])
-    for name in ("add", "put", "drop"):
+    for method in (Tree.add, Tree.put, Tree.drop):
 
-        def edit(tree, *args, name=name, original=vars(Tree)[name]):
+        def edit(tree, *args, original=method):
             if tree in index_of(replica).trees:
-                edits.append((name, index_of(replica).trees.index(tree)))
+                edits.append((original.__name__, index_of(replica).trees.index(tree)))
             return original(tree, *args)
 
-        monkeypatch.setattr(Tree, name, edit)
+        monkeypatch.setattr(Tree, method.__name__, edit)
     replica.run(words("HSET doc:1 unindexed 1 v 1234"))
     assert not edits
     replica.run([b"HSET", b"doc:1", b"text", b"blue yellow red"])
