@@ -94,7 +94,7 @@ class Command:
     - "shard_channels": channels that hash to slots, as keys do.
     - "streams": its keys follow the word STREAMS.
     - "stores": a STORE or STOREDIST option may name a further key.
-    - "reads_any_key": patterns, through which it may read keys that it does not name.
+    - "reads_any_key": patterns or a query, through which it may read keys that it does not name.
     - "lists_keys": no keys. It lists or counts those of a database.
     - "names_database": its key and another database.
     - "secret": possibly passwords, which MONITOR and SLOWLOG redact.

@@ -33,7 +33,7 @@ from comity.store.commands import (
     two_phase,
 )
 from comity.store.scripts import effects, listings
-from comity.store.search import activation
+from comity.store.search import activation, shard_search
 from comity.store.types.registry import TYPES
 from comity.store.types.streams.read_options import streams_position
 
@@ -88,6 +88,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
             *migration.COMMANDS,
             *patches.COMMANDS,
             *session_export.COMMANDS,
+            *shard_search.COMMANDS,
             *transfers.COMMANDS,
             *two_phase.COMMANDS,
         )
@@ -138,6 +139,10 @@ LISTING_COMMANDS = frozenset(name for name, entry in TABLE.items() if "lists_key
 COMMANDS_READING_UNDECLARED_KEYS = frozenset(
     name for name, entry in TABLE.items() if "reads_any_key" in entry.flags
 )
+INTERNAL_READS_OF_ANY_KEY = frozenset(
+    name for name, entry in INTERNAL.items() if "reads_any_key" in entry.flags
+)
+"""The searches. Each is sent alone and depends on no other read, so it may finish later, on a view."""
 
 
 def nested_command(args: list[bytes]) -> list[bytes]:

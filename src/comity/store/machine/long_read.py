@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.store.command_table import TABLE, keys_of
+from comity.store.command_table import INTERNAL, INTERNAL_READS_OF_ANY_KEY, TABLE, keys_of
 from comity.store.execution import FailureHandler, ReadAbandoned, read_all
 from comity.store.state.context import CommandContext
 from comity.store.state.view import KeysView
@@ -19,15 +19,15 @@ _ANY_KEY_FLAGS = frozenset({"lists_keys", "reads_any_key"})
 
 def can_read_view(args: list[bytes]) -> bool:
     """Return whether a read needs only what `KeysView` has. The others limit their own work."""
-    command = TABLE.get(args[0].upper())
-    return command is not None and not command.name.startswith(b"COMITY.")
+    name = args[0].upper()
+    return name in INTERNAL_READS_OF_ANY_KEY or (name in TABLE and not name.startswith(b"COMITY."))
 
 
 class LongRead:
     """One command with its view. Only `run` may be called on another thread."""
 
     def __init__(self, source: CommandContext, args: list[bytes], protocol: int, draw: int) -> None:
-        command = TABLE[args[0].upper()]
+        command = TABLE.get(args[0].upper()) or INTERNAL[args[0].upper()]
         self._args, keys = args, keys_of(command, args)
         self._versions = {key: source.version(key)[0] for key in keys}
         self._view = view = KeysView(source, keys if _ANY_KEY_FLAGS.isdisjoint(command.flags) else None)

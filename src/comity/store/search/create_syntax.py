@@ -147,6 +147,7 @@ def _field(options: Options, on: str) -> Field:
         weight=weight,
         vectors=vectors,
         sorts_in_lower_case=b"SORTABLE" in flags and not keeps_case,
+        reported_flags=tuple(flag for flag in (b"UNF", b"NOSTEM", b"WITHSUFFIXTRIE") if flag in flags),
     )
 
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from comity.formats.resp import array, bulk, double, integer, mapping
-from comity.store.search.definition import Definition, Field, VectorSpace
+from comity.formats.resp import array, bulk, double, integer, mapping, null
 from comity.store.search.pages import Counts, State
+from comity.store.state.index_definition import Definition, Field, VectorSpace
 from comity.units import MIB
 
 MAX_UNFINISHED_PROGRESS = 0.99
@@ -14,6 +14,12 @@ MAX_UNFINISHED_PROGRESS = 0.99
 
 _HNSW_OPTIONS = {b"M": 16, b"ef_construction": 200, b"ef_runtime": 10}
 """The options of a graph that Redis reports, with its defaults."""
+
+_NOT_MEASURED = (
+    b"max_doc_id num_terms offset_vectors_sz_mb doc_table_size_mb key_table_size_mb bytes_per_record_avg "
+    b"offsets_per_term_avg offset_bits_per_record_avg"
+).split()
+"""Figures of Redis's own structures, which clients expect to be present."""
 
 Pairs = list[tuple[bytes, bytes]]
 """Names, with encoded values."""
@@ -34,20 +40,21 @@ def info_reply(definition: Definition, counts: Sequence[Counts], protocol: int) 
         (b"last indexing error key", bulk(failed_key)),
         (b"background indexing status", bulk(b"OK")),
     ]
-    sizes = {
-        b"inverted_sz_mb": sum(shard.term_bytes for shard in counts),
-        b"vector_index_sz_mb": sum(shard.vector_bytes for shard in counts),
-        b"doc_table_size_mb": sum(shard.document_bytes for shard in counts),
-    }
-    sizes[b"total_index_memory_sz_mb"] = sum(sizes.values())
+    total_bytes = sum(shard.total_bytes for shard in counts)
+    vector_bytes = sum(shard.vector_bytes for shard in counts)
+    documents, records = sum(shard.documents for shard in counts), sum(shard.records for shard in counts)
     pairs = [
         (b"index_name", bulk(definition.name)),
         (b"index_options", array([])),
         (b"index_definition", _encoded(_key_selection(definition, protocol), protocol)),
         (b"attributes", array([_attribute(field, protocol) for field in definition.fields])),
-        (b"num_docs", integer(sum(shard.documents for shard in counts))),
-        (b"num_records", integer(sum(shard.records for shard in counts))),
-        *((name, double(size / MIB, protocol)) for name, size in sizes.items()),
+        (b"num_docs", integer(documents)),
+        (b"num_records", integer(records)),
+        (b"inverted_sz_mb", double((total_bytes - vector_bytes) / MIB, protocol)),
+        (b"vector_index_sz_mb", double(vector_bytes / MIB, protocol)),
+        (b"total_index_memory_sz_mb", double(total_bytes / MIB, protocol)),
+        (b"records_per_doc_avg", double(records / max(1, documents), protocol)),
+        *((name, null(protocol)) for name in _NOT_MEASURED),
         (b"hash_indexing_failures", integer(failures)),
         (b"indexing", integer(int(is_indexing))),
         (b"percent_indexed", double(progress, protocol)),
@@ -91,6 +98,7 @@ def _attribute(field: Field, protocol: int) -> bytes:
         )
         if is_set
     ]
+    flags += field.reported_flags
     if protocol == 2:
         return array([*(part for name, value in pairs for part in (bulk(name), value)), *map(bulk, flags)])
     return _encoded([*pairs, (b"flags", _strings(flags))], protocol)

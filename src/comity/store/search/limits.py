@@ -37,4 +37,5 @@ MAX_OPTIONS = 128
 MAX_RETURNED = 1024
 MAX_RESULTS = 10_000
 """The results in one reply, and the neighbors that KNN keeps."""
-MAX_OFFSET = 1_000_000
+MAX_OFFSET = 100_000
+"""Each shard names this many hits to the node that merges them on its event loop."""

@@ -35,7 +35,7 @@ class Page(msgspec.Struct, array_like=True):
     window_start: int = 0
     """The position of the first hit that has content."""
     contents: list[tuple[int, bytes]] = []
-    """For the hits from there on, the number of returned fields, and their names and values in RESP."""
+    """For the hits from there on, the number of returned fields, and their names and values in RESP2."""
 
 
 class Counts(msgspec.Struct, array_like=True):
@@ -50,9 +50,9 @@ class Counts(msgspec.Struct, array_like=True):
     """One of them."""
     progress: float = 0.0
     """The fraction of the existing keys that has been indexed."""
-    term_bytes: int = 0
-    document_bytes: int = 0
+    total_bytes: int = 0
     vector_bytes: int = 0
+    """The part of `total_bytes` that is vectors."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

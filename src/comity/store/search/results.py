@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.formats import resp
-from comity.store.search.definition import Definition
+from comity.store.compat.replies import translate_nulls
 from comity.store.search.info import info_reply
 from comity.store.search.pages import Page
 from comity.store.search.query import Search
+from comity.store.state.index_definition import Definition
 
 __all__ = ["first_window", "info_reply", "merge", "missing_windows"]
 
@@ -86,6 +87,8 @@ def _hit(page: Page, at: int, has_content: bool, protocol: int) -> bytes:
     count, fields = page.contents[at - page.window_start]
     if protocol == 2:
         return b"%b*%d\r\n%b" % (key, 2 * count, fields)
+    if resp.null(2) in fields:
+        fields = translate_nulls(fields, protocol)
     return b"%%3\r\n+id\r\n%b+extra_attributes\r\n%%%d\r\n%b+values\r\n*0\r\n" % (key, count, fields)
 
 

@@ -6,8 +6,23 @@ from collections.abc import Sequence
 
 import msgspec
 
+from comity.formats.versions import WITH_SEARCH
+from comity.store.command import command
+from comity.store.errors import CommandError
+from comity.store.search.effort import Effort
+from comity.store.search.hits import ShardSearch
+from comity.store.search.key_sets import keys_in, positions_of, tails
+from comity.store.search.pages import Counts, Page, State, encode_reply
+from comity.store.search.search_syntax import parse_search
+from comity.store.search.selection import EVERYTHING, Selector
+from comity.store.search.visibility import Visible
+from comity.store.state.context import CommandContext
+
 SEARCH = b"COMITY.SEARCH"
 INFO = b"COMITY.INDEXINFO"
+
+MAX_EXAMINED_FAILURES = 32
+"""The documents among which FT.INFO looks for an example of a failure."""
 
 
 class Scope(msgspec.Struct, array_like=True):
@@ -24,6 +39,7 @@ class Scope(msgspec.Struct, array_like=True):
 
 
 _encode = msgspec.msgpack.Encoder().encode
+_decode_scope = msgspec.msgpack.Decoder(Scope).decode
 
 
 def search_command(
@@ -43,3 +59,69 @@ def info_command(
 ) -> list[bytes]:
     """Return the read that gives a shard's `Counts`; see `Scope`."""
     return [INFO, _encode(Scope(number, tuple(skipped_prefixes), version))]
+
+
+def _scope_of(ctx: CommandContext, args: list[bytes]) -> Scope:
+    try:
+        scope = _decode_scope(args[1])
+    except msgspec.MsgspecError:
+        raise CommandError(b"ERR malformed scope of a search") from None
+    if scope.version is not None and scope.version < ctx.frozen_version:
+        raise CommandError(b"MOVED")
+    return scope
+
+
+def search(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.SEARCH scope FT.SEARCH index query ...: return this shard's page."""
+    scope = _scope_of(ctx, args)
+    index = ctx.search_indexes.get(scope.number)
+    if index is None or not index.is_complete:
+        return encode_reply(Page(State.UNKNOWN if index is None else State.INDEXING))
+    effort = Effort(ctx)
+    try:
+        effort.spend(len(args[4]) + len(args))
+        parsed = parse_search(index.definition, args[2:])
+        visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
+        return encode_reply(ShardSearch(visible, parsed).page(scope.window))
+    finally:
+        effort.charge()
+
+
+def count(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.INDEXINFO scope: return this shard's counts."""
+    scope = _scope_of(ctx, args)
+    if (index := ctx.search_indexes.get(scope.number)) is None:
+        return encode_reply(Counts(State.UNKNOWN))
+    effort, failed = Effort(ctx), index.failed
+    visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
+    skipped = [positions_of(failed, prefix, effort) for prefix in visible.skipped_prefixes]
+    examples = keys_in(tails(failed, 0, MAX_EXAMINED_FAILURES, 0, effort))
+    fields = index.definition.fields
+    counts = Counts(
+        State.READY if index.is_complete else State.INDEXING,
+        len(visible.matching(EVERYTHING)),
+        len(index.terms),
+        len(failed) - sum(stop - start for start, stop in skipped),
+        next((key for key in examples if visible.value(key) is not None), None),
+        index.progress,
+        index.content_bytes,
+        sum(
+            len(index.vectors[at]) * each.vectors.size_bytes for at, each in enumerate(fields) if each.vectors
+        ),
+    )
+    effort.charge()
+    return encode_reply(counts)
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.SEARCH scope name index query [option ...]", -5, "readonly internal reads_any_key", search,
+        "comity", "7.0.0", "Return the first hits of a search in a group", min_format=WITH_SEARCH,
+    ),
+    command(
+        "COMITY.INDEXINFO scope", 2, "readonly internal reads_any_key", count, "comity", "7.0.0",
+        "Return the size of a search index in a group", min_format=WITH_SEARCH,
+    ),
+)
+# fmt: on

@@ -42,6 +42,23 @@ def within(
     return {key: distance for distance, key in _search(ctx, index, near, None, near.radius, allowed, None)}
 
 
+def distance_to(ctx: CommandContext, index: ShardIndex, query: Near | Nearest, vector: bytes) -> float | None:
+    """Return the distance of a vector that need not be indexed, or None if it is out of the query's range."""
+    space, radius = (
+        index.definition.fields[query.field].vectors,
+        query.radius if isinstance(query, Near) else inf,
+    )
+    assert space is not None
+    if not ctx.vector_cache.has_searched:
+        ctx.rows.report_progress(1)
+    from comity.store.search import distances
+
+    with distances.ignoring_float_errors():
+        selection = distances.Selection(space, query.vector, None, radius, None, ctx.rows.step)
+        selection.add_block(distances.decode_block(space, [b""], [vector]))
+    return selection.found[0][0] if selection.found else None
+
+
 def _search(
     ctx: CommandContext,
     index: ShardIndex,

@@ -47,6 +47,8 @@ class Field(msgspec.Struct, frozen=True, array_like=True):
     vectors: VectorSpace | None = None
     sorts_in_lower_case: bool = False
     """True for SORTABLE words and tags, unless UNF or CASESENSITIVE is given."""
+    reported_flags: tuple[bytes, ...] = ()
+    """The other flags that FT.INFO repeats, such as NOSTEM."""
 
 
 class Definition(msgspec.Struct, frozen=True, array_like=True):

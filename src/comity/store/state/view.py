@@ -32,6 +32,7 @@ class KeysView(CommandContext):
         else:
             self.flushing = {key: source.dirty.get(key) or source.load(key) for key in keys}
         self.keys, self.now_ms, self.index = source.keys, source.now_ms, source.index
+        self.frozen_version = source.frozen_version
         self.format, self.has_fixed_format = source.format, source.has_fixed_format
         self.limits, self.encoding_limits = source.limits, dict(source.encoding_limits)
         if keys is None:

@@ -32,7 +32,7 @@ def start_long_read(
         answered = request.commands[: len(replies)]
         clients.deliver([msgspec.structs.replace(request, commands=answered, count=len(replies))], replies)
     request.commands, request.count = [args], 1
-    request.info = clients.command_index.by_name[args[0].upper()]
+    request.info = clients.command_index.by_name.get(args[0].upper(), request.info)
     if connection.proxied_group != NO_GROUP and not connection.is_subrequest:
         context.timeout_extension.begin_wait(request)  # Or else the proxying node would give up.
     task = LongTask(partial(read.run, lambda: connection.closed))

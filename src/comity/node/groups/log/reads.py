@@ -23,6 +23,7 @@ from comity.node.groups.log.waves import Wave
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
+from comity.store.command_table import INTERNAL_READS_OF_ANY_KEY
 from comity.units import MILLISECOND_NS
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
@@ -35,6 +36,13 @@ _commands = attrgetter("commands")
 def _needs_all_replies(run: ClientRequest) -> bool:
     """Return whether a component of a node has sent these reads, and needs their replies at once."""
     return run.finish is not None or run.connection.is_internal
+
+
+def _is_independent(run: ClientRequest) -> bool:
+    """Return whether such reads are one command that may be answered late: a search, or a part of a read."""
+    return run.connection.is_subrequest or (
+        run.count == 1 and run.commands[0][0] in INTERNAL_READS_OF_ANY_KEY
+    )
 
 
 class ReadIndexRound(msgspec.Struct):
@@ -272,7 +280,7 @@ class ReadPipeline:
             read = replies[position : position + run.count]
             is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
-            if is_long and (not needs_all or run.connection.is_subrequest):  # Such a part is one command.
+            if is_long and (not needs_all or _is_independent(run)):
                 start_long_read(self.replica, self.clients, run, read)
                 continue
             if is_long:

@@ -1,0 +1,220 @@
+"""Sets of an index's documents. Those that are ranges of a tree are counted without being read.
+
+No operation handles a whole large set in one call, which would keep the interpreter's lock from the event
+loop.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from itertools import chain, filterfalse, islice
+from typing import Protocol
+
+from comity.store.search.effort import LOOKUP, Effort
+from comity.store.search.terms import span_from
+from comity.store.types.large_sort import first_sorted, large_sorted
+from comity.store.values.tree import Tree
+
+CHUNK_KEYS = 4096
+"""The keys of a set in memory that are handled in one call."""
+COMPARED_KEYS = 64
+"""A complement compares ranges of this many keys directly, and halves longer ones."""
+
+
+class KeySet(Protocol):
+    """An immutable set of keys."""
+
+    def __len__(self) -> int: ...
+
+    def __contains__(self, key: object, /) -> bool: ...
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """Yield all keys, a few at a time."""
+
+    def first(self, count: int) -> list[bytes]:
+        """Return the `count` lowest keys, in order."""
+
+
+class Listed(set[bytes]):
+    """Keys in memory."""
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """Yield all keys, in no particular order."""
+        keys = iter(self)
+        return iter(lambda: list(islice(keys, CHUNK_KEYS)), [])
+
+    def first(self, count: int) -> list[bytes]:
+        """Return the `count` lowest keys, in order."""
+        return list(first_sorted(self, count, len(self)))
+
+
+class _Ordered:
+    """A set whose chunks are in key order."""
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        raise NotImplementedError
+
+    def first(self, count: int) -> list[bytes]:
+        """Return the `count` lowest keys, in order."""
+        return list(islice(keys_in(self.chunks()), count))
+
+
+class Run(_Ordered):
+    """The keys that follow one prefix in the entries of a tree."""
+
+    def __init__(self, tree: Tree, prefix: bytes, effort: Effort) -> None:
+        self._tree, self._prefix, self._effort = tree, prefix, effort
+        self._start, self._stop = positions_of(tree, prefix, effort)
+
+    def __len__(self) -> int:
+        return self._stop - self._start
+
+    def __contains__(self, key: object, /) -> bool:
+        assert isinstance(key, bytes)
+        self._effort.spend(LOOKUP)
+        return self._prefix + key in self._tree
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """Yield all keys, in order."""
+        return self.between(0, len(self))
+
+    def between(self, start: int, stop: int) -> Iterator[list[bytes]]:
+        """Yield the keys at the positions [start, stop)."""
+        return tails(self._tree, self._start + start, self._start + stop, len(self._prefix), self._effort)
+
+    def at(self, position: int) -> bytes:
+        """Return the key at a position."""
+        self._effort.spend(LOOKUP)
+        return self._tree.at(self._start + position)[0][len(self._prefix) :]
+
+    def rank(self, key: bytes) -> int:
+        """Return the number of lower keys."""
+        self._effort.spend(LOOKUP)
+        return self._tree.rank(self._prefix + key) - self._start
+
+
+class Complement(_Ordered):
+    """The keys of a run that another, which is a subset, lacks. Where both have equally many keys between two
+    bounds they have the same, so a few exceptions among many keys are found by halving.
+    """
+
+    def __init__(self, whole: Run, part: Run) -> None:
+        self._whole, self._part = whole, part
+
+    def __len__(self) -> int:
+        return len(self._whole) - len(self._part)
+
+    def __contains__(self, key: object, /) -> bool:
+        return key not in self._part and key in self._whole
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """Yield all keys, in order."""
+        ranges = [(0, len(self._whole), 0, len(self._part))]
+        while ranges:
+            start, stop, part_start, part_stop = ranges.pop()
+            if stop - start == part_stop - part_start:
+                continue
+            if stop - start <= COMPARED_KEYS or part_start == part_stop:
+                present = set(keys_in(self._part.between(part_start, part_stop)))
+                yield from _lacking(self._whole.between(start, stop), present)
+                continue
+            middle = (start + stop) // 2
+            part_middle = self._part.rank(self._whole.at(middle))
+            ranges += (middle, stop, part_middle, part_stop), (start, middle, part_start, part_middle)
+
+
+class Amended:
+    """A set without some of its keys, and with some that it then lacks."""
+
+    def __init__(self, base: KeySet, removed: Listed, added: Listed) -> None:
+        self._base, self._removed, self._added = base, removed, added
+
+    def __len__(self) -> int:
+        return len(self._base) - len(self._removed) + len(self._added)
+
+    def __contains__(self, key: object, /) -> bool:
+        return key in self._added or (key not in self._removed and key in self._base)
+
+    def chunks(self) -> Iterator[list[bytes]]:
+        """Yield all keys, in no particular order."""
+        return chain(_lacking(self._base.chunks(), self._removed), self._added.chunks())
+
+    def first(self, count: int) -> list[bytes]:
+        """Return the `count` lowest keys, in order."""
+        kept = filterfalse(self._removed.__contains__, self._base.first(count + len(self._removed)))
+        return large_sorted([*islice(kept, count), *self._added.first(count)])[:count]
+
+
+def keys_in(chunks: Iterable[list[bytes]]) -> Iterator[bytes]:
+    """Yield the keys of chunks one by one."""
+    return chain.from_iterable(chunks)
+
+
+def _lacking(chunks: Iterable[list[bytes]], others: set[bytes]) -> Iterator[list[bytes]]:
+    for chunk in chunks:
+        yield list(filterfalse(others.__contains__, chunk))
+
+
+def positions_of(tree: Tree, prefix: bytes, effort: Effort) -> tuple[int, int]:
+    """Return the positions [start, stop) of the entries that start with a prefix."""
+    if not prefix:
+        return 0, len(tree)
+    effort.spend(2 * LOOKUP)
+    return tree.rank(prefix), tree.rank(span_from(prefix)[1]) if prefix.strip(b"\xff") else len(tree)
+
+
+def tails(tree: Tree, start: int, stop: int, skipped_bytes: int, effort: Effort) -> Iterator[list[bytes]]:
+    """Yield the entries at the positions [start, stop) without their first bytes, one leaf at a time."""
+    for entries, _ in tree.spans(start, stop):
+        effort.spend(len(entries))
+        yield [entry[skipped_bytes:] for entry in entries] if skipped_bytes else entries
+
+
+def collected(chunks: Iterable[list[bytes]], effort: Effort) -> Listed:
+    """Return the keys of chunks, which may repeat them."""
+    found = Listed()
+    for chunk in chunks:
+        effort.hold(len(chunk))
+        found.update(chunk)
+    return found
+
+
+def listed(keys: KeySet, effort: Effort) -> Listed:
+    """Return a set in memory."""
+    if isinstance(keys, Listed):
+        return keys
+    effort.hold(len(keys))
+    effort.expect(len(keys))
+    found = Listed()
+    for chunk in keys.chunks():
+        found.update(chunk)
+    return found
+
+
+def intersection(one: KeySet, other: KeySet, effort: Effort) -> Listed:
+    """Return the keys that two sets share, at a cost that follows the smaller."""
+    read, probed = sorted((one, other), key=len)
+    if not isinstance(probed, Listed) and len(read) * LOOKUP > len(probed):
+        read, probed = probed, listed(read, effort)
+    effort.expect(len(read) * (1 if isinstance(probed, Listed) else LOOKUP))
+    found = Listed()
+    for chunk in read.chunks():
+        effort.spend(len(chunk) if isinstance(read, Listed) else 0)
+        found.update(filter(probed.__contains__, chunk))
+    return found
+
+
+def without(keys: KeySet, subset: KeySet, effort: Effort) -> KeySet:
+    """Return a set without some of its keys."""
+    if not subset:
+        return keys
+    if isinstance(keys, Run) and isinstance(subset, Run):
+        return Complement(keys, subset)
+    removed = listed(subset, effort)
+    if not isinstance(keys, Listed):
+        return Amended(keys, removed, Listed())
+    effort.spend(len(keys))
+    rest = Listed()
+    for chunk in _lacking(keys.chunks(), removed):
+        rest.update(chunk)
+    return rest

@@ -1,0 +1,158 @@
+"""Corrects what the trees of an index say for the keys that a search must not see as they are indexed.
+
+Expired keys and fields stay in the trees until log entries reclaim them, and so do keys that have migrated
+away. The trees list all three kinds, so a count remains exact without reading the other documents.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import chain
+
+from comity.store.search import terms, vectors
+from comity.store.search.effort import LOOKUP
+from comity.store.search.extraction import Extracted, extract
+from comity.store.search.key_sets import (
+    Amended,
+    KeySet,
+    Listed,
+    collected,
+    intersection,
+    positions_of,
+    tails,
+    without,
+)
+from comity.store.search.matching import matches
+from comity.store.search.query import And, Condition, Missing, Near, Nearest, Not, Or
+from comity.store.search.selection import EVERYTHING, Selector, simplified, size_of
+from comity.store.values.field_ttl import has_expired
+from comity.store.values.value import Value
+
+DISTANCE_EFFORT = 8 * LOOKUP
+"""The effort of measuring one vector by itself."""
+
+
+class Visible:
+    """The documents that a shard owns, at the time of its context."""
+
+    def __init__(self, selector: Selector, skipped_prefixes: Sequence[bytes]) -> None:
+        self.selector = selector
+        self._ctx, self._index, self._effort = selector.ctx, selector.index, selector.effort
+        self.skipped_prefixes = _outermost(skipped_prefixes)
+        self.changed: dict[bytes, Extracted] = {}
+        """The present values of the matches that have expired fields."""
+
+    def matching(self, condition: Condition, only_keys: frozenset[bytes] | None = None) -> KeySet:
+        """Return the documents that match now."""
+        selector, effort, condition = self.selector, self._effort, simplified(condition)
+        if only_keys is None:
+            found = selector.select(condition)
+        else:
+            named = intersection(Listed(only_keys), selector.documents, effort)
+            found = selector.narrow(named, condition)
+        found = without(found, self._hidden_among(found), effort)
+        if not self._has_expired_fields():
+            return found
+        stale = collected(self._due(terms.FIELD_EXPIRY), effort)
+        stale = collected(selector.narrow(stale, _relaxed(condition)).chunks(), effort)
+        suspects = collected(chain(stale.chunks(), self._due(terms.FAILED_FIELD_EXPIRY)), effort)
+        self._read_again(condition, Listed(suspects if only_keys is None else suspects & only_keys))
+        return Amended(found, intersection(found, stale, effort), Listed(self.changed))
+
+    def _has_expired_fields(self) -> bool:
+        start, stop = self.selector.positions((terms.FAILED_FIELD_EXPIRY, terms.EXPIRY))
+        listings = terms.FIELD_EXPIRY, terms.FAILED_FIELD_EXPIRY
+        return start < stop and any(next(self._due(listing), None) for listing in listings)
+
+    def _due(self, listing: bytes) -> Iterator[list[bytes]]:
+        start, stop = self.selector.positions(terms.due_span(listing, self._ctx.now_ms))
+        return tails(self._index.terms, start, stop, terms.NUMBER_PREFIX_BYTES, self._effort)
+
+    def _hidden_among(self, keys: KeySet) -> Listed:
+        """Return the keys that have expired or belong to another shard."""
+        if not keys:
+            return Listed()
+        documents, effort, now_ms = self._index.documents, self._effort, self._ctx.now_ms
+        skipped = [positions_of(documents, prefix, effort) for prefix in self.skipped_prefixes]
+        expired = self.selector.positions(terms.due_span(terms.EXPIRY, now_ms))
+        count = sum(stop - start for start, stop in (expired, *skipped))
+        if not count:
+            return Listed()
+        if count > LOOKUP * len(keys):
+            return Listed(
+                key
+                for key, indexed in self.selector.records(keys)
+                if 0 < indexed.expires_ms <= now_ms or key.startswith(self.skipped_prefixes)
+            )
+        effort.expect(count)
+        chunks = chain(self._due(terms.EXPIRY), *(tails(documents, *span, 0, effort) for span in skipped))
+        return intersection(keys, collected(chunks, effort), effort)
+
+    def _read_again(self, condition: Condition, keys: Listed) -> None:
+        """Add those hashes to `changed` that match without their expired fields."""
+        size = size_of(condition)
+        for key in keys:
+            self._effort.spend(size)
+            if (now := self.extracted(key)) and matches(condition, now.values, partial(self._is_near, now)):
+                self._effort.hold(1 + sum(map(len, filter(None, now.values))))
+                self.changed[key] = now
+
+    def _is_near(self, document: Extracted, near: Near) -> bool:
+        return self.distance_of(near, document) is not None
+
+    def distance_of(self, query: Near | Nearest, document: Extracted) -> float | None:
+        """Return the distance of a changed document, unless it has no vector or is out of range."""
+        if not isinstance(vector := document.values[query.field], bytes):
+            return None
+        self._effort.spend(DISTANCE_EFFORT)
+        return vectors.distance_to(self._ctx, self._index, query, vector)
+
+    def distances(self, near: Near, keys: KeySet) -> dict[bytes, float]:
+        """Return the present distances of those matches that are in a range."""
+        found = self.selector.distances(near, keys)
+        if self.changed:
+            found = {key: distance for key, distance in found.items() if key not in self.changed}
+            for key in intersection(Listed(self.changed), keys, self._effort):
+                if (distance := self.distance_of(near, self.changed[key])) is not None:
+                    found[key] = distance
+        return found
+
+    def value(self, key: bytes) -> Value | None:
+        """Return the value of an indexed key, unless it is hidden."""
+        self._effort.spend(LOOKUP)
+        cell = None if key.startswith(self.skipped_prefixes) else self._ctx.cell(key)
+        if cell is None or has_expired(cell, self._ctx.now_ms):
+            return None
+        value: Value = cell[0]
+        self._effort.spend_on_bytes(value.rows.content_bytes)
+        return value
+
+    def extracted(self, key: bytes) -> Extracted | None:
+        """Return the present values of an indexed key, unless it is hidden or cannot be indexed."""
+        if (value := self.value(key)) is None:
+            return None
+        self._effort.spend(LOOKUP * len(self._index.definition.fields) // 4)
+        return extract(self._index.definition, value, self._ctx.now_ms)
+
+
+def _outermost(prefixes: Sequence[bytes]) -> tuple[bytes, ...]:
+    """Return the prefixes that start with no other."""
+    kept: list[bytes] = []
+    for prefix in sorted(prefixes):
+        if not (kept and prefix.startswith(kept[-1])):
+            kept.append(prefix)
+    return tuple(kept)
+
+
+def _relaxed(condition: Condition) -> Condition:
+    """Return a condition that holds for a document if the given one can hold once it has lost some fields."""
+    match condition:
+        case And(parts):
+            return And(tuple(map(_relaxed, parts)))
+        case Or(parts):
+            return Or(tuple(map(_relaxed, parts)))
+        case Not() | Missing():
+            return EVERYTHING
+        case _:
+            return condition
