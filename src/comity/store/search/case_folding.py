@@ -35,7 +35,9 @@ ff21-ff3a>ff41 10400-10427>10428 104b0-104d3>104d8 10570-1057a>10597 1057c-1058a
 
 @cache
 def _table() -> dict[int, str]:
-    table = {0x130: "i\u0307"}  # The only letter that becomes two code points.
+    # `str.translate` is slow for a missing entry, so the small alphabets are listed whole.
+    table = {point: chr(point) for point in range(0x1000)}
+    table[0x130] = "i\u0307"  # The only letter that becomes two code points.
     for first, mark, last, lower in re.findall(r"([0-9a-f]+)([-/]?)([0-9a-f]*)>([0-9a-f]+)", _RUNS):
         shift = int(lower, 16) - int(first, 16)
         for point in range(int(first, 16), int(last or first, 16) + 1, 2 if mark == "/" else 1):

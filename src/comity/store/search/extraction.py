@@ -130,6 +130,8 @@ def _extract(definition: Definition, value: Value, now_ms: int) -> Extracted:
             if not field.is_searchable:
                 found = []
             elif field.kind == "TAG":
+                if field.separator and sum(text.count(field.separator) for text in texts) >= MAX_FIELD_VALUES:
+                    raise _UnsuitableError
                 found = tags_of(field, texts)
             else:
                 found = [

@@ -12,7 +12,7 @@ MAX_INDEXED_BYTES = 4 << 20
 which documents are indexed, and so is part of the cluster format.
 """
 MAX_FIELD_VALUES = 100_000
-"""The values in one field of a JSON document."""
+"""The JSON values, or the separated tags, in one field of a document."""
 MAX_PATH_VISITS = 1_000_000
 """The nodes of one JSON document that all paths of an index, or of RETURN, may visit together."""
 MAX_DOCUMENT_TERMS = 200_000
@@ -24,9 +24,9 @@ MAX_TERM_BYTES = 256 << 10
 
 MAX_QUERY_BYTES = 1 << 20
 """The length of a query, including the parameters that it uses as words and tags."""
-MAX_QUERY_TOKENS = 50_000
-"""The words, numbers and operators in a query."""
-MAX_QUERY_TERMS = 20_000
+MAX_QUERY_TOKENS = 32_768
+"""The words, numbers, operators and stray punctuation marks in a query."""
+MAX_QUERY_TERMS = 16_384
 """The tags, words and ranges in a query. A word counts once for each field in which it is searched."""
 MAX_QUERY_DEPTH = 64
 """The depth of a parsed query, in which a run of the same operator is one level."""

@@ -6,7 +6,6 @@ Dialects 3 and 4 have the syntax of dialect 2.
 from __future__ import annotations
 
 import re
-from functools import partial
 from typing import Literal, NamedTuple
 
 from comity.store.search.limits import MAX_QUERY_BYTES, MAX_QUERY_TOKENS
@@ -45,7 +44,7 @@ def _scanner(number: bytes, operands: bytes) -> re.Pattern[bytes]:
     )
     comparison = rb"(?:\s*+(?P<comparison>[=!]=|[<>]=?))?"
     return re.compile(
-        rb"@(?P<field>%b)%b|(?P<before>\*)?(?:%b)(?P<after>\*)?|(?P<operator>%b)"
+        rb"(?:@(?P<field>%b)%b|(?P<before>\*)?(?:%b)(?P<after>\*)?|(?P<operator>%b)|.)\s*+"
         % (_WORD, comparison, operands, _OPERATOR),
         re.DOTALL,
     )
@@ -62,8 +61,13 @@ _PARTS: dict[tuple[bytes | None, bytes | None], Part] = {
     (b"*", b"*"): "infix",
 }
 
-unescaped = partial(re.compile(rb"\\(%b)" % _ESCAPABLE).sub, rb"\1")
-"""Removes the backslashes that escape punctuation and spaces."""
+_BACKSLASH = ord("\\")
+_split_at_escapes = re.compile(rb"\\(%b)" % _ESCAPABLE).split
+
+
+def unescaped(text: bytes) -> bytes:
+    """Remove the backslashes that escape punctuation and spaces."""
+    return b"".join(_split_at_escapes(text)) if _BACKSLASH in text else text
 
 
 def tokens_of(query: bytes, dialect: int) -> list[Token]:
@@ -74,14 +78,18 @@ def tokens_of(query: bytes, dialect: int) -> list[Token]:
     for count, found in enumerate((_DIALECT_1 if dialect == 1 else _DIALECT_2).finditer(query)):
         if count == MAX_QUERY_TOKENS:
             raise over_limit(b"the number of tokens in the query", MAX_QUERY_TOKENS)
-        if operator := found["operator"]:
-            tokens.append(Token(operator.decode(), operator, found.start()))
-        elif name := found["field"]:
-            tokens.append(Token("field", name, found.start()))
-            if operator := found["comparison"]:
-                tokens.append(Token("comparison", operator, found.start("comparison")))
-        elif found[0] != b"_":
-            kind = next(filter(found.group, _OPERANDS))
+        kind, offset = found.lastgroup, found.start()
+        if kind == "operator":
+            tokens.append(Token(found[kind].decode(), found[kind], offset))
+        elif kind in {"field", "comparison"}:
+            tokens.append(Token("field", found["field"], offset))
+            if kind == "comparison":
+                tokens.append(Token(kind, found[kind], found.start(kind)))
+        elif kind:
+            part = _PARTS[found["before"], found["after"]]
+            if kind == "after":
+                kind = next(filter(found.group, _OPERANDS))
             text = found[kind][1:-1] if kind in {"quoted", "wildcard"} else found[kind]
-            tokens.append(Token(kind, text, found.start(), _PARTS[found["before"], found["after"]]))
+            if text != b"_" or kind != "word" or part != "whole":
+                tokens.append(Token(kind, text, offset, part))
     return [*tokens, Token("end", b"", len(query))]

@@ -22,6 +22,7 @@ class QueryReader:
         self.dialect = dialect
         self._query = query
         self._tokens = tokens_of(query, dialect)
+        self._tokens += self._tokens[-1:] * 2  # The parser looks a little past the end.
         self._position = 0
         self._parameters = parameters
         self._remaining_bytes = MAX_QUERY_BYTES - len(query)
@@ -29,17 +30,17 @@ class QueryReader:
 
     def peek(self, ahead: int = 0) -> Token:
         """Return a token without reading it."""
-        return self._tokens[min(self._position + ahead, len(self._tokens) - 1)]
+        return self._tokens[self._position + ahead]
 
     def is_at(self, *kinds: str, ahead: int = 0) -> bool:
         """Return whether a token has one of these kinds, and no stars."""
-        token = self.peek(ahead)
+        token = self._tokens[self._position + ahead]
         return token.kind in kinds and token.part == "whole"
 
     def next(self) -> Token:
         """Read any token."""
         self._position += 1
-        return self.peek(-1)
+        return self._tokens[self._position - 1]
 
     def accept(self, kind: str) -> bool:
         """Read the next token if it has this kind."""

@@ -54,11 +54,12 @@ class TermClauses:
 
     def is_stop_word(self, token: Token) -> bool:
         """Return whether a query ignores this token."""
-        return token.kind == "word" and token.part == "whole" and fold(token.text) in self._stop_words
+        is_plain = token.kind == "word" and token.part == "whole"
+        return is_plain and bool(self._stop_words) and fold(token.text) in self._stop_words
 
     def _pattern(self, token: Token) -> Pattern | None:
         """Return what a token matches, in its own case, or None for nothing."""
-        if token.kind not in {*_PLAIN, "wildcard"} or (token.kind == "wildcard" and token.part != "whole"):
+        if token.kind not in _PLAIN and (token.kind != "wildcard" or token.part != "whole"):
             raise self._reader.error(token)
         if token.kind != "wildcard":
             text = self._reader.text(token)
@@ -77,7 +78,7 @@ class TermClauses:
         self._charge(len(fields))
         if pattern is None:
             return []
-        if pattern == Pattern(b"") and fields:
+        if not pattern.text and pattern.part == "whole" and fields:
             fields = [field for field in fields if self._reader.fields[field].indexes_empty]
             if not fields:
                 raise self._reader.error(token, b"An empty string needs a field with INDEXEMPTY")

@@ -21,7 +21,7 @@ _TO_SPACES = bytes.maketrans(SEPARATORS, b" " * len(SEPARATORS))
 _TO_ZEROS = bytes.maketrans(_CONTROLS, bytes(len(_CONTROLS)))
 _BACKSLASH_MARK, _END_MARK = b"\x01", b"\x02"
 _TO_BACKSLASHES = bytes.maketrans(_BACKSLASH_MARK, b"\\")
-_mark_ends = re.compile(rb"(?<!\\)[%b]" % re.escape(SEPARATORS)).sub
+_mark_ends = re.compile(rb"[%b](?<!\\.)" % re.escape(SEPARATORS)).sub
 _is_number = re.compile(rb"(?i)[+-]?(?:(?:\d++\.?\d*+|\.\d++)(?:e[+-]?\d++)?|(inf(?:inity)?))").fullmatch
 
 

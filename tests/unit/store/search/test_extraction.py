@@ -97,7 +97,9 @@ def test_hash_gives_values_and_sort_values():
 
 
 @pytest.mark.parametrize(
-    "pair", [(b"n", b"one"), (b"v", b"123"), (b"t", bytes(MAX_INDEXED_BYTES))], ids=lambda p: p[0]
+    "pair",
+    [(b"n", b"one"), (b"v", b"123"), (b"g", b"," * MAX_FIELD_VALUES), (b"t", bytes(MAX_INDEXED_BYTES))],
+    ids=lambda p: p[0],
 )
 def test_hash_with_an_unsuitable_field_is_not_indexed(pair):
     assert extract(HASHES, *stored([b"HSET", b"k", b"g", b"a", *pair])) is None
