@@ -35,7 +35,7 @@ def position(cursor: bytes) -> int:
 
 
 def text_page(data: bytes, start: int) -> Page:
-    """Return the page of a text at the offset `start`. One byte more than a page shows that another follows."""
+    """Return the page of a text from the offset `start`. One more byte shows that another page follows."""
     end = character_start(data, PAGE_TEXT_BYTES)
     return [{"offset": start, "value": shown(data[:end], end)}], str(start + end) if len(data) > end else None
 

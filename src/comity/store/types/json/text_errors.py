@@ -142,7 +142,8 @@ class _Reader:
             still_open = still_open.replace(b"[]", b"").replace(b"{}", b"")
         if not still_open or still_open.strip(b"[{"):
             return False
-        opening, closing = self.open.replace(b"{", b'{"":') + b"null", still_open[::-1].translate(_CLOSING)
+        opening = self.open.replace(b"{", b'{"":') + b"null"
+        closing = (b",0" if still_open.endswith(b"[") else b',"":0') + still_open[::-1].translate(_CLOSING)
         try:
             self.parse(opening + self.text[self.position : self.position + length] + closing)
         except ValueError:
