@@ -6,7 +6,7 @@
 For a numbered database, give its number both as the keyspace and at the end of the URL.
 
 Each page of changes is committed in one transaction with its cursor. You can therefore kill this program at
-any time: after a restart, it applies every change exactly once. Only strings have a `value`.
+any time: after a restart, it applies every change exactly once. Only strings and JSON have a `value`.
 """
 
 from __future__ import annotations
@@ -36,6 +36,8 @@ def apply(client: comity.Client, database: sqlite3.Connection, change: Change) -
         value = change.value
         if change.type == "string" and value is None:  # It is too long for an event.
             (value,) = client.execute_command("COMITY.AT", "linearizable", "MGET", change.key)
+        elif change.type == "ReJSON-RL" and value is None:
+            (value,) = client.execute_command("COMITY.AT", "linearizable", "JSON.MGET", change.key, ".")
         row = change.key, change.type, change.expires_ms, value
         database.execute("REPLACE INTO keys VALUES (?, ?, ?, ?)", row)
 

@@ -147,6 +147,15 @@ def test_a_bloom_filter_has_one_digest_however_its_chunks_are_cut():
     assert digest((7, b"ab\0\0cd")) == digest((3, b"ab"), (7, b"cd")) != digest((3, b"cd"), (7, b"ab"))
 
 
+def test_json_documents_are_compared_by_value_and_not_by_the_order_of_members(store, tmp_path):
+    with comity.open(str(tmp_path / "other")) as opened:
+        for key, text in {"same": '{"a":1,"b":[1.0]}', "order": "[1,2]", "true": "true"}.items():
+            opened.execute("JSON.SET", key, "$", text)
+        store.run("JSON.MSET", "same", "$", '{"b":[1.0],"a":1}', "order", "$", "[2,1]", "true", "$", "1")
+        path = opened.redis().connection_pool.connection_kwargs["path"]
+        assert diff(f"unix://{path}", store) == (1, {"order": "value", "true": "value"})
+
+
 def test_a_difference_that_passes_is_not_reported_and_one_that_keeps_changing_is_unknown(
     server, store, monkeypatch
 ):

@@ -14,6 +14,7 @@ from comity.ops.follow import redis_block
 from comity.ops.follow.psync.source import PsyncForbiddenError, PsyncSource
 from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
 from comity.ops.importer.servers import SourceServers, source_options
+from comity.store.types.json.stored import text_of
 
 REDIS, VALKEY = shutil.which("redis-server"), shutil.which("valkey-server")
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(REDIS is None, reason="redis-server is not installed")]
@@ -146,6 +147,21 @@ def test_lost_link_continues_from_the_backlog_or_else_loads_again():
                 pipe.execute()
             mirror.assert_equals(port)
             assert mirror.loads == loads
+
+
+def test_json_commands_in_the_stream_change_the_copy():
+    with source_server(REDIS, AT_ONCE, "enable-debug-command yes") as port, following(url_of(port)) as mirror:
+        mirror.assert_equals(port)
+        for command in [
+            'json.mset a $ {"n":1} b . [1]',
+            "JSON.NUMINCRBY a $.n 2",
+            "JSON.DEL b $[0]",
+            "SET end 1",
+        ]:
+            client(port).execute_command("DEBUG", "REPLICATE", *command.split())  # As the module does.
+        mirror.run_until(lambda: (0, b"end") in mirror.data)
+        assert mirror.data.keys() == {(0, b"a"), (0, b"b"), (0, b"end")}
+        assert [text_of(mirror.source.find(0, key).cell[0]) for key in (b"a", b"b")] == [b'{"n":3}', b"[]"]
 
 
 def test_import_does_not_satisfy_wait():

@@ -293,6 +293,17 @@ def test_copy_that_is_being_loaded_deletes_nothing(source, socket_path, destinat
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("padding", [0, 2 << 20])
+def test_json_document_follows_its_changes(source, socket_path, destination, padding):
+    with following(source, socket_path) as (follower, _):
+        source.write("JSON.SET", "k", "$", b'{"n":1,"text":"%b"}' % (b"x" * padding))
+        follower.turn(0)
+        source.write("JSON.NUMINCRBY", "k", "$.n", 2)
+        follower.turn(0)
+        assert destination.execute_command("JSON.GET", "k") == b'{"n":3,"text":"%b"}' % (b"x" * padding)
+
+
+@pytest.mark.slow
 def test_large_value_arrives_whole(source, socket_path, destination):
     items = [b"%d" % number * 40 for number in range(8000)]
     source.write("RPUSH", "list", *items)

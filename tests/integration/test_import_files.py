@@ -30,7 +30,7 @@ from comity.store.rdb.writing import length, string
 
 PAST_MS = 1_600_000_000_000
 SERVER = shutil.which("valkey-server") or server_program()
-MODULE_VALUE = b"\x81" + bytes.fromhex("45e25238df912c03") + b"\5\2{}\2\1\0"
+MODULE_VALUE = b"\x81" + bytes.fromhex("4d24be0c14ca0003") + b"\5\2{}\2\1\0"
 
 
 class Destination:
@@ -153,9 +153,9 @@ def test_damaged_file_is_rejected_before_anything_is_written(destination, saved,
 @pytest.mark.parametrize("tail", [b"", aof("PING")])
 def test_unsupported_types_are_listed_and_the_rest_arrives(destination, saved, dry_run, tail):
     array = b"\x1c\3arr\2\1\1\0\3\1x\1\1" + bytes(8)
-    data = rdb(b"\xf7" + MODULE_VALUE, b"\7\4json" + MODULE_VALUE, array, record(b"a", b"1")) + tail
+    data = rdb(b"\xf7" + MODULE_VALUE, b"\7\6series" + MODULE_VALUE, array, record(b"a", b"1")) + tail
     assert destination.load(saved(data), dry_run=dry_run) == {
-        b"json": "the module type ReJSON-RL is not supported",
+        b"series": "the module type TSS-DBTKA is not supported",
         b"arr": "the array type is not supported",
     }
     assert destination.strings() == ({} if dry_run else {"a": "1"})
@@ -205,9 +205,44 @@ def test_incomplete_tail_is_reported_and_the_rest_arrives(destination, saved, ta
 
 
 def test_key_of_a_failed_command_is_listed_unless_it_is_deleted_later(destination, saved):
-    text = "JSON.SET a $ 1;RENAME a b;JSON.SET c $ 1;DEL c;SET s x;SUNIONSTORE u s"
+    text = "TS.ADD a 1 1;RENAME a b;TS.ADD c 1 1;DEL c;SET s x;SUNIONSTORE u s"
     assert sorted(destination.load(saved(aof(text)))) == [b"b", b"u"]
     assert destination.strings() == {"s": "x"}
+
+
+def document(key, text):
+    return b"\7" + string(key) + b"\x81" + bytes.fromhex("45e25238df912c03") + b"\5" + string(text) + b"\0"
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize("tail", [b"", aof("PING")])
+@pytest.mark.parametrize("padding", [0, 200_000], ids=["small", "large"])
+def test_json_documents_arrive_unless_they_are_past_a_limit(destination, saved, dry_run, tail, padding):
+    text = b'{"b":[1.5,"%b"],"a":null}' % (b"x" * padding)
+    data = rdb(document(b"deep", b"[" * 129 + text + b"]" * 129), document(b"k", text)) + tail
+    ((key, reason),) = destination.load(saved(data), dry_run=dry_run).items()
+    assert (key, "128 levels" in reason) == (b"deep", True)
+    assert destination.client().execute_command("JSON.GET", "k") == (None if dry_run else text)
+
+
+def test_json_commands_are_replayed_and_a_new_document_ends_a_rejection(destination, saved):
+    text = 'json.set a . {"n":1,"l":[]};JSON.NUMINCRBY a $.n 2;JSON.SET a $.l [0.1] FPHA FP16 XX'
+    for key in "bcd":
+        text += f";JSON.SET {key} $ [1];PEXPIREAT {key} {FAR_MS};JSON.DEL {key} $[?(@=~'1')]"
+    ((key, reason),) = destination.load(saved(aof(text + ";JSON.SET c $ 2;JSON.DEL d"))).items()
+    assert (key, "regular expressions" in reason) == (b"b", True)
+    run = destination.client().execute_command
+    assert run("JSON.MGET", *"abcd", ".") == [b'{"n":3,"l":[0.1]}', None, b"2", None]
+    assert run("PEXPIRETIME", "c") == FAR_MS
+
+
+@pytest.mark.parametrize(("version", "expected"), [(b"7.4.2", [b"{}", b"[]"]), (b"8.0.0", [None, None])])
+def test_emptied_document_stays_unless_the_source_is_redis_8(destination, saved, version, expected):
+    data = rdb(b"\xfa" + string(b"redis-ver") + string(version), document(b"o", b'{"a":1}'))
+    data += aof(f"PEXPIREAT o {FAR_MS};JSON.DEL o $.a;JSON.SET l $ [1];JSON.FORGET l [0]")
+    assert destination.load(saved(data)) == {}
+    assert destination.client().execute_command("JSON.MGET", "o", "l", ".") == expected
+    assert destination.client().pexpiretime("o") == (FAR_MS if expected[0] else -2)
 
 
 def test_scripts_in_an_old_aof_are_run(destination, saved):

@@ -178,6 +178,21 @@ def test_filter_that_is_too_large_for_its_keyspace_leaves_the_existing_key(store
     assert "8,388,608 bytes" in rejected[b"p:large"]
 
 
+@pytest.mark.slow
+def test_json_documents_arrive_by_commands_where_the_mode_has_them(store, tmp_path):
+    store.execute("KEYSPACE", "CREATE", "p", "REPLICATION", "paxos")
+    store.execute("KEYSPACE", "CREATE", "q", "REPLICATION", "quorum")
+    texts = {"small": b'{"b":1,"a":[1e16]}', "large": b'"%b"' % (b"x" * (5 << 20)), "p:a": b"1", "q:a": b"2"}
+    with comity.open(str(tmp_path / "source")) as old:
+        for key, text in texts.items():
+            old.execute("JSON.SET", key, "$", text)
+        old.execute("PEXPIREAT", "large", FAR_MS)
+        keys, rejected = run_import(f"unix://{socket_path(old)}", store)
+    assert (keys, rejected) == (3, {b"q:a": "a quorum keyspace cannot store JSON documents"})
+    assert all(store.execute("JSON.GET", key) == text for key, text in texts.items() if key != "q:a")
+    assert store.execute("PEXPIRETIME", "large") == FAR_MS
+
+
 @pytest.mark.soak
 @needs_redis
 def test_collection_with_more_elements_than_restore_takes_arrives(store):

@@ -94,14 +94,17 @@ def test_every_type_is_paged_completely(cluster: Cluster, client: Any) -> None:
     for word in words:
         pipeline.xadd("t:stream", {"f": word})
     pipeline.execute_command("BF.INSERT", "t:MBbloom--", "ERROR", "1e-9", "ITEMS", *words)
+    pipeline.execute_command("JSON.SET", "t:ReJSON-RL", "$", f'"{text}"')
     pipeline.execute()
+    sizes = {"string": len(text.encode()), "ReJSON-RL": len(text.encode()) + 2}
     found = listed(cluster, match="t:*")
     assert {key: (row["type"], row["length"]) for key, row in found.items()} == {
-        f"t:{name}": (name, len(text.encode()) if name == "string" else 250) for name in TYPE_BY_NAME
+        f"t:{name}": (name, sizes.get(name, 250)) for name in TYPE_BY_NAME
     }
     assert 0 < found["t:string"]["ttl_ms"] <= 1_000_000
     assert (found["t:set"]["ttl_ms"], found["t:set"]["bytes"]) == (-1, client.memory_usage("t:set"))
     assert "".join(row["value"]["text"] for row in rows(cluster, "t:string")) == text
+    assert "".join(row["value"]["text"] for row in rows(cluster, "t:ReJSON-RL")) == f'"{text}"'
     assert sorted(row["field"]["text"] for row in rows(cluster, "t:hash")) == words
     assert sorted(row["member"]["text"] for row in rows(cluster, "t:set")) == words
     assert [(row["index"], row["value"]["text"]) for row in rows(cluster, "t:list")] == list(enumerate(words))

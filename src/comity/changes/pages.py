@@ -35,7 +35,7 @@ class Change(NamedTuple):
     expires_ms: int = 0
     """The Unix time at which the key expires, or 0 if it has no TTL."""
     value: bytes | None = None
-    """The value of a string of up to 64 KiB, unless its log entry wrote over 16 MiB. Otherwise None."""
+    """A string or a JSON document of up to 64 KiB, unless its log entry wrote over 16 MiB. Else None."""
     time_ms: int = 0
     """The Unix time of the change, or 0 in the current contents."""
     id: str = ""

@@ -24,7 +24,9 @@ UNFINISHED = "+"
 STARTS = ("now", "oldest", CONTENTS)
 """Where a consumer that has no cursor can start."""
 MAX_VALUE_BYTES = 64 << 10
-"""The longest string that an event carries."""
+"""The longest value that an event carries."""
+STRING, JSON = b"string", b"ReJSON-RL"
+"""The types whose values events carry."""
 NO_SUCH_KEY = -2
 """The reply of PEXPIRETIME."""
 LINEARIZABLE = "linearizable"
@@ -142,12 +144,13 @@ class FeedReader:
         keys = [key for key in listed if not key.startswith(listing.excluded_prefixes)]
         commands: list[Command] = [(name, key) for key in keys for name in ("TYPE", "PEXPIRETIME")]
         replies = yield from self._read_keys(listing, commands)
-        strings = [key for key, kind in zip(keys, replies[::2], strict=True) if kind == b"string"]
-        value_by_key = yield from self._read_strings(listing, strings)
+        kinds = dict(zip(keys, replies[::2], strict=True))
+        value_by_key = yield from self._read_strings(listing, [key for key in keys if kinds[key] == STRING])
+        value_by_key |= yield from self._read_documents(listing, [key for key in keys if kinds[key] == JSON])
         changes = [
             Change("exists", key, kind.decode(), max(expires_ms, 0), value_by_key.get(key))
             for key, kind, expires_ms in zip(keys, replies[::2], replies[1::2], strict=True)
-            if kind != b"none" and expires_ms != NO_SUCH_KEY and (kind != b"string" or key in value_by_key)
+            if expires_ms != NO_SUCH_KEY and (key in value_by_key or kind not in (b"none", STRING, JSON))
         ]
         return Page(changes, f"{CONTENTS}:{int(following)}:{cursor}" if int(following) else cursor)
 
@@ -158,11 +161,15 @@ class FeedReader:
         empty = [key for key in keys if values[key] == b""]  # GETRANGE says the same of a missing key.
         replies = yield from self._read_keys(listing, [("GET", key) for key in empty])
         values.update(zip(empty, replies, strict=True))
-        return {
-            key: value if len(value) <= MAX_VALUE_BYTES else None
-            for key, value in values.items()
-            if value is not None
-        }
+        return _as_in_events(values)
+
+    def _read_documents(self, listing: _Listing, keys: list[bytes]) -> Steps[dict[bytes, bytes | None]]:
+        """Like `_read_strings`. Names in bytes escape the parsers that redis-py's `json()` installs."""
+        sizes = yield from self._read_keys(listing, [(b"JSON.DEBUG", "MEMORY", key) for key in keys])
+        long = {key: None for key, size in zip(keys, sizes, strict=True) if (size or 0) > MAX_VALUE_BYTES}
+        short = [key for key in keys if key not in long]
+        texts = yield from self._read_keys(listing, [(b"JSON.GET", key) for key in short])
+        return _as_in_events(dict(zip(short, texts, strict=True))) | long
 
     def _plan_listing(self, cursor: str) -> Steps[_Listing]:
         """Also try the cursor, so that a listing which cannot be completed does not continue."""
@@ -201,6 +208,15 @@ class FeedReader:
                 _LOG.warning("cannot read the changes of %s, and will keep trying: %s", self._keyspace, error)
             yield backoff_s
             backoff_s = min(2 * backoff_s, MAX_BACKOFF_S)
+
+
+def _as_in_events(values: dict[bytes, bytes | None]) -> dict[bytes, bytes | None]:
+    """Leave out the keys without a value, and replace long values with None."""
+    return {
+        key: value if len(value) <= MAX_VALUE_BYTES else None
+        for key, value in values.items()
+        if value is not None
+    }
 
 
 def _reason_of(error: Exception) -> str:

@@ -55,6 +55,7 @@ def cluster():
 )
 def test_contents_equal_the_events_and_the_feed_continues(cluster, keyspace, prefix, options):
     client, writer = connect(cluster, **options), Client(cluster, database=int(keyspace in (1, ":db1")))
+    client.json()  # This gives the client parsers for the replies of JSON commands.
     live = client.changes(keyspace, prefix=prefix, block_s=0.02)
     next(live)
     writer.pipeline(
@@ -63,14 +64,17 @@ def test_contents_equal_the_events_and_the_feed_continues(cluster, keyspace, pre
         ["SET", prefix + b"fits", bytes(65536)],
         ["SET", prefix + b"long", bytes(65537)],
         ["HSET", prefix + b"hash", "field", 1],
+        ["JSON.SET", prefix + b"json", "$", '{"a":[1]}'],
+        ["JSON.SET", prefix + b"long json", "$", b'"%b"' % (b"x" * 65535)],
         ["SET", prefix[:-1] + b"other", 1],
     )
     pages = client.changes(keyspace, start="contents", prefix=prefix, count=2, block_s=0.02)
     events, (flush, *listed) = until_idle(live), until_idle(pages)
     assert flush == Change("flush", None)
-    assert len(events) == len(listed) == 5
+    assert len(events) == len(listed) == 7
     assert {each._replace(op="exists", time_ms=0, id="") for each in events} == set(listed)
     assert Change("exists", prefix + BINARY, "string", EXPIRES_MS, BINARY) in listed
+    assert Change("exists", prefix + b"json", "ReJSON-RL", 0, b'{"a":[1]}') in listed
     writer(["DEL", prefix + b"hash"])
     assert [change[:3] for change in until_idle(pages)] == [("del", prefix + b"hash", "none")]
 

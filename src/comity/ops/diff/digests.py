@@ -1,8 +1,9 @@
 """Digests a value from the commands that create it.
 
-The digest does not depend on the encoding, on the order of a scan, or on how the elements are divided among
-commands. It leaves out what servers keep differently for the same stream: idle times, the counters behind a
-group's lag, and consumers without pending entries, which Redis does not always replicate.
+The digest does not depend on the encoding, on the order of a scan or of a JSON object's members, or on how
+the elements are divided among commands. It leaves out what servers keep differently for the same stream: idle
+times, the counters behind a group's lag, and consumers without pending entries, which Redis does not always
+replicate.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from xxhash import xxh3_128_digest, xxh3_128_intdigest
 
 from comity.ops.importer.connection import Command
 from comity.store.errors import CommandError
+from comity.store.types.json.transfer import sorted_text
 from comity.store.types.strings.hyperloglogs import checked_registers
 
 PRIME = 2**128 - 159
@@ -49,6 +51,8 @@ def _facts(name: bytes, words: list[bytes], positions: Iterator[int]) -> Iterabl
     match name:
         case b"SET":
             return [_string_digest(words[0])]
+        case b"JSON.SET":
+            return [sorted_text(words[1])]
         case b"RPUSH":
             return zip(words, positions, strict=False)
         case b"SADD":

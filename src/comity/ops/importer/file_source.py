@@ -90,7 +90,8 @@ def _verify(file: Path, source: Path, report_loss: ReportLoss) -> bool:
 def _replay(reader: FileReader, replay: Replay, report_loss: ReportLoss, last_name: str) -> None:
     """Replay one file. `last_name` is its name if it is the last one, which a crash may have cut short."""
     if starts_rdb(reader):
-        write_entries(RdbFile(reader), replay.store, REPLAY_CLOCK_MS)
+        write_entries(rdb := RdbFile(reader), replay.store, REPLAY_CLOCK_MS)
+        replay.redis_version = rdb.redis_version
     replay.start_file()
     try:
         for written_ms, args in read_commands(reader):

@@ -38,7 +38,9 @@ ZERO_CHECKSUM = b"\0" * 8
 CLOCK_MARGIN_MS = 5000
 """A key that expires this soon is not read back, because the destination's clock may be ahead."""
 SCAN_KEYS = 1000
-REPEATABLE_COMMANDS = frozenset({b"DEL", b"SET", b"SADD", b"HSET", b"ZADD", b"PEXPIREAT", b"HPEXPIREAT"})
+REPEATABLE_COMMANDS = frozenset(
+    {b"DEL", b"SET", b"SADD", b"HSET", b"ZADD", b"JSON.SET", b"PEXPIREAT", b"HPEXPIREAT"}
+)
 """The commands with which a part of a large value can be written twice."""
 
 Commands = Iterable[Command] | Callable[[], Iterable[Command]]

@@ -31,9 +31,9 @@ NO_TYPE = b"none"
 """The `Event.type` of a key that does not exist."""
 
 MAX_VALUE_BYTES = 64 << 10
-"""An event omits a longer string."""
+"""An event omits a longer value."""
 MAX_ENTRY_VALUE_BYTES = 16 << 20
-"""The events of one log entry omit the strings that exceed this total. Short commands such as APPEND could
+"""The events of one log entry omit the values that exceed this total. Short commands such as APPEND could
 otherwise produce a record of any size.
 """
 
@@ -74,7 +74,7 @@ class Event(NamedTuple):
     expires_ms: int
     """The key's expiry time afterwards, in Unix milliseconds, or 0 for never."""
     value: bytes | None
-    """The string afterwards. None for other types, and where it is omitted."""
+    """The string or the JSON text afterwards. None for other types, and where it is omitted."""
 
 
 StoredEvent = tuple[bytes, bytes | None, bytes, int, bytes | None]

@@ -30,8 +30,10 @@ from comity.store.feed.records import (
 from comity.store.state.change_feed import EXPIRED, ChangeFeed, KeyChange, Put, Relay, Touched
 from comity.store.state.context import CommandContext
 from comity.store.state.probe_keys import SUFFIX
+from comity.store.types.registry import TYPES
 
 _SET, _STRING = b"set", b"string"
+_EVENT_VALUES = {each.kind.number: each.event_value for each in TYPES if each.kind and each.event_value}
 _REWOUND = [b"COMITY.REWOUND"]
 """The pseudo-command that moves expiry times back together with the clock."""
 _PART_COMMANDS = frozenset({IMPORT_PART, PATCH, ARRIVE})
@@ -142,8 +144,13 @@ class Recorder(Relay):
             op = (
                 fixed_name if fixed_name and data is not None else _name_of(KeyChange(args, key, before, now))
             )
-            if data.__class__ is not bytes:
-                events.append((op, key, NO_TYPE if data is None else data.kind.name, now[2], None))
+            if data is None:
+                events.append((op, key, NO_TYPE, now[2], None))
+            elif data.__class__ is not bytes:
+                value_of = _EVENT_VALUES.get(data.kind.number)
+                if value := value_of(data, min(MAX_VALUE_BYTES, self._value_room)) if value_of else None:
+                    self._value_room -= len(value)
+                events.append((op, key, data.kind.name, now[2], value))
             elif len(data) > MAX_VALUE_BYTES or len(data) > self._value_room:
                 events.append((op, key, _STRING, now[2], None))
             else:

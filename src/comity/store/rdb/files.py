@@ -91,6 +91,8 @@ class RdbFile:
         """Whether the fields read so far say that the file belongs to an AOF."""
         self.stream_database = 0
         """The database in which the replication stream continues after the file."""
+        self.redis_version = 0
+        """The major version of Redis that the fields read so far name. It is 0 or 7 for Valkey."""
 
     def verify(self) -> None:
         """Read to the end, checking the structure and the checksum. The reader must compute the checksum."""
@@ -187,6 +189,8 @@ class RdbFile:
             self.is_preamble |= name in (b"aof-preamble", b"aof-base") and value != b"0"
             if name == b"repl-stream-db" and value.isdigit():
                 self.stream_database = int(value)
+            elif name == b"redis-ver" and (major := value[:3].partition(b".")[0]).isdigit():
+                self.redis_version = int(major)
         elif opcode in _NUMBERS_BY_OPCODE:
             for _ in range(_NUMBERS_BY_OPCODE[opcode]):
                 reader.number()

@@ -183,6 +183,8 @@ class DataType:
     source_reader: SourceReader | None
     """None if no paged reads exist. An import reads a string with GET, and rejects other such values."""
     preview: Preview
+    event_value: Callable[[Value, int], bytes | None] | None
+    """Returns what the change feed records of a `Value`, or None if that is longer than the given bytes."""
     sortable: Callable[[CommandContext, Value], tuple[list[bytes], bool, bool]] | None
     """Returns what SORT needs: the elements, whether they have an order, and whether that is by score."""
     gossip_command: Callable[[bytes, list[bytes], list[Any]], list[bytes]] | None

@@ -185,6 +185,23 @@ def test_long_strings_are_omitted():
     assert replica.machine.dirty_bytes() > MAX_ENTRY_VALUE_BYTES
 
 
+def test_json_documents_are_recorded_as_text_within_the_limits_of_strings():
+    replica, longest = recording(), b'"%b"' % (b"x" * (MAX_VALUE_BYTES - 2))
+    run(replica, "JSON.SET a $ [1.50]; JSON.ARRAPPEND a $ 2; RENAME a b")
+    replica.run([b"JSON.SET", b"c", b"$", longest], [b"JSON.SET", b"d", b"$", b"[%b]" % longest])
+    assert [event.value for event in events(replica)] == [
+        b"[1.5]",
+        b"[1.5,2]",
+        None,
+        b"[1.5,2]",
+        longest,
+        None,
+    ]
+    fitting = MAX_ENTRY_VALUE_BYTES // MAX_VALUE_BYTES
+    replica.run(*[[b"PEXPIRE", b"c", b"%d" % (1000 + number)] for number in range(fitting + 1)])
+    assert [event.value for event in events(replica, 3)] == [longest] * fitting + [None]
+
+
 def test_a_page_ends_between_entries_and_passes_other_prefixes():
     replica = recording()
     for commands in ("SET a1 1; SET b 1; SET a2 1", "SET a3 1", "FLUSHALL", "SET b 1"):

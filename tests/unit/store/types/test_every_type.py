@@ -130,6 +130,18 @@ def test_export_and_import_keep_every_type(samples, tmp_path, flavor, small_byte
     assert samples.contents("k") == samples.wanted
 
 
+def test_export_warns_of_each_type_that_needs_a_module(tmp_path):
+    nodes = copy(Samples().backup)
+    nodes._connections = {}
+    with take_snapshot(nodes, ["1"], tmp_path, lambda: None) as taken:
+        file = ExportedFile(taken, Flavor.REDIS)
+        assert b"".join(file.parts())
+        assert [warning.partition(";")[0] for warning in file.warnings()] == [
+            "the file has Bloom filters",
+            "the file has JSON documents",
+        ]
+
+
 def test_live_import_keeps_every_type_that_has_a_reader(samples):
     for each in TYPES:
         if each.source_reader:

@@ -34,7 +34,7 @@ class Generator:
 
     def __init__(self, source):
         self.random, self.pick = source, source.choice
-        self.most_selectors = 2
+        self.most_selectors, self.open_filters = 2, 0
 
     def some(self, make, low, high):
         return [make() for _ in range(self.random.randint(low, high))]
@@ -54,7 +54,16 @@ class Generator:
             return ":".join(
                 self.some(lambda: self.pick(["", "", "-5", "-2", "-1", "0", "1", "2", "5"]), 2, 3)
             )
-        return self.step() if kind < 2 else "*" if kind == 2 else "?" + self.test(depth - 1)
+        if kind < 3:
+            return "*" if kind == 2 else self.step()
+        self.open_filters += 1
+        test = self.test(depth - 1)
+        self.open_filters -= 1
+        return "?" + test
+
+    def start(self):
+        """In a nested filter, the library takes `$` for the value of the outer filter."""
+        return self.pick(["$", "@@@$", "@"][min(self.open_filters, 2)])
 
     def segment(self, depth):
         if self.random.random() < 0.3:
@@ -62,11 +71,11 @@ class Generator:
         union = self.some(lambda: self.selector(depth), 1, self.most_selectors)
         return f"{self.pick(['', '', ' ', '..'])}[{', '.join(union)}]"
 
-    def query(self, depth, start="@@@$"):
-        return self.pick(start) + "".join(self.some(lambda: self.segment(depth), 1, 2))
+    def query(self, depth):
+        return self.start() + "".join(self.some(lambda: self.segment(depth), 1, 2))
 
     def operand(self, depth):
-        singular = self.pick("@@@$") + "".join(self.some(lambda: f"[{self.step()}]", 0, 2))
+        singular = self.start() + "".join(self.some(lambda: f"[{self.step()}]", 0, 2))
         constant = documents.render(self.pick(SCALARS)).decode()
         outside, self.most_selectors = self.most_selectors, 1  # In a call, the library misreads a union.
         call = self.pick([f"length({singular})", f"{self.pick(['count', 'value'])}({self.query(depth)})"])
@@ -96,7 +105,7 @@ def places(document, location=()):
 def compare_with_library(source):
     """Compare the places of the matches of a generated path, and return whether it had any."""
     generator = Generator(source)
-    document, path = generator.document(), generator.query(2, "$")
+    document, path = generator.document(), generator.query(2)
     place_of, found = dict(places(document)), find(path, document)
     expected = []
     for node in jsonpath_rfc9535.find(path, document):
@@ -261,7 +270,7 @@ def test_mutated_path_is_evaluated_or_gets_a_position(rounds):
     source = random.Random(rounds)
     generator = Generator(source)
     for _ in range(rounds):
-        text = generator.query(2, "$").encode()
+        text = generator.query(2).encode()
         for _ in range(source.randint(1, 2)):
             at = source.randrange(len(text) + 1)
             text = text[:at] + source.choice(TOKENS).encode() + text[at + source.randint(0, 2) :]

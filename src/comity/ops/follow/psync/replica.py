@@ -102,6 +102,7 @@ class Replica:
         if self.is_loaded:
             self.history.snapshot.close()
             self.store.track_changes()
+            self._replay.redis_version = self._snapshot.redis_version
             self._execute([b"SELECT", b"%d" % self._snapshot.stream_database])
 
     def _apply_stream(self, deadline: float) -> bool:

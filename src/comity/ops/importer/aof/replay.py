@@ -21,6 +21,7 @@ COMMANDS_WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCON
 """Commands that change nothing that comity stores."""
 COMMANDS_WRITING_LATER_KEYS = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
 """Commands that only read their first key, and write any later one."""
+JSON_ROOTS = (b"$", b".")
 UNSUPPORTED = b"-ERR the command is not supported\r\n"
 
 
@@ -38,6 +39,8 @@ class Replay:
         unknown).
         """
         self._report_loss = report_loss
+        self.redis_version = 0
+        """The major version of Redis that has logged the commands, if its snapshot tells."""
         self._selected_database = 0
         self._scripts = store.new_database()
         """The source of each script by its SHA-1. Old versions of Redis logged scripts, not their effects."""
@@ -56,6 +59,9 @@ class Replay:
             b"EVALSHA": self._evaluate,
             b"TTL": self._time_to_live,
             b"PTTL": self._time_to_live,
+            b"JSON.SET": self._set_document,
+            b"JSON.DEL": self._delete_in_document,
+            b"JSON.FORGET": self._delete_in_document,
             b"XADD": self._add_entry,
             b"XIDMPRECORD": self._record_producer,
             b"XNACK": lambda args: release_entries(
@@ -217,6 +223,29 @@ class Replay:
             return integer(-2 if cell is None else -1)
         left_ms = max(cell[2] - self._now_ms, 0)
         return integer(left_ms if args[0] == b"PTTL" else (left_ms + 500) // 1000)
+
+    # -- JSON
+
+    def _set_document(self, args: list[bytes]) -> bytes:
+        """Execute JSON.SET. A whole new document also replaces one that could not be imported."""
+        cell = self.store.database(self._selected_database).cell(args[1])
+        if cell is None or args[2] not in JSON_ROOTS or not self.store.rejection(cell):
+            return self._run_in_database(args)
+        self.store.put_commands(self._selected_database, args[1], cell[2], [args[:4]])
+        return OK
+
+    def _delete_in_document(self, args: list[bytes]) -> bytes:
+        """Execute JSON.DEL. Only Redis 8, like comity, deletes the key of a document that becomes empty."""
+        key, database = args[1], self.store.database(self._selected_database)
+        if len(args) == 2 or args[2] in JSON_ROOTS:
+            return database.execute([b"DEL", key])  # It may be a document that could not be imported.
+        if self.redis_version >= 8 or (cell := database.cell(key)) is None:
+            return self._run_in_database(args)
+        empty = b"[]" if b"array" in database.execute([b"JSON.TYPE", key]) else b"{}"
+        reply = self._run_in_database(args)
+        if database.cell(key) is None:
+            self.store.put_commands(self._selected_database, key, cell[2], [(b"JSON.SET", key, b"$", empty)])
+        return reply
 
     # -- idempotent producers
 

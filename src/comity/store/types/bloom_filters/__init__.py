@@ -28,6 +28,7 @@ DATA_TYPE = DataType(
     preview=Preview(
         b"BF.CARD", ("item", "items"), {"Property": "text", "Value": "number"}, transfer.read_page
     ),
+    event_value=None,
     sortable=None,
     gossip_command=None,
     gossip_rejection=("concurrent additions cannot be merged", "SADD and SISMEMBER"),

@@ -20,6 +20,7 @@ DATA_TYPE = DataType(
     edit_commands=transfer.edit_commands,
     source_reader=transfer.SOURCE_READER,
     preview=transfer.PREVIEW,
+    event_value=None,
     sortable=None,
     gossip_command=transfer.ELEMENTS.gossip_command,
     gossip_rejection=None,

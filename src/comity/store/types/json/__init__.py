@@ -6,8 +6,7 @@ The commands in `reads`, `writes`, `scalars` and `arrays` reach them through `ac
 
 from __future__ import annotations
 
-from comity.store.rdb.skipping import MODULE
-from comity.store.types.data_type import CommandGroup, DataType, Preview, RdbType
+from comity.store.types.data_type import CommandGroup, DataType
 from comity.store.types.json import arrays, reads, scalars, transfer, writes
 from comity.store.values.value import JSON_DOCUMENT
 
@@ -21,11 +20,12 @@ DATA_TYPE = DataType(
     to_rdb=transfer.to_rdb,
     check_dump=None,
     check_copy=None,
-    rdb_codecs={RdbType(MODULE, module=JSON_DOCUMENT.name.decode()): transfer.Codec()},
+    rdb_codecs=transfer.RDB_CODECS,
     rebuild=transfer.rebuild,
     edit_commands=None,
-    source_reader=None,
-    preview=Preview(b"JSON.DEBUG MEMORY", ("byte", "bytes"), {"Value": "data"}, transfer.read_page),
+    source_reader=transfer.SOURCE_READER,
+    preview=transfer.PREVIEW,
+    event_value=transfer.event_value,
     sortable=None,
     gossip_command=None,
     gossip_rejection=("concurrent changes to a document cannot be merged", "SET and GET, or a hash"),

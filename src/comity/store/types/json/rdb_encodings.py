@@ -14,7 +14,7 @@ from typing import Any
 from comity.formats.errors import FormatError
 from comity.store.errors import CommandError
 from comity.store.rdb.reading import Reader
-from comity.store.rdb.skipping import DOUBLE, END, SIGNED, STRING, UNSIGNED
+from comity.store.rdb.skipping import DOUBLE, SIGNED, STRING, UNSIGNED
 from comity.store.rdb.writing import length
 from comity.store.types.json import documents
 
@@ -31,9 +31,9 @@ _CBOR_CONSTANTS = {0xF4: False, 0xF5: True, 0xF6: None}
 _CBOR_FLOATS = {0xF9: struct.Struct(">e"), 0xFA: struct.Struct(">f"), 0xFB: struct.Struct(">d")}
 
 
-def encode(text: bytes) -> tuple[bytes, bytes, bytes]:
-    """Return what follows the RDB type, in three pieces."""
-    return length(MODULE_ID + 3) + length(STRING) + length(len(text)), text, length(END)
+def text_header(size_bytes: int) -> bytes:
+    """Return what lies between the RDB type and a document's text."""
+    return length(MODULE_ID + 3) + length(STRING) + length(size_bytes)
 
 
 def read_document(reader: Reader, charge_bytes: Callable[[int], None] = lambda _: None) -> Any:

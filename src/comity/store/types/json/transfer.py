@@ -1,74 +1,111 @@
-"""Moves JSON documents in and out: as RedisJSON's RDB module type, and as JSON.SET commands."""
+"""Moves JSON documents in and out: as RedisJSON's RDB module type, and as text."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Literal
+from typing import Any, Final
 
-from comity.formats.errors import FormatError
+import msgspec
+
 from comity.formats.versions import WITH_JSON
+from comity.store.errors import CommandError
+from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
-from comity.store.rdb.skipping import MODULE
-from comity.store.rdb.writing import length
+from comity.store.rdb.skipping import END, MODULE, skip_module_fields
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import Call, Page, RdbValue, Words
-from comity.store.types.json import documents, stored
-from comity.store.types.previews import shown
-from comity.store.values.value import Value
-
-MODULE_ID = 0x45E25238DF912C03
-"""The type name `ReJSON-RL` in six bits per letter, and then the version of its encoding, 3, in ten."""
-END, STRING = 0, 5
-"""The tags of a module's fields."""
+from comity.store.types.data_type import (
+    Call,
+    Page,
+    Preview,
+    RdbType,
+    RdbValue,
+    Source,
+    SourceReader,
+    UnsupportedValueError,
+    Words,
+)
+from comity.store.types.json import documents, rdb_encodings
+from comity.store.types.json.stored import length_of, new_document, text_of
+from comity.store.types.previews import PAGE_TEXT_BYTES, position, text_page
+from comity.store.values.value import JSON_DOCUMENT, Value
 
 
 def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
-    """Encode a document as RedisJSON does, but without compression."""
+    """See `DataType.to_rdb`."""
     yield bytes((MODULE,))
-    yield length(MODULE_ID) + length(STRING) + length(stored.length_of(value))
+    yield rdb_encodings.text_header(length_of(value))
     for _, pieces in value.trees[0].spans():
         yield from pieces
-    yield length(END)
+    yield bytes((END,))
 
 
 def _read_text(reader: Reader) -> bytes:
-    if (reader.number(), reader.number()) != (MODULE_ID, STRING):
-        raise FormatError("the JSON document has an unknown encoding")
-    text = reader.string()
-    if reader.number() != END:
-        raise FormatError("the JSON document has an unknown field")
+    """Read a module's value, and return the text that comity would store. Raise `FormatError`."""
+    try:
+        text = documents.render(rdb_encodings.read_document(reader))
+        documents.check_size(text)
+    except CommandError as error:
+        if isinstance(reader, FileReader):
+            skip_module_fields(reader)
+        raise UnsupportedValueError(error.text.decode().removeprefix("ERR ")) from None
+    reader.field(END)
     return text
 
 
-class Codec:
-    """Reads RedisJSON's module type; see `RdbCodec`."""
-
+class _Codec:
     min_format = WITH_JSON
-    route: Literal["commands"] = "commands"
+    route: Final = "either"
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value:
-        """Return the document in a payload."""
-        text = _read_text(reader)
-        if reader.offset != len(reader.data):
-            raise FormatError("the payload is not exactly one value")
-        ctx.charge_bytes(len(text))
-        return stored.new_document(ctx, documents.parse(text))
+        document = rdb_encodings.read_document(reader, ctx.charge_bytes)
+        reader.field(END).expect_end()
+        return new_document(ctx, document)
 
     def commands(self, value: RdbValue) -> Iterator[Words]:
-        """Yield the command that creates a document."""
-        yield b"JSON.SET", value.key, b"$", _read_text(value.reader)
+        yield _set_command(value.key, _read_text(value.reader))
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> Any:
-        """Return the document's text."""
+    def comparable(self, reader: Reader, horizon_ms: float) -> object:
         return _read_text(reader)
 
 
+def _set_command(key: bytes, text: bytes) -> Words:
+    return b"JSON.SET", key, b"$", text
+
+
 def rebuild(key: bytes, value: Value) -> Iterator[Words]:
-    """Yield the command that creates a stored document."""
-    yield b"JSON.SET", key, b"$", stored.text_of(value)
+    """See `DataType.rebuild`."""
+    yield _set_command(key, text_of(value))
 
 
-async def read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
-    """Return the start of a document for the key browser."""
-    return [{"value": shown(await call(b"JSON.GET", key) or b"")}], None
+def event_value(value: Value, max_bytes: int) -> bytes | None:
+    """See `DataType.event_value`."""
+    return text_of(value) if length_of(value) <= max_bytes else None
+
+
+def sorted_text(text: bytes) -> bytes:
+    """Return a text that is the same for all servers' texts of a document, whatever the order of members."""
+    try:
+        return msgspec.json.encode(documents.parse(text), order="sorted")
+    except CommandError:
+        return text
+
+
+def _read_ahead(key: bytes, replies: list[Any]) -> Words | None:
+    return None if replies else (b"JSON.GET", key)
+
+
+def _source_commands(source: Source, key: bytes) -> Iterator[Words]:
+    if (text := source.call((b"JSON.GET", key))) is not None:
+        yield _set_command(key, text)
+
+
+async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
+    start = position(cursor)
+    text = await call(b"JSON.GET", key) or b""
+    return text_page(text[start : start + PAGE_TEXT_BYTES + 1], start)
+
+
+RDB_CODECS = {RdbType(MODULE, module=JSON_DOCUMENT.name.decode()): _Codec()}
+SOURCE_READER = SourceReader(_read_ahead, _source_commands)
+PREVIEW = Preview(b"JSON.DEBUG MEMORY", ("byte", "bytes"), {}, _read_page)

@@ -19,6 +19,7 @@ DATA_TYPE = DataType(
     edit_commands=edits.edit_commands,
     source_reader=transfer.SOURCE_READER,
     preview=transfer.PREVIEW,
+    event_value=None,
     sortable=lambda _, value: (value.trees[0].span_values(), True, False),
     gossip_command=None,
     gossip_rejection=("concurrent pushes to a list have no defined order", "ZADD with timestamps as scores"),

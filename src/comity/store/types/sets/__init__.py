@@ -21,6 +21,7 @@ DATA_TYPE = DataType(
     edit_commands=partial(transfer.ELEMENTS.edit_commands, b"SREM"),
     source_reader=transfer.ELEMENTS.scanner(b"SSCAN"),
     preview=transfer.PREVIEW,
+    event_value=None,
     sortable=transfer.sortable,
     gossip_command=transfer.ELEMENTS.gossip_command,
     gossip_rejection=None,

@@ -25,6 +25,7 @@ DATA_TYPE = DataType(
     edit_commands=partial(transfer.ELEMENTS.edit_commands, b"ZREM"),
     source_reader=transfer.ELEMENTS.scanner(b"ZSCAN"),
     preview=transfer.PREVIEW,
+    event_value=None,
     sortable=transfer.sortable,
     gossip_command=transfer.ELEMENTS.gossip_command,
     gossip_rejection=None,

@@ -30,6 +30,7 @@ DATA_TYPE = DataType(
     edit_commands=edits.edit_commands,
     source_reader=source_reader.SOURCE_READER,
     preview=transfer.PREVIEW,
+    event_value=None,
     sortable=None,
     gossip_command=None,
     gossip_rejection=(

@@ -22,6 +22,7 @@ DATA_TYPE = DataType(
     edit_commands=transfer.edit_commands,
     source_reader=None,
     preview=transfer.PREVIEW,
+    event_value=None,
     sortable=None,
     gossip_command=None,
     gossip_rejection=None,
