@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from comity.store.search.definition import Definition
 from comity.store.search.query import Returned, Search
 from comity.store.search.sources import source_of
@@ -9,11 +11,16 @@ from comity.store.values.value import Value
 
 
 def content_of(
-    definition: Definition, search: Search, value: Value, now_ms: int
+    definition: Definition,
+    search: Search,
+    value: Value,
+    now_ms: int,
+    charge: Callable[[int, int], None] | None = None,
 ) -> list[tuple[bytes, bytes | None]]:
     """Return the names and values of RETURN, or else of the whole document. None stands for JSON's null.
 
     Distances are left out. Raise `CommandError` if the paths of RETURN visit too much of the document.
+    `charge` receives the visits and the bytes of each item as it is produced, and may raise.
     """
     if not search.has_content:
         return []
@@ -25,8 +32,13 @@ def content_of(
     content: dict[bytes, bytes | None] = {}
     for item in wanted:
         if item.source not in search.distance_names:
+            visits, size = source.visits, 0
             for found in source.returned(identifiers.get(item.source, item.source), search.dialect):
-                content[item.name] = found
+                content[item.name], size = found, len(item.name) + len(found or b"")
+            if charge is not None:
+                charge(1 + source.visits - visits, size)
     if search.returned is None:
+        if charge is not None:
+            charge(len(value.trees[0]), value.rows.content_bytes)
         content.update(pair for pair in source.whole(search.dialect) if pair[0] not in search.distance_names)
     return list(content.items())

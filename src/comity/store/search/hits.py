@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from itertools import chain
 
 from comity.formats import resp
@@ -22,6 +21,10 @@ from comity.store.types.large_sort import first_sorted
 
 TOO_LARGE = b"ERR the results of one shard exceed %d bytes: use a lower LIMIT, RETURN or NOCONTENT"
 MAX_PRINTED_INTEGER = 2.0**63
+VISIT_EFFORT = 2
+"""The effort of returning one field, or of one step of a JSON path."""
+
+_NULL = resp.null(2)
 
 
 class ShardSearch:
@@ -51,16 +54,19 @@ class ShardSearch:
             page.sort_keys, page.keys = [order for order, _ in hits], [key for _, key in hits]
         elif count:
             page.keys = matching.first(count)
-        self._count_bytes(sum(map(len, chain(page.keys, page.sort_keys))))
+        self._charge(0, sum(map(len, chain(page.keys, page.sort_keys))))
         if search.has_content and search.count:
             page.window_start, stop = window or (0, len(page.keys))
             self._add_contents(page, range(page.window_start, min(stop, len(page.keys))))
         return page
 
-    def _count_bytes(self, size: int) -> None:
+    def _charge(self, visits: int, size: int) -> None:
+        """Count the values that were visited for a part of the page, and its bytes."""
         self._page_bytes += size
         if self._page_bytes > self._ctx.limits.answer_bytes:
             raise LimitError(TOO_LARGE % self._ctx.limits.answer_bytes)
+        self._effort.spend(VISIT_EFFORT * visits)
+        self._effort.spend_on_bytes(size)
 
     # -- order
 
@@ -138,19 +144,11 @@ class ShardSearch:
                 for name, source in names.items()
                 if key in distances[source]
             }
-            for name, content in content_of(self._index.definition, search, value, ctx.now_ms):
+            self._charge(0, sum(map(len, fields)))
+            for name, content in content_of(self._index.definition, search, value, ctx.now_ms, self._charge):
                 fields.setdefault(name, content)
-            page.contents.append((len(fields), self._encoded(list(fields.items()))))
-
-    def _encoded(self, fields: Sequence[tuple[bytes, bytes | None]]) -> bytes:
-        size = sum(len(name) + len(content or b"") for name, content in fields)
-        self._count_bytes(size)
-        self._effort.spend(len(fields))
-        self._effort.spend_on_bytes(size)
-        null = resp.null(2)
-        return b"".join(
-            [bulk(name) + (null if content is None else bulk(content)) for name, content in fields]
-        )
+            encoded = [bulk(name) + (_NULL if each is None else bulk(each)) for name, each in fields.items()]
+            page.contents.append((len(fields), b"".join(encoded)))
 
 
 def _printed(distance: float) -> bytes:

@@ -40,8 +40,7 @@ class Listed(set[bytes]):
 
     def chunks(self) -> Iterator[list[bytes]]:
         """Yield all keys, in no particular order."""
-        keys = iter(self)
-        return iter(lambda: list(islice(keys, CHUNK_KEYS)), [])
+        return in_chunks(self)
 
     def first(self, count: int) -> list[bytes]:
         """Return the `count` lowest keys, in order."""
@@ -143,6 +142,13 @@ class Amended:
         """Return the `count` lowest keys, in order."""
         kept = filterfalse(self._removed.__contains__, self._base.first(count + len(self._removed)))
         return large_sorted([*islice(kept, count), *self._added.first(count)])[:count]
+
+
+def in_chunks(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
+    """Yield keys that are in memory, `CHUNK_KEYS` at a time."""
+    remaining = iter(keys)
+    while chunk := list(islice(remaining, CHUNK_KEYS)):
+        yield chunk
 
 
 def keys_in(chunks: Iterable[list[bytes]]) -> Iterator[bytes]:

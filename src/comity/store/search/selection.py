@@ -16,6 +16,7 @@ from comity.store.search.key_sets import (
     Listed,
     Run,
     collected,
+    in_chunks,
     intersection,
     keys_in,
     listed,
@@ -123,7 +124,7 @@ class Selector:
             case Phrase():
                 return self._tested(self.select(_words_of(condition)), condition)
             case Near():
-                return collected([list(self.distances(condition, self.documents))], self.effort)
+                return collected(in_chunks(self.distances(condition, self.documents)), self.effort)
             case _:
                 run = self._run(condition)
                 return collected(self._keys_of_terms(condition), self.effort) if run is None else run
@@ -148,7 +149,7 @@ class Selector:
             case Phrase():
                 return self._tested(self.narrow(keys, _words_of(condition)), condition)
             case Near():
-                return collected([list(self.distances(condition, keys))], self.effort)
+                return collected(in_chunks(self.distances(condition, keys)), self.effort)
             case Or(parts) if _has_near(condition):
                 found = (chunk for part in parts for chunk in self.narrow(keys, part).chunks())
                 return collected(found, self.effort)
@@ -235,7 +236,8 @@ class Selector:
         if keys is self.documents:
             return found
         self.effort.spend(len(found))
-        return {key: found[key] for key in intersection(keys, Listed(found), self.effort)}
+        near_keys = collected(in_chunks(found), self.effort)
+        return {key: found[key] for key in intersection(keys, near_keys, self.effort)}
 
     def are_few(self, keys: KeySet) -> bool:
         """Return whether picking out the vectors of documents is cheaper than a pass over all."""

@@ -20,6 +20,8 @@ class Source(Protocol):
     """One stored value, as of a time in Unix milliseconds."""
 
     kind: ClassVar[Kind | None]
+    visits: int
+    """The number of values that paths have visited so far."""
 
     def __init__(self, value: Value, now_ms: int, /) -> None: ...
 
@@ -43,6 +45,7 @@ class _Hash:
     def __init__(self, value: Value, now_ms: int, /) -> None:
         self._value = value
         self._now_ms = now_ms
+        self.visits = 0
 
     @staticmethod
     def is_single(_identifier: bytes, /) -> bool:
@@ -65,7 +68,7 @@ class _Json:
     def __init__(self, value: Value, _now_ms: int, /) -> None:
         self._value = value
         self._decoded: Any = None
-        self._visits = 0
+        self.visits = 0
 
     @staticmethod
     def is_single(identifier: bytes, /) -> bool:
@@ -77,8 +80,8 @@ class _Json:
         return self._decoded
 
     def _charge(self, visits: int) -> None:
-        self._visits += visits
-        if self._visits > MAX_PATH_VISITS:
+        self.visits += visits
+        if self.visits > MAX_PATH_VISITS:
             raise over_limit(b"the number of values that the paths visit in one document", MAX_PATH_VISITS)
 
     def select(self, identifier: bytes) -> list[Any]:

@@ -31,6 +31,7 @@ from comity.store.values.value import Value
 
 DISTANCE_EFFORT = 8 * LOOKUP
 """The effort of measuring one vector by itself."""
+EXTRACTED_BYTES_PER_EFFORT = 16
 
 
 class Visible:
@@ -95,7 +96,7 @@ class Visible:
         for key in keys:
             self._effort.spend(size)
             if (now := self.extracted(key)) and matches(condition, now.values, partial(self._is_near, now)):
-                self._effort.hold(1 + sum(map(len, filter(None, now.values))))
+                self._effort.hold(len(now.values))
                 self.changed[key] = now
 
     def _is_near(self, document: Extracted, near: Near) -> bool:
@@ -132,7 +133,8 @@ class Visible:
         """Return the present values of an indexed key, unless it is hidden or cannot be indexed."""
         if (value := self.value(key)) is None:
             return None
-        self._effort.spend(LOOKUP * len(self._index.definition.fields) // 4)
+        fields = len(self._index.definition.fields)
+        self._effort.spend(LOOKUP * fields // 4 + value.rows.content_bytes // EXTRACTED_BYTES_PER_EFFORT)
         return extract(self._index.definition, value, self._ctx.now_ms)
 
 

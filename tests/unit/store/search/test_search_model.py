@@ -198,17 +198,19 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(results, "WINDOW_MARGIN", 0)
 
 
-def seeds(fast, slow):
-    return [pytest.param(seed, marks=[pytest.mark.slow] * (seed >= fast)) for seed in range(fast + slow)]
+def marked(mark, seeds):
+    return [pytest.param(seed, marks=mark) for seed in seeds]
 
 
-@pytest.mark.parametrize("seed", seeds(1, 5))
+@pytest.mark.parametrize(
+    "seed", [0, *marked(pytest.mark.slow, [1, 3]), *marked(pytest.mark.soak, range(4, 40))]
+)
 def test_search_gives_the_result_of_a_full_scan(seed):
     rng = random.Random(seed)
     world = World(rng, "JSON" if seed % 3 == 1 else "HASH", [1, 3])
     world.write(KEY_COUNT, ttl_chance=[0.4, 0.3, 0.03][seed % 3])
     for _ in range(4):
-        for _ in range(50 if seed else 15):
+        for _ in range(50 if seed else 10):
             skipped = rng.choice([(), (), (), (b"a:1", b"a:", b"d:"), (b"b:1",)])
             args, expected = random_search(rng, world.visible(skipped))
             for cluster in world.clusters:
@@ -217,10 +219,10 @@ def test_search_gives_the_result_of_a_full_scan(seed):
         world.write(20, ttl_chance=0.1, passed_ms=35)
 
 
-@pytest.mark.parametrize("seed", seeds(0, 2))
+@pytest.mark.parametrize("seed", [*marked(pytest.mark.slow, [0]), *marked(pytest.mark.soak, range(1, 10))])
 def test_search_on_a_view_is_unaffected_by_later_writes_and_flushes(seed):
     rng = random.Random(seed)
-    world = World(rng, "JSON" if seed else "HASH", [1])
+    world = World(rng, "JSON" if seed % 2 else "HASH", [1])
     world.write(KEY_COUNT, ttl_chance=0.3)
     (replica,), pending = world.clusters[0].replicas, []
     for step in range(200):

@@ -168,3 +168,11 @@ def test_selective_search_does_not_list_a_backlog_of_expired_keys():
     shards.write([], START_MS + 10)
     shards.machine.context.encoding_limits = {ELEMENTS_SETTING: 100}
     assert shards.search(search_words("@n:[0 3]", "NOCONTENT")) == [1, b"k000000"]
+
+
+def test_costly_paths_on_a_small_document_leave_the_event_loop():
+    shards = Shards("ON JSON SCHEMA $.n AS n NUMERIC")
+    shards.write([[b"JSON.SET", b"k", b"$", b"[" * 40 + b"]" * 40]])
+    for path, is_long in ("$[0]", False), ("$..*..*..*", True):
+        shards.machine.read([search_command(1, search_words("*", f"RETURN 1 {path}"))], 2, stops_at_long=True)
+        assert shards.machine.stopped_at_long_read is is_long
