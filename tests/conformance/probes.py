@@ -121,6 +121,18 @@ def blocking(db):
     assert db("BLPOP @queue 0.05") is None
 
 
+def search(db):
+    db("FT.CREATE found PREFIX 1 @found- SCHEMA n NUMERIC t TEXT")
+    for number in range(4):
+        db(f"HSET @found-{number} n {number} t word{number % 2}")
+    yield
+    db.expect("FT.SEARCH found word1 LIMIT 0 0", [2])
+    db("HSET @found-0 t word1")
+    db.expect("FT.SEARCH found word1 LIMIT 0 0", [3])
+    db("FT.DROPINDEX found DD")
+    db.expect("EXISTS @found-0", 0)
+
+
 def scripts(db):
     script = "EVAL \"redis.call('INCR', KEYS[1]) return redis.call('INCR', KEYS[2])\" 2 @{s}a @{s}b"
     assert db(script) == 1

@@ -52,6 +52,7 @@ FEATURES = {
     "field-ttl": Feature("Hash field TTLs, with reclaiming", probes.field_ttl, NOT_ATOMIC),
     "listing": Feature("`KEYS`, `SCAN`, `DBSIZE`, `RANDOMKEY`", probes.listing),
     "blocking": Feature("Blocking commands", probes.blocking, NOT_ATOMIC),
+    "search": Feature("Search indexes", probes.search, (*NO_LOG, "byzantine")),
     "scripts": Feature("Scripts", probes.scripts, NO_LOG),
     "transactions": Feature("Transactions", probes.transactions, NO_LOG),
     "notifications": Feature("Keyspace notifications", probes.notifications, reported=NO_LOG),

@@ -22,7 +22,7 @@ from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import destructive_events
 from comity.keyspaces.catalogue import Catalogue, CatalogueDecoder, DestructiveEvent
 from comity.node.clients.command_info import without_once
-from comity.node.dispatch.destructive import flush_target
+from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS, flush_target
 from comity.replica import Committed, EntryKind
 from comity.store.commands.catalogue import NAME as CATALOGUE_COMMAND
 from comity.store.engines import Engine
@@ -138,7 +138,8 @@ class _Continuation:
                 return False
             is_past_marker = False
         elif is_past_marker := machine.applied >= self.markers[number] if number else bool(self.catalogue):
-            if not self.is_affected(number) or self.event.command.endswith("KEEP"):
+            # These two neither flush nor freeze the group, so only the marker shows where they begin.
+            if not self.is_affected(number) or self.event.command.endswith(("KEEP", DROP_WITH_DOCUMENTS)):
                 return False
             machine.context.flush_all = _stop_at_flush
             machine.context.before_transaction = _stop_at_flushing_transaction

@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 
 import uvloop
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from comity.backup.errors import BackupError
@@ -77,6 +78,7 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         for name, each in old.shard_maps().items()
         if image.adopt_external or name not in image.external_keyspaces
     }
+    left_out = old.shard_maps().keys() - placed.keys()
     used = {number for shards in placed.values() for number in shards.groups}
     shift = (
         old.numbers
@@ -117,6 +119,9 @@ def restored_catalogue(image: Image, node: int, version: int) -> Catalogue:
         dropped_with_keys=old.dropped_with_keys,
         requested_shards=old.requested_shards,
         databases=old.databases,
+        indexes={home: each for home, each in old.indexes.items() if home not in left_out}
+        if old.indexes
+        else UNSET,
     )
     for name in [group.name for number, group in image.groups.items() if number and group.fixed]:
         wanted = DesiredState(replication="raft", level=LINEARIZABLE, replicas=1)

@@ -9,6 +9,8 @@ from itertools import chain
 
 from comity.backup.image import Image
 from comity.formats.keyspace_names import key_prefix
+from comity.keyspaces import indexes
+from comity.keyspaces.feeds import named_keyspaces
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
 from comity.store.types.data_type import replacing
@@ -47,3 +49,14 @@ def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[li
     for _, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
         new_key = b"%b:%b" % (name.encode(), key[old:]) if name else key
         yield list(map(list, replacing(new_key, cell[2], type_of(cell[0]).rebuild(new_key, cell[0]))))
+
+
+def index_commands(image: Image, keyspace: str) -> list[list[bytes]]:
+    """Return the FT.CREATE of each search index that can cover keys of a keyspace."""
+    named, sources = named_keyspaces(image.catalogue), source_keyspaces(image, keyspace)
+    named.update(filter(key_prefix, image.shard_maps))
+    return [
+        [b"FT.CREATE", definition.name, *definition.arguments]
+        for home, definition in indexes.all_indexes(image.catalogue)
+        if not indexes.keyspaces_reached(home, definition, named).keys().isdisjoint(sources)
+    ]

@@ -84,7 +84,7 @@ def _result(part: Part) -> str:
     ]
     if part.skipped:
         lines.append(f"  written since the preview, and left alone: {_names(part.skipped)}")
-    return "\n".join(lines)
+    return "\n".join([*lines, *(f"  {warning}" for warning in part.warnings)])
 
 
 def _as_json(part: Part) -> dict[str, object]:

@@ -16,6 +16,7 @@ from comity.formats.keyspace_names import is_database_keyspace, keyspace_of_grou
 from comity.formats.versions import FIRST, WITH_SHARDS
 from comity.placement import RANGE, WHOLE, Layout, Machine, Shards
 from comity.replica import View
+from comity.store.state.index_definition import Definition
 
 DEFAULT = "default"
 ACTIVE = "active"
@@ -317,6 +318,10 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
     """The change feeds, by keyspace. It is not stored until the first, from format 10 on."""
     writes: WriteState | msgspec.UnsetType = msgspec.field(name="writes", default=msgspec.UNSET)
     """The write state. It is not stored until the first write block or standby, from format 10 on."""
+    indexes: dict[str, tuple[Definition, ...]] | msgspec.UnsetType = msgspec.field(
+        name="indexes", default=msgspec.UNSET
+    )
+    """The search indexes; see `indexes`. It is not stored until the first, from format 10 on."""
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

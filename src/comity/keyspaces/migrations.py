@@ -343,6 +343,9 @@ def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
         migrations={**catalogue.migrations, name: over},
         desired=_without(catalogue.desired, name) if done else catalogue.desired,
         settings=without_settings(catalogue, name) if move.after is None else catalogue.settings,
+        indexes=_without(catalogue.indexes, name)
+        if catalogue.indexes and move.after is None
+        else catalogue.indexes,
     )
 
 

@@ -98,6 +98,9 @@ from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.scrub.files import StoredFiles
 from comity.node.scrub.scrubber import Scrubber
+from comity.node.search.commands import SearchCommands
+from comity.node.search.runner import Runner
+from comity.node.search.scope import Scopes
 from comity.node.status.alert_manager import AlertManager
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.delivery_watch import DeliveryWatch
@@ -385,6 +388,7 @@ class Components:
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
         saves = SaveCommands(*common, self.exports)
         self.write_commands = WriteCommands(*common, updates, self.reconciler.write_drain)
+        searches = Runner(*common, Scopes(self.admission, self.reconciler.indexes), self.catalogue_lease)
         self.command_modules: tuple[Commands, ...] = (
             self.backup,
             saves,
@@ -405,6 +409,7 @@ class Components:
             ScrubCommands(*common, self.scrubber),
             self.write_commands,
             readers,
+            SearchCommands(*common, control, searches, self.recorder),
             SessionCommands(*common, upcalls.dispatch),
             self.pubsub,
             self.scripts,

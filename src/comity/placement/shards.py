@@ -4,10 +4,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Sequence
+from itertools import takewhile
 
 import msgspec
 
-from comity.placement.slots import SLOTS, slot_of, slots_of
+from comity.placement.slots import SLOTS, slot_of, slot_of_prefix, slots_of
 
 WHOLE = "whole"
 """The partitioning of a keyspace that has a single shard."""
@@ -69,6 +70,14 @@ class Shards(msgspec.Struct, frozen=True, array_like=True):
         last = max(first + 1, bisect_left(self.starts, end))
         ends = [*self.starts[first + 1 : last], end]
         return list(zip(self.groups[first:last], [start, *ends], ends, strict=False))
+
+    def groups_of_prefix(self, prefix: bytes) -> Sequence[int]:
+        """Return the groups that can own a key which starts with `prefix`."""
+        if self.partition == RANGE:
+            first = bisect_right(self.starts, prefix)
+            inside = takewhile(lambda start: start.startswith(prefix), self.starts[first:])
+            return self.groups[first - 1 : first + sum(1 for _ in inside)]
+        return self.groups if slot_of_prefix(prefix) is None else (self.group_of(prefix),)
 
     def slots(self) -> list[tuple[int, int, int]]:
         """Return (first slot, last slot, group) for each shard. Only for hash partitioning."""

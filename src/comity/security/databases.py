@@ -25,7 +25,7 @@ def denied_database(
     drops_keyspace = command.name == b"KEYSPACE" and len(args) > 2 and args[1].upper() == b"DROP"
     if command.name in _ALL_DATABASE_COMMANDS or drops_keyspace:
         return command.name.lower()
-    accesses_keys = command.first_key > 0 or "connection" not in command.flags
+    accesses_keys = command.first_key > 0 or "connection" not in command.flags or command.group == "search"
     if command.name in (b"SELECT", b"SWAPDB") or "pubsub" in command.flags or not accesses_keys:
         return None
     return None if selected in allowed else command.name.lower()

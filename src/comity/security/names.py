@@ -5,6 +5,7 @@ from __future__ import annotations
 from comity.store.command import Command
 from comity.store.command_table import TABLE
 from comity.store.introspection.categories import CATEGORIES
+from comity.store.search.unsupported import UNSUPPORTED_COMMANDS
 
 _ACL_ONLY_SUBCOMMANDS = {
     "memory": "doctor help malloc-stats purge stats usage",
@@ -30,12 +31,13 @@ _UNIMPLEMENTED_SUBCOMMANDS = {
     "module": "load loadex unload",
     "script": "debug show",
 }
-_OTHER_UNIMPLEMENTED = """@array @cms @cuckoo @search @tdigest @timeseries @topk arcount ardel
+_OTHER_UNIMPLEMENTED = """@array @cms @cuckoo @tdigest @timeseries @topk arcount ardel
 ardelrange arget argetrange argrep arinfo arinsert arlastitems arlen armget armset arnext arop arring
 arscan arseek arset clusterscan commandlog hotkeys trimslots vadd vcard vdim vemb vgetattr vinfo vismember
 vlinks vrandmember vrange vrem vsetattr vsim xcfgset xidmprecord xnack"""
 DROPPED_FROM_RULES = frozenset(_OTHER_UNIMPLEMENTED.split()).union(
-    f"{name}|{part}" for name, parts in _UNIMPLEMENTED_SUBCOMMANDS.items() for part in parts.split()
+    (f"{name}|{part}" for name, parts in _UNIMPLEMENTED_SUBCOMMANDS.items() for part in parts.split()),
+    (name.decode().lower() for name in UNSUPPORTED_COMMANDS),
 )
 """Further names of Redis and Valkey that comity lacks. A rule that names one is accepted but not stored,
 because a node of an earlier release could not read it.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import pairwise
 from typing import NamedTuple
 
@@ -128,6 +128,11 @@ class _CompiledSelector:
                     return Denial(KEY, b"*", SORT_DENIED % option.decode())
         return None
 
+    def uncovered_prefix(self, prefixes: Sequence[bytes], does: int) -> bytes | None:
+        """Return the pattern of the first prefix whose keys may lack one of the access bits in `does`."""
+        patterns = [] if self.all_keys else [_prefix_pattern(each[:_MAX_COMPARED_BYTES]) for each in prefixes]
+        return next((each for each in patterns if not self._covers_pattern(each, does)), None)
+
     def allows_all_keys(self, does: int) -> bool:
         """Return True if the pattern `*` grants the access bits in `does`."""
         return any((may & does) == does and pattern == b"*" for may, pattern in self.keys)
@@ -231,6 +236,24 @@ class Permissions:
             if worst is None or _denial_rank(denied, args) > _denial_rank(worst, args):
                 worst = denied
         return worst
+
+    def index_denial(
+        self, command: Command, args: list[bytes], database: int, prefixes: Sequence[bytes], does: int
+    ) -> Denial | None:
+        """Return why the user may not run a command on a search index with these prefixes, or None. One
+        selector must allow the command, and grant the access bits in `does` for every key that the index can
+        have.
+        """
+        name, uncovered = name_of(command, args), b"*"
+        for scope in self._selectors:
+            if scope.denial(command, name, args, [], database) is None:
+                if (pattern := scope.uncovered_prefix(prefixes, does)) is None:
+                    return None
+                uncovered = pattern
+        verb = "read and write" if does & WRITES else "read"
+        return Denial(
+            KEY, uncovered, f"NOPERM this index can have keys that your ACL does not let you {verb}"
+        )
 
     def _cache_decision(self, command: Command, scope: _CompiledSelector) -> None:
         """After a selector has allowed a command, cache whether it does so for any arguments or for certain

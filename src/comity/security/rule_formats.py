@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from comity.formats.versions import WITH_NEWER_ACL_RULES
+from comity.formats.versions import WITH_NEWER_ACL_RULES, WITH_SEARCH
 from comity.security import users
 from comity.store.command_table import TABLE
 from comity.store.types.registry import TYPES
@@ -28,6 +28,7 @@ _FORMAT_BY_NAME = {
         for group in each.groups
         if each.kind and each.kind.min_format > WITH_NEWER_ACL_RULES
     },
+    "@search": WITH_SEARCH,
 }
 
 

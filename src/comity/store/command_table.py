@@ -33,7 +33,7 @@ from comity.store.commands import (
     two_phase,
 )
 from comity.store.scripts import effects, listings
-from comity.store.search import activation, shard_search
+from comity.store.search import activation, deletion, shard_search
 from comity.store.types.registry import TYPES
 from comity.store.types.streams.read_options import streams_position
 
@@ -80,6 +80,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
         for entry in (
             *activation.COMMANDS,
             *catalogue.COMMANDS,
+            *deletion.COMMANDS,
             *effects.COMMANDS,
             *eviction.COMMANDS,
             *excerpts.COMMANDS,

@@ -56,7 +56,9 @@ def test_entries_are_consistent(entry: Command) -> None:
     assert not entry.summary.endswith(".")
     data = not entry.flags & {"connection", "internal", "script"}
     # These access data, although the node executes them.
-    on_node = "script" in entry.flags or entry.name in (b"SWAPDB", b"COMITY.CHANGES")
+    on_node = (
+        "script" in entry.flags or entry.name in (b"SWAPDB", b"COMITY.CHANGES") or entry.group == "search"
+    )
     assert data == bool(entry.flags & {"write", "readonly"}) or on_node
     assert not {"write", "readonly"} <= entry.flags
     assert bool(entry.first_key) == bool(entry.key_access)

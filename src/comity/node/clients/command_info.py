@@ -10,6 +10,7 @@ from comity.formats.versions import FIRST, REQUIRES_FINALIZE
 from comity.store.command import RANGE_SCAN_TIP
 from comity.store.command_table import TABLE, Command
 from comity.store.commands.objects import NODE_MEMORY_SUBCOMMANDS
+from comity.store.search.unsupported import UNSUPPORTED_COMMANDS
 from comity.store.types.streams.read_options import option_value
 
 Words = TypeVar("Words", bound=Sequence[bytes])
@@ -138,6 +139,11 @@ class CommandInfo:
         is_once = self.name == "client" and len(args) > 4 and args[1].upper() == b"ONCE"
         return self.name == "comity.at" or (is_once and args[4].upper() != b"EXEC")
 
+    @property
+    def is_search(self) -> bool:
+        """Whether this is one of the FT.* commands, which the node answers with the help of the shards."""
+        return self.command.group == "search"
+
     def is_node_subcommand(self, args: list[bytes]) -> bool:
         """Return whether the arguments name one of `node_subcommands`."""
         return len(args) > 1 and args[1].upper() in self.node_subcommands
@@ -186,9 +192,12 @@ class CommandIndex:
         return sum(map(attrgetter("calls"), self.by_name.values()))
 
     def unsupported_reason(self, name: bytes) -> str:
-        """Return the error for a command that needs a newer cluster format, otherwise an empty string."""
-        info = self._all_commands.get(name.upper())
-        if info is None or info.command.min_format <= max(self.format, FIRST):
+        """Return the error for a command that needs a newer cluster format or that comity is known to
+        lack, otherwise an empty string.
+        """
+        if (info := self._all_commands.get(name.upper())) is None:
+            return UNSUPPORTED_COMMANDS.get(name.upper(), "")
+        if info.command.min_format <= max(self.format, FIRST):
             return ""
         return f"ERR '{info.name}' {REQUIRES_FINALIZE}"
 

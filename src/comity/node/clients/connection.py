@@ -8,7 +8,7 @@ until they are answered.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Protocol
 
 import msgspec
@@ -74,6 +74,8 @@ class Recording(Protocol):
     """The flushes of the command's scripts that the record covers."""
     script_reply: bytes | None
     """The reply of the scripts' latest run, if that run has flushed."""
+    script_flushes: Collection[tuple[str, int, str]]
+    """The flushes of that run."""
 
     def on_reply(self, reply: bytes) -> None:
         """Complete the record with the command's reply."""

@@ -57,7 +57,7 @@ UNCOUNTED_INPUT_BYTES = 64 << 10
 
 _NO_HISTOGRAM = Histogram()
 _is_plain = attrgetter("connection.is_plain")
-_LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace"})
+_LOCAL_WRITES = frozenset({"exec", "swapdb", "function", "keyspace", "ft.create", "ft.dropindex"})
 """The node commands that may change data."""
 
 

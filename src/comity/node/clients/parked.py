@@ -60,6 +60,10 @@ class ParkedClients:
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
 
+    def forget(self, connection: Connection) -> None:
+        """Keep `retry_all` from resuming a connection that was parked earlier, and now waits otherwise."""
+        self._waiting.pop(connection.number, None)
+
     def parked_since_ns(self, connection: Connection) -> int:
         """Return when the connection's current command was first parked, or 0 if it never was."""
         _, since_ns, _, commands = self._waiting.get(connection.number, (connection, 0, 0, 0))

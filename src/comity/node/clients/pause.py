@@ -37,12 +37,14 @@ class Pause:
 
     def hold_if_paused(self, connection: Connection, find: Callable[[bytes], CommandInfo | None]) -> bool:
         """Return whether the connection's next command must wait for the end of the pause, and if so remember
-        to resume the connection. Commands that the node answers itself never wait, and neither do reads if
-        only writes are paused. Call this only during a pause.
+        to resume the connection. Commands that the node answers itself never wait, except for FT.*, and
+        neither do reads if only writes are paused. Call this only during a pause.
         """
         args = connection.queue[0]
         info = find((nested_command(args) or args)[0])
-        if info is None or info.kind == LOCAL or (self.writes_only and info.kind == READ):
+        if info is None or (info.kind == LOCAL and not info.is_search):
+            return False
+        if self.writes_only and (info.kind == READ or (info.is_search and "readonly" in info.command.flags)):
             return False
         self.paused_connections[connection.number] = connection
         return True

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping, Sequence
 import msgspec
 
 from comity.formats import resp
-from comity.keyspaces import catalogue, feeds
+from comity.keyspaces import catalogue, feeds, indexes
 from comity.keyspaces.catalogue import Catalogue, GroupSpec, KeyspaceError
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.options import AnyProtocol
@@ -214,6 +214,7 @@ class MetadataGroup:
         try:
             after = change.edit(self.catalogue)
             feeds.check_feeds(self.catalogue, after, self.protocols)
+            indexes.check_indexes(self.catalogue, after, self.protocols)
         except KeyspaceError as error:
             self._finish(change, resp.error(f"ERR {error}"))
             return

@@ -26,6 +26,7 @@ from comity.node.control.controller import Controller
 from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.heartbeats import NodeHeartbeats
 from comity.node.control.identities import DirectoryIdentities
+from comity.node.control.index_activation import IndexActivation
 from comity.node.control.memory_limits import MemoryLimits
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds
@@ -87,12 +88,13 @@ class CatalogueReconciler:
         context, metadata = self.context, self.metadata
         self.router = router = self.factory.router
         self.feeds = feeds = FeedActivation(context, router, metadata)
+        self.indexes = IndexActivation(context, router, metadata)
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.dirty_key_feeds = DirtyKeyFeeds(context, router)
         self.memory_limits = MemoryLimits(context, router)
         self.migration_workers = MigrationWorkers(
-            context, router, self._schedule_report, self.dirty_key_feeds, feeds
+            context, router, self._schedule_report, self.dirty_key_feeds, feeds, self.indexes
         )
         settings = {spec.name: spec for spec in self.config.wanted}
         self.static_keyspaces = StaticKeyspaces(
@@ -299,7 +301,7 @@ class CatalogueReconciler:
         self.metadata.version = self.context.catalogue_version = version
         self.cluster_version.adopt_format()
         self._adopted_ns = self.context.now_ns
-        if (before.libraries, before.settings) != (catalogue.libraries, catalogue.settings):
+        if _leased_state(before) != _leased_state(catalogue):
             self.context.definitions_changed_ns = self.context.now_ns
             self.metadata.library_changes.record(before.libraries, catalogue.libraries)
         self.acl_lease.on_catalogue_changed()
@@ -345,6 +347,7 @@ class CatalogueReconciler:
         if swapped := database_swaps.changed_databases(before, catalogue):
             self.factory.clients.fail_uncertain_commands(swapped)
         self.feeds.on_catalogue_changed(catalogue)
+        self.indexes.on_catalogue_changed(catalogue)
         self.migration_workers.on_catalogue_changed(self.metadata.catalogue)
         for group in leaving:
             if group.name not in keyspaces:
@@ -683,6 +686,11 @@ class CatalogueReconciler:
                 settled = view.epoch if followed else 0
                 positions[number] = messages.Position(view.epoch, settled, core.caught_up, (0, 0))
         return positions
+
+
+def _leased_state(catalogue: Catalogue) -> object:
+    """Return the parts of a catalogue that commands use under a lease, for comparison."""
+    return catalogue.libraries, catalogue.settings, catalogue.indexes
 
 
 def _routing_state(catalogue: Catalogue) -> object:

@@ -1,4 +1,4 @@
-"""Keeps commands from using function libraries, settings or users that another node has already replaced.
+"""Keeps commands from using libraries, indexes, settings or users that another node has already replaced.
 
 A linearizable read in the metadata group gives this node a short lease on its copy of the catalogue. A change
 is not acknowledged, and not shown, until every lease from before its commit has expired. A command that finds
@@ -33,6 +33,7 @@ NEEDS_LEASE = (
     *("function|list", "function|dump"),
     *("config|set", "config|seton", "config|reset", "config|undo", "acl|setuser", "acl|deluser"),
     *("comity.writes|block", "comity.writes|lift", "comity.writes|claim", "comity.writes|promote"),
+    *("ft.create", "ft.dropindex", "ft._list"),
 )
 """The node commands that fail without a lease. A change is among them because it may seem done already."""
 PREFERS_LEASE = (
@@ -71,7 +72,7 @@ class CatalogueLease(Commands):
 
     @property
     def is_settled(self) -> bool:
-        """Whether no other node can still be using older libraries or settings than this node has."""
+        """Whether no other node can still use older libraries, indexes or settings than this node has."""
         return self.context.now_ns >= self.context.definitions_changed_ns + EXPIRY_WAIT_NS or self._is_alone
 
     def is_valid(self) -> bool:

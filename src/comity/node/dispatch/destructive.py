@@ -1,4 +1,4 @@
-"""Records flushes, SWAPDB and keyspace drops, so that `comity restore --before` can undo them.
+"""Records flushes, SWAPDB, keyspace drops and FT.DROPINDEX DD, so that `restore --before` can undo them.
 
 1. The node writes the event's token to the log of each affected group. Every write that was acknowledged
    before the command precedes this *marker*, and the command's effect follows it. A restore therefore finds
@@ -7,6 +7,7 @@
    has this data. The event names that point, since a later one may have read keys during the flush.
 3. It adds the event to the catalogue. That entry is the metadata group's place in the event.
 4. The command is dispatched again, and now runs as usual. Its reply decides the event's outcome.
+5. A flush that has succeeded also drops the search indexes that it has emptied, before it is answered.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from msgspec.structs import replace
 
 from comity.formats import resp
 from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS
-from comity.keyspaces import databases, destructive_events
+from comity.keyspaces import databases, destructive_events, indexes
 from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.migrations import FROZEN
@@ -49,6 +50,12 @@ NOT_RECORDED = (
     b"-TRYAGAIN the command could not be recorded in the cluster's metadata: nothing was done; try again, or "
     b"see comity status\r\n"
 )
+INDEXES_REMAIN = (
+    b"-INDETERMINATE the keys were deleted, but their search indexes have not been dropped yet; this node "
+    b"keeps trying\r\n"
+)
+DROP_WITH_DOCUMENTS = "FT.DROPINDEX DD"
+"""The `DestructiveEvent.command` of that command."""
 _NULL_ARRAYS = (resp.null_array(2), resp.null_array(3))
 
 Target = tuple[str, int, str]
@@ -169,13 +176,34 @@ class DestructiveRecorder(Commands):
         self._start_change()
 
     def store_outcome(self, token: str, is_done: bool) -> None:
-        """Mark an event as done or remove it, and try again until that succeeds."""
+        """Mark an event as done or remove it."""
+        self._edit_until_stored(partial(destructive_events.with_outcome, token=token, is_done=is_done))
 
+    def drop_indexes(self, connection: Connection, numbers: Collection[int], reply: bytes) -> None:
+        """Drop the indexes that a client's flush has emptied. Hold back its `reply`, and its next commands,
+        until no node can use them.
+        """
+        clients, lease = self.clients, self.databases.lease
+
+        def on_result(result: bytes) -> None:
+            if result != resp.OK and reply in (output := connection.output):
+                output[len(output) - 1 - output[::-1].index(reply)] = INDEXES_REMAIN
+            lease.after_expiry(self.context.now_ns, partial(clients.release_output, connection))
+
+        clients.hold_output(connection)
+        clients.parked.forget(connection)
+        connection.deferred = True
+        self._edit_until_stored(partial(indexes.without_indexes, numbers=numbers), on_result)
+
+    def _edit_until_stored(
+        self, edit: Edit, on_first_reply: Callable[[bytes], None] = lambda _: None
+    ) -> None:
         def on_reply(reply: bytes) -> None:
             if reply != resp.OK:
-                self.delay(RETRY_NS, partial(self.store_outcome, token, is_done))
+                self.delay(RETRY_NS, partial(self._edit_until_stored, edit))
+            on_first_reply(reply)
 
-        self.edit(partial(destructive_events.with_outcome, token=token, is_done=is_done), on_reply)
+        self.edit(edit, on_reply)
 
     def _start_change(self) -> None:
         if self._is_changing or not self._edits:
@@ -226,6 +254,9 @@ class _Recording:
         self.recorder, self.connection, self.done = recorder, connection, done
         self.targets, self.script_targets = targets, script_targets
         self.script_reply: bytes | None = None
+        self.script_flushes: Collection[Target] = ()
+        self._catalogue = recorder.metadata.catalogue
+        """The catalogue just before the command. A flush spares the indexes that are created later."""
         self._at_ms = recorder.context.wall_ms
         self._scope: dict[str, tuple[int, ...]] = {}
         self._event: DestructiveEvent | None = None
@@ -237,7 +268,7 @@ class _Recording:
     def on_caught_up(self, error: bytes | None) -> None:
         """Find the affected groups, and write their markers."""
         recorder, catalogue = self.recorder, self.recorder.metadata.catalogue
-        self._scope = self._scope_in(catalogue)
+        self._scope, self._catalogue = self._scope_in(catalogue), catalogue
         if error is None and self._scope:
             error = recorder.admission.rejection_ignoring_scripts(recorder.router.default, True, removes=True)
         migrations = [catalogue.migrations[name] for name in self._scope if name in catalogue.migrations]
@@ -361,6 +392,8 @@ class _Recording:
             self.cancel()
             return
         self.connection.recording = None
+        if is_done and self._catalogue.indexes:
+            self._drop_emptied_indexes(reply, has_succeeded)
         if is_done and event.number:
             self.recorder.store_outcome(event.token, is_done=True)
         self.recorder.context.log_event(
@@ -372,3 +405,11 @@ class _Recording:
             outcome="done" if is_done else "unknown",
             number=event.number,
         )
+
+    def _drop_emptied_indexes(self, reply: bytes, has_succeeded: bool) -> None:
+        executed = [*(self.targets if has_succeeded else ()), *self.script_flushes]
+        recorder, flushes = self.recorder, [each for each in executed if each[0].encode() in FLUSH_COMMANDS]
+        flushed = recorder.scope_of(self._catalogue, flushes)
+        named = [name.decode(errors="surrogateescape") for name in recorder.router.tables[0].owners]
+        if numbers := indexes.emptied_indexes(self._catalogue, flushed, named):
+            recorder.drop_indexes(self.connection, numbers, reply)

@@ -68,13 +68,17 @@ def submit_empty_read(replica: GroupHandle, finish: OnReplies) -> None:
 
 
 def submit(
-    group: GroupHandle, commands: list[list[bytes]], done: OnReplies | None, session: Connection | None = None
+    group: GroupHandle,
+    commands: list[list[bytes]],
+    done: Callable[[list[bytes]], list[bytes] | None] | None,
+    session: Connection | None = None,
 ) -> bytes:
     """Execute commands in a group. Return b"", or the error reply for the first command that it rejects.
 
     The commands must be all reads or all writes. For a leaderless replica or a proxy, a large list is split
-    into batches, and `done` is called with the replies of each batch. If `done` is None, the replies go to
-    the output of `session`. After a rejection, only the batches that were already full are executed.
+    into batches, and `done` is called with the replies of each batch. If `done` is None or returns them, the
+    replies go to the output of `session`. After a rejection, only the batches that were already full are
+    executed.
     """
     session = session or anonymous_session()
     route = COMMAND_INFO_BY_NAME[commands[0][0]]

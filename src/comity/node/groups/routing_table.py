@@ -115,10 +115,10 @@ class RoutingTable:
         if route.reads_patterns and groups[0].has_log:
             for option, pattern in pairwise(args[2:]):
                 if option.upper() in (b"BY", b"GET") and b"*" in pattern:
-                    groups += self._groups_of_prefix(pattern.partition(b"*")[0])
+                    groups += self.groups_of_prefix(pattern.partition(b"*")[0])
         return self.common_group(groups)
 
-    def _groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
+    def groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:
         """Return the groups that can own a key which starts with `prefix`."""
         name, colon, _ = prefix.partition(b":")
         if not self.ready or (colon and name in self._uncreated_keyspaces):

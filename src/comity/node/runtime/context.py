@@ -48,7 +48,7 @@ class NodeContext:
         self.catalogue_version = 0
         """The version of the catalogue that this node has adopted."""
         self.definitions_changed_ns = -NEVER
-        """When this node last adopted new function libraries or settings; see `catalogue_lease`."""
+        """When this node last adopted new function libraries, indexes or settings; see `catalogue_lease`."""
         self.metrics = Metrics()
         self.timers = TimerQueue()
         self.settings = DynamicConfig()

@@ -57,6 +57,8 @@ class TimerId(IntEnum):
     FEED_ACTIVATION = auto()
     FEED_READERS = auto()
     WRITE_DRAIN = auto()
+    INDEX_ACTIVATION = auto()
+    SEARCHES = auto()
 
 
 class Timer:

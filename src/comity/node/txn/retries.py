@@ -67,6 +67,7 @@ def must_record_flushes(txn: Transaction, overlay: Overlay) -> bool:
     recording = None if txn.is_pipelined else txn.request.connection.recording
     if recording is not None and recording.script_targets.issuperset(overlay.script_flushes):
         recording.script_reply = txn.reply if overlay.script_flushes else None
+        recording.script_flushes = overlay.script_flushes
         return False
     txn.unrecorded_flushes = overlay.script_flushes
     return bool(overlay.script_flushes)

@@ -11,9 +11,10 @@ import redis
 from comity.backup.bootstrap import BATCH_BYTES, BATCH_COMMANDS
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.backup.restore_online import definition_of, restore_commands
+from comity.backup.restore_online import definition_of, index_commands, restore_commands
 from comity.formats.keyspace_names import database_keyspace
 from comity.keyspaces.catalogue import KeyspaceError, check_name
+from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.backup.common import ProgressBar
 from comity.ops.errors import CommandError
 from comity.ops.node_status import keyspaces_by_database, query_members
@@ -68,7 +69,7 @@ class LiveTarget:
         else:
             notes.append(f"database {self.database} existed, and keeps its replication mode and shards")
         try:
-            return {target: self._copy(image, keyspace, bar)}, notes
+            return {target: self._copy(image, keyspace, bar)}, notes + self._copy_indexes(image, keyspace)
         except (redis.RedisError, BackupError) as error:
             what = self.name or f"database {self.database}"
             undo = f"KEYSPACE DROP {self.name} DELETE" if self.name else "FLUSHDB in it"
@@ -95,11 +96,40 @@ class LiveTarget:
             pipe.execute()
         return count
 
+    def _copy_indexes(self, image: Image, keyspace: str) -> list[str]:
+        """Create the search indexes of a restored database, and return any warnings."""
+        if not self.name:
+            return restore_indexes(self.url, self.database, image, keyspace)
+        return [
+            f"index {_name_in(args)} does not cover the keys under their new names; create another for them"
+            for args in index_commands(image, keyspace)
+        ]
+
     def _has_keyspace(self, name: str) -> bool:
         return any(row[0] == name for row in execute(self.url, "KEYSPACE", "LIST"))
 
     def _client(self) -> Any:
         return database_client(self.url, self.database)
+
+
+def restore_indexes(url: str, database: int, image: Image, keyspace: str) -> list[str]:
+    """Create a keyspace's search indexes in a database, unless their names are taken. Return a warning for
+    each one that the cluster rejects. Raises `redis.RedisError`.
+    """
+    notes: list[str] = []
+    if commands := index_commands(image, keyspace):
+        with database_client(url, database) as client:
+            for args in commands:
+                try:
+                    client.execute_command(*args)
+                except redis.ResponseError as error:
+                    if DUPLICATE_INDEX not in str(error):
+                        notes.append(f"index {_name_in(args)} was not restored: {error}")
+    return notes
+
+
+def _name_in(args: list[bytes]) -> str:
+    return repr(args[1].decode(errors="backslashreplace"))
 
 
 def database_client(url: str, database: int) -> Any:

@@ -31,7 +31,7 @@ from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
 from comity.ops.backup.control import backup_progress
 from comity.ops.backup.differences import Comparison, Difference
-from comity.ops.backup.live_target import database_client
+from comity.ops.backup.live_target import database_client, restore_indexes
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.errors import CommandError
 from comity.ops.node_status import keyspaces_by_database, query_members
@@ -80,11 +80,13 @@ class Part:
     written: int = 0
     skipped: list[bytes] = field(default_factory=list)
     """The keys that clients wrote after the comparison, so that nobody has agreed to replace them."""
+    warnings: list[str] = field(default_factory=list)
+    """One for each of its search indexes that could not be created again."""
 
     @property
     def is_restored(self) -> bool:
         """After `Undo.apply`, whether the part is as it was before the event."""
-        return not (self.gap or self.skipped)
+        return not (self.gap or self.skipped or self.warnings)
 
 
 @dataclass(eq=False)
@@ -108,12 +110,13 @@ class Undo:
                         part.missing += 1
 
     def apply(self) -> None:
-        """Restore the keys. Of the later writes, replace only those that `compare` has found."""
+        """Restore the keys and indexes. Of the later writes, replace only those that `compare` has found."""
         for part in self._parts_in_backup():
             self._create_if_dropped(part)
             with self._comparison(part, "it is partly restored; run the same command again") as comparison:
                 agreed = filter(partial(_is_agreed, part), comparison.differences())
                 part.written = sum(1 for _ in comparison.apply(agreed))
+                part.warnings = restore_indexes(self.url, part.database, self.image, part.keyspace)
 
     def _parts_in_backup(self) -> list[Part]:
         return [part for part in self.parts if part.is_in_backup]

@@ -10,6 +10,7 @@ from comity.store.command_table import TABLE
 from comity.store.types.registry import TYPES
 
 _CATEGORY_BY_GROUP = {group.name: group.acl_category for each in TYPES for group in each.groups}
+_CATEGORY_BY_GROUP["search"] = "search"
 
 
 def categories_of(entry: Command) -> list[str]:

@@ -16,6 +16,7 @@ from comity.store.types.registry import TYPES
 
 _GROUPS = {
     **{group.name: group.title for each in TYPES for group in each.groups},
+    "search": "Search",
     "generic": "Generic",
     "server": "Server management",
     "transactions": "Transactions",

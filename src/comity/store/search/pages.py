@@ -67,13 +67,14 @@ def encode_reply(answer: Page | Counts) -> bytes:
 
 def decode_page(reply: bytes) -> Page:
     """Decode a reply to `shard_search.search_command` that is no error."""
-    return _decode_page(_payload(reply))
+    return _decode_page(payload_of(reply))
 
 
 def decode_counts(reply: bytes) -> Counts:
     """Decode a reply to `shard_search.info_command` that is no error."""
-    return _decode_counts(_payload(reply))
+    return _decode_counts(payload_of(reply))
 
 
-def _payload(reply: bytes) -> memoryview:
+def payload_of(reply: bytes) -> memoryview:
+    """Return the content of a bulk string."""
     return memoryview(reply)[reply.index(b"\n") + 1 : -2]

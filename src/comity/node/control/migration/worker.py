@@ -23,6 +23,7 @@ from comity.keyspaces.options import is_external, is_lattice
 from comity.node.clients.connection import Connection
 from comity.node.clients.wording import reworded
 from comity.node.control.feed_activation import FeedActivation
+from comity.node.control.index_activation import IndexActivation
 from comity.node.control.migration.batch_size import MIN_BATCH
 from comity.node.control.migration.client_export import ClientExport
 from comity.node.control.migration.external_source import ExternalSource
@@ -94,8 +95,9 @@ class MigrationWorker:
         open_source: SourceFactory,
         spaces: dict[int, str],
         change_feeds: FeedActivation,
+        indexes: IndexActivation,
     ) -> None:
-        self.change_feeds = change_feeds
+        self.change_feeds, self.indexes = change_feeds, indexes
         self.context = router.default.context
         self.deadline_ns = 0
         source = open_source(self.schedule)  # The source may call back at once, which needs the fields above.
@@ -220,6 +222,8 @@ class MigrationWorker:
             is_dropped or self.change_feeds.confirm((group.number, *self.migration.targets), self.schedule)
         ):
             return
+        if stage == COPYING and not self.indexes.confirm(self.migration.targets, self.schedule):
+            return  # Otherwise searches might have to wait after the cutover, while the copies are indexed.
         if stage == CLEARING:
             self._clean_up()
         elif not self.migration.targets:  # The keyspace is being dropped, so there is nothing to copy.
@@ -543,6 +547,7 @@ class MigrationWorkers:
     """Called when a worker's state has changed and should be reported to the controller at once."""
     feeds: DirtyKeyFeeds
     change_feeds: FeedActivation
+    indexes: IndexActivation
     workers: dict[int, MigrationWorker] = field(default_factory=dict)
     """The workers, by the ID of their source group."""
 
@@ -578,7 +583,7 @@ class MigrationWorkers:
                 }
                 open_source = partial(self._open_source, name, migration, group)
                 self.workers[source] = MigrationWorker(
-                    self.router, name, migration, open_source, spaces, self.change_feeds
+                    self.router, name, migration, open_source, spaces, self.change_feeds, self.indexes
                 )
             elif worker is not None and group is not None:
                 begins = migration.stage == CLEARING and worker.migration.stage != CLEARING

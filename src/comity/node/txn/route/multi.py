@@ -23,6 +23,7 @@ ARGUMENT_OVERHEAD_BYTES = 50
 QUEUED = b"+QUEUED\r\n"
 NOT_ALLOWED_IN_MULTI = b"-ERR Command not allowed inside a transaction\r\n"
 SWAP_NOT_ATOMIC = b"-ERR SWAPDB changes the cluster's metadata, so it cannot be in a transaction\r\n"
+SEARCH_NOT_ATOMIC = b"-ERR %b is not supported in a transaction; send it without MULTI\r\n"
 TAKES_EFFECT_TOO_LATE = (
     b"-ERR '%b' cannot follow '%b' in a transaction, because '%b' takes effect only after the commit; "
     b"send it before MULTI\r\n"
@@ -121,6 +122,8 @@ def _queueing_error(connection: Connection, info: CommandInfo, args: list[bytes]
         entry = entry_of(info, args)
         if entry.name == b"SWAPDB":
             return SWAP_NOT_ATOMIC
+        if info.is_search:
+            return SEARCH_NOT_ATOMIC % entry.name
         if "no_multi" in entry.flags or info.command.group == "comity":
             return NOT_ALLOWED_IN_MULTI
         if entry.name in _LIBRARY_CHANGES or _changes_login(connection, info, args):

@@ -1,0 +1,271 @@
+"""Runs the `steps` of a command against the shards of its index, and waits or retries where it must.
+
+Each shard is read like any key in it, at the client's consistency level and with its session token. The read
+names the catalogue version that routed it, and a shard that has given up keys since then rejects it. So the
+answers together have each key exactly once, even if this node has missed a migration. They are not one
+snapshot: the shards answer at different moments.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from functools import partial
+
+from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.dispatch.admission import unsupported_level_error
+from comity.node.dispatch.catalogue_lease import CatalogueLease
+from comity.node.dispatch.local import Commands
+from comity.node.dispatch.scatter_gather import MAX_CONCURRENT_PARTS
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.internal_requests import new_session, submit
+from comity.node.runtime.errors import HELD, INTERNAL_ERROR, OVERLOADED, PARK_TIMEOUT
+from comity.node.runtime.timers import TimerId
+from comity.node.search.scope import Rejected, Scope, Scopes, Shard
+from comity.node.search.steps import Answer, Round, Steps
+from comity.node.txn.retries import MISROUTED
+from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
+from comity.store.compat import replies
+from comity.store.errors import CommandError
+from comity.store.search.pages import State
+from comity.units import MILLISECOND_NS
+
+MIN_PAUSE_NS, MAX_PAUSE_NS = MILLISECOND_NS, 32 * MILLISECOND_NS
+"""The pause between two attempts doubles within this range."""
+TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
+
+
+@dataclass(eq=False, slots=True)
+class Run:
+    """One command in progress."""
+
+    request: ClientRequest
+    start: Callable[[Scope], Steps]
+    access: int
+    """The ACL bits that the command needs for the keys of the index."""
+    on_end: Callable[[Run, bytes], None]
+    """Receives the reply."""
+    level: str
+    """The client's consistency level. Under COMITY.AT, the connection has it only while the handler runs."""
+    give_up_ns: int = 0
+    """The time from which the current round is no longer retried."""
+    wake_ns: int = NEVER
+    pause_ns: int = MIN_PAUSE_NS
+    scope: Scope | None = None
+    steps: Steps | None = None
+    round: Round | None = None
+    answers: dict[int, Answer] = field(default_factory=dict)
+    """The final answers in this round, by group ID."""
+    unasked: list[Shard] = field(default_factory=list)
+    """The shards that the current attempt has yet to ask, last first."""
+    sessions: dict[int, Connection] = field(default_factory=dict)
+    """The connections of the commands in flight, by group ID."""
+    version: int = 0
+    """The catalogue version that has routed the current attempt."""
+    buffered_bytes: int = 0
+    has_written: bool = False
+    """Whether a shard may have executed a write."""
+
+
+@dataclass(eq=False)
+class Runner(Commands):
+    """The commands that are waiting for shards."""
+
+    scopes: Scopes
+    lease: CatalogueLease
+    _runs: dict[int, Run] = field(default_factory=dict)
+    """By connection number."""
+    _buffered_bytes: int = 0
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.SEARCHES, self._on_timer)
+
+    def run(
+        self,
+        connection: Connection,
+        args: list[bytes],
+        start: Callable[[Scope], Steps],
+        access: int,
+        on_end: Callable[[Run, bytes], None] | None = None,
+    ) -> None:
+        """Execute the steps for the index that a command names. Their reply or error goes to `on_end`, or
+        else to the client.
+        """
+        request = self.clients.reply_later(connection, args)
+        run = Run(request, start, access, on_end or self.deliver, connection.level)
+        run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
+        self._runs[connection.number] = run
+        connection.settle_retired_replica()
+        connection.close_callbacks.add(self._on_close)
+        self._attempt(run)
+
+    def deliver(self, run: Run, reply: bytes) -> None:
+        """Send a reply to the client."""
+        self.clients.deliver([run.request], [reply])
+
+    # -- attempts
+
+    def _attempt(self, run: Run) -> None:
+        """Ask the shards that have not answered in this round, once the catalogue is recent enough."""
+        run.wake_ns = NEVER
+        if self._accepts_old_catalogue(run) or self.lease.is_valid():
+            self._guarded(run, self._ask_all, run)
+        else:
+            self.lease.catch_up(partial(self._guarded, run, self._on_caught_up, run))
+
+    def _accepts_old_catalogue(self, run: Run) -> bool:
+        """Return whether a command is a weak read of an index that this node knows, which needs no quorum."""
+        connection, args = run.request.connection, run.request.commands[0]
+        if run.level == LINEARIZABLE or "write" in run.request.info.command.flags:
+            return False
+        groups = self.scopes.known_groups(connection.database, args[1])
+        return bool(groups) and all((run.level or group.level) != LINEARIZABLE for group in groups)
+
+    def _on_caught_up(self, run: Run, error: bytes | None) -> None:
+        if error is not None:
+            raise Rejected(error)
+        self._ask_all(run)
+
+    def _guarded(self, run: Run, step: Callable[..., None], *arguments: object) -> None:
+        """Take a step of a command that has not ended yet, and turn an exception into a retry or a reply."""
+        if self._runs.get(run.request.connection.number) is not run:
+            return
+        try:
+            step(*arguments)
+        except Rejected as rejected:
+            if rejected.reply in MISROUTED:
+                self._retry(run)
+            else:
+                self._end(run, rejected.reply)
+        except CommandError as error:
+            self._end(run, replies.error(error.text))
+        except Exception as error:  # noqa: BLE001 - a bug must affect only the client that hit it
+            self.context.report_internal_error(error, command=run.request.info.name)
+            self._end(run, INTERNAL_ERROR)
+
+    def _ask_all(self, run: Run) -> None:
+        scope = self.scopes.find(run.request.connection, run.request.commands[0], run.access)
+        if scope != run.scope or run.round is None:
+            run.scope, run.steps = scope, run.start(scope)
+            self._discard_answers(run)
+            run.round = next(run.steps)
+        run.version = self.context.catalogue_version
+        run.unasked = [shard for shard in reversed(run.round.shards) if shard.number not in run.answers]
+        self._continue(run)
+
+    def _continue(self, run: Run) -> None:
+        """Ask more shards. Once all have replied, go on to the next round or try the missing ones again."""
+        assert run.round is not None
+        assert run.steps is not None
+        while run.unasked and len(run.sessions) < MAX_CONCURRENT_PARTS:
+            self._ask(run, run.round, run.unasked.pop())
+        if run.sessions:
+            return
+        if len(run.answers) < len(run.round.shards):
+            self._retry(run)
+            return
+        answers = [run.answers[shard.number] for shard in run.round.shards]
+        self._discard_answers(run)
+        try:
+            run.round = run.steps.send(answers)
+        except StopIteration as finished:
+            self._end(run, finished.value)
+            return
+        run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
+        run.pause_ns = MIN_PAUSE_NS
+        self._schedule(run, self.context.now_ns)
+
+    def _retry(self, run: Run) -> None:
+        if self.context.now_ns >= run.give_up_ns:
+            self._end(run, PARK_TIMEOUT)
+        else:
+            self._schedule(run, self.context.now_ns + run.pause_ns)
+            run.pause_ns = min(2 * run.pause_ns, MAX_PAUSE_NS)
+
+    def _schedule(self, run: Run, at_ns: int) -> None:
+        run.wake_ns = at_ns
+        self._timer.advance(at_ns)
+
+    def _on_timer(self) -> None:
+        self._timer.set(NEVER)
+        for run in list(self._runs.values()):
+            if run.wake_ns <= self.context.now_ns:
+                self._attempt(run)
+            else:
+                self._timer.advance(run.wake_ns)
+
+    def _end(self, run: Run, reply: bytes) -> None:
+        del self._runs[run.request.connection.number]
+        self._discard_answers(run)
+        for session in run.sessions.values():
+            session.close_internal()  # This cancels a long read.
+        run.on_end(run, reply)
+
+    def _discard_answers(self, run: Run) -> None:
+        self._buffered_bytes -= run.buffered_bytes
+        run.answers, run.buffered_bytes = {}, 0
+
+    def _on_close(self, connection: Connection) -> None:
+        """Cancel a read. A write continues, so that it is not left half done."""
+        run = self._runs.get(connection.number)
+        if run is not None and "write" not in run.request.info.command.flags:
+            self._end(run, PARK_TIMEOUT)
+
+    # -- one shard
+
+    def _ask(self, run: Run, asked: Round, shard: Shard) -> None:
+        """Send a shard its command, unless it has to wait for the next attempt."""
+        client, group = run.request.connection, self.router.serving_handle(shard.number)
+        command, level = asked.command(shard, run.version), run.level or group.level
+        if run.version != self.context.catalogue_version or self._must_wait(group, asked, command, level):
+            return
+        session = run.sessions[shard.number] = new_session(self.context, trace=run.request.trace)
+        session.is_subrequest, session.level = True, level
+        session.session_tokens, session.written = client.session_tokens, client.written
+        session.on_output = partial(self._on_output, run, shard, session)
+        run.has_written |= asked.writes
+        # With a callback, a command that cannot run gets an error instead of going back to the dispatcher.
+        if error := submit(group, [command], lambda found: found, session):
+            raise Rejected(error)
+
+    def _must_wait(self, group: GroupHandle, asked: Round, command: list[bytes], level: str) -> bool:
+        """Return whether a group is frozen or locked. Raise `Rejected` if it rejects the command."""
+        error = self.admission.rejection(group, asked.writes, removes=True)
+        if error is None and level not in group.guarantees.levels:
+            error = unsupported_level_error(group, level)
+        if error is not None and error is not HELD:
+            raise Rejected(error)
+        if group.has_locks and level != EVENTUAL and group.is_blocked(command):
+            self.context.lock_contended = True
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)
+            return True
+        return error is HELD
+
+    def _on_output(self, run: Run, shard: Shard, session: Connection) -> None:
+        if session.output:
+            session.close_internal()
+            self._guarded(run, self._gather, run, shard, session.output[0])
+
+    def _gather(self, run: Run, shard: Shard, reply: bytes) -> None:
+        assert run.round is not None
+        del run.sessions[shard.number]
+        if reply[:1] != b"-":
+            answer = run.round.decode(reply)
+            may_wait = run.round.awaits_indexing and self.context.now_ns + MAX_PAUSE_NS < run.give_up_ns
+            if answer.state is State.UNKNOWN:
+                self.scopes.activation.repeat(shard.number)
+            elif answer.state is State.READY or not may_wait:
+                self._buffer(run, len(reply))
+                run.answers[shard.number] = answer
+        elif reply not in MISROUTED:
+            raise Rejected(reply)
+        self._continue(run)
+
+    def _buffer(self, run: Run, size: int) -> None:
+        limits = self.context.request_limits
+        if size > limits.reply_room(run.buffered_bytes):
+            raise Rejected(TOO_LARGE)
+        if self._buffered_bytes + size > self.context.bounds.waiting_bytes + limits.extra_bytes:
+            raise Rejected(OVERLOADED)
+        run.buffered_bytes += size
+        self._buffered_bytes += size

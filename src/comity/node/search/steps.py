@@ -1,0 +1,112 @@
+"""What FT.SEARCH, FT.INFO and FT.DROPINDEX DD ask of the shards.
+
+Each is a generator that yields a `Round`, receives the shards' answers, and finally returns the client's
+reply. It knows nothing of failures or migrations: `runner` starts it anew if the shards change.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from functools import partial
+from typing import Any, NamedTuple, Protocol
+
+from comity.formats import resp
+from comity.node.dispatch.local import printable
+from comity.node.search.scope import Rejected, Scope, Shard
+from comity.store.search import deletion, results
+from comity.store.search.pages import Counts, Page, State, decode_counts, decode_page
+from comity.store.search.search_syntax import parse_search
+from comity.store.search.shard_search import info_command, search_command
+
+
+class Answer(Protocol):
+    """A shard's decoded reply."""
+
+    state: State
+
+
+class Round(NamedTuple):
+    """One command for each of some shards."""
+
+    shards: Sequence[Shard]
+    command: Callable[[Shard, int], list[bytes]]
+    """Returns a shard's command, given the version of the catalogue that routes it."""
+    decode: Callable[[bytes], Answer]
+    awaits_indexing: bool = True
+    """Whether a shard that is still indexing is asked again. At the deadline, its answer counts as it is."""
+    writes: bool = False
+
+
+Steps = Generator[Round, list[Any], bytes]
+
+
+def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
+    """Execute FT.SEARCH. See `comity.store.search.results` for the windows."""
+    query = parse_search(scope.definition, args)
+    windows: Sequence[range | None] = [results.first_window(query, len(scope.shards))] * len(scope.shards)
+    pages = yield from _pages(scope, args, windows)
+    if (missing := results.missing_windows(query, pages)) is not None:
+        pages = yield from _pages(scope, args, missing)
+        if results.missing_windows(query, pages) is not None:
+            pages = yield from _pages(scope, args, [None] * len(pages))
+    return results.merge(scope.definition, query, pages, protocol)
+
+
+def _pages(
+    scope: Scope, args: list[bytes], windows: Sequence[range | None]
+) -> Generator[Round, list[Any], list[Page]]:
+    window_of = {shard.number: window for shard, window in zip(scope.shards, windows, strict=True)}
+
+    def command(shard: Shard, version: int) -> list[bytes]:
+        number = scope.definition.number
+        return search_command(number, args, shard.skipped_prefixes, window_of[shard.number], version)
+
+    pages: list[Page] = yield Round(scope.shards, command, decode_page)
+    if any(page.state is not State.READY for page in pages):
+        raise _still_indexing(scope, (yield _counting(scope, awaits_indexing=False)))
+    return pages
+
+
+def _counting(scope: Scope, awaits_indexing: bool) -> Round:
+    def command(shard: Shard, version: int) -> list[bytes]:
+        return info_command(scope.definition.number, shard.skipped_prefixes, version)
+
+    return Round(scope.shards, command, decode_counts, awaits_indexing)
+
+
+def _still_indexing(scope: Scope, counts: list[Counts]) -> Rejected:
+    percent = min(int(100 * sum(each.progress for each in counts) / len(counts)), 99)
+    return Rejected(
+        resp.error(
+            f"TRYAGAIN index {printable(scope.definition.name)!r} is still being built, and has {percent} % "
+            "of the existing keys: nothing was done; try again, or wait until FT.INFO shows indexing 0"
+        )
+    )
+
+
+def info(protocol: int, scope: Scope) -> Steps:
+    """Execute FT.INFO."""
+    counts = yield _counting(scope, awaits_indexing=False)
+    return results.info_reply(scope.definition, counts, protocol)
+
+
+def delete_documents(scope: Scope) -> Steps:
+    """Delete the documents of an index in one pass over each shard, which therefore ends even while clients
+    add more. Nothing is deleted until every shard is known to be available, and to know its documents.
+    """
+    counts: list[Counts] = yield _counting(scope, awaits_indexing=True)
+    if any(each.state is not State.READY for each in counts):
+        raise _still_indexing(scope, counts)
+    next_keys = dict.fromkeys(scope.shards, b"")
+    while next_keys:
+        shards, command = list(next_keys), partial(_deletion, scope.definition.number, next_keys)
+        steps: list[deletion.Step] = yield Round(shards, command, deletion.decode_step, writes=True)
+        if any(step.state is not State.READY for step in steps):
+            raise _still_indexing(scope, counts)
+        pairs = zip(shards, steps, strict=True)
+        next_keys = {shard: step.next_key for shard, step in pairs if step.next_key is not None}
+    return resp.OK
+
+
+def _deletion(number: int, next_keys: dict[Shard, bytes], shard: Shard, version: int) -> list[bytes]:
+    return deletion.delete_command(number, next_keys[shard], shard.skipped_prefixes, version)

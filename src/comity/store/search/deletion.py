@@ -1,0 +1,101 @@
+"""The internal command with which FT.DROPINDEX DD deletes a shard's documents, a few in each log entry."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import msgspec
+
+from comity.formats.versions import WITH_SEARCH
+from comity.store.command import command
+from comity.store.compat.replies import bulk
+from comity.store.errors import CommandError
+from comity.store.search.extraction import covers, values_of
+from comity.store.search.pages import State, payload_of
+from comity.store.state.context import CommandContext
+from comity.store.state.index_definition import Definition
+from comity.store.values.rows import encode
+from comity.store.values.value import Value
+
+DELETE = b"COMITY.DELETEDOCS"
+MOVED = b"MOVED"
+STEP_DOCUMENTS, STEP_BYTES = 128, 128 << 10
+"""One command ends after this many documents, or once their indexed values have this size."""
+
+
+class _Request(msgspec.Struct, array_like=True):
+    number: int
+    first_key: bytes
+    skipped_prefixes: tuple[bytes, ...]
+    version: int
+
+
+class Step(msgspec.Struct, array_like=True):
+    """The result of one command."""
+
+    state: State
+    next_key: bytes | None = None
+    """The key at which the next command continues, or None if no document is left."""
+
+
+_decode_request = msgspec.msgpack.Decoder(_Request).decode
+_decode_step = msgspec.msgpack.Decoder(Step).decode
+
+
+def delete_command(
+    number: int, first_key: bytes, skipped_prefixes: Sequence[bytes], version: int
+) -> list[bytes]:
+    """Return the command that deletes some documents of an index, in the order of their keys from `first_key`
+    on. The other arguments are described in `shard_search.Scope`.
+    """
+    return [DELETE, encode(_Request(number, first_key, tuple(skipped_prefixes), version))]
+
+
+def decode_step(reply: bytes) -> Step:
+    """Decode a reply to `delete_command` that is no error."""
+    return _decode_step(payload_of(reply))
+
+
+def delete_documents(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.DELETEDOCS request: delete the next documents. Stop before one that a transaction has locked."""
+    try:
+        request = _decode_request(args[1])
+    except msgspec.MsgspecError:
+        raise CommandError(b"ERR malformed request") from None
+    if request.version < ctx.frozen_version:
+        raise CommandError(MOVED)
+    index = ctx.search_indexes.get(request.number)
+    if index is None or not index.is_complete:
+        return bulk(encode(Step(State.UNKNOWN if index is None else State.INDEXING)))
+    start, documents = index.documents.rank(request.first_key), index.documents
+    span = start, min(start + STEP_DOCUMENTS + 1, len(documents))
+    keys, count, size = documents.span_keys(*span), 0, 0
+    for key, record in zip(keys[:STEP_DOCUMENTS], documents.span_values(*span), strict=False):
+        if size >= STEP_BYTES or ctx.txns.blocks([key], writes=True):
+            break
+        count, size = count + 1, size + len(record)
+    if keys and not count:
+        raise CommandError(MOVED)  # The node waits, and then tries again.
+    ctx.charge_visits(count)
+    for key in keys[:count]:
+        if not key.startswith(request.skipped_prefixes) and _is_document(ctx, index.definition, key):
+            ctx.delete(key)
+    return bulk(encode(Step(State.READY, keys[count] if count < len(keys) else None)))
+
+
+def _is_document(ctx: CommandContext, definition: Definition, key: bytes) -> bool:
+    """Return whether an indexed key is a document now. An index follows a log entry only at its end."""
+    value = (ctx.cell(key) or (None,))[0]
+    if not isinstance(value, Value) or not covers(definition, key, value):
+        return False
+    return values_of(definition, value, ctx.now_ms) is not None
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.DELETEDOCS request", 2, "write internal", delete_documents, "generic", "7.0.0",
+        "Delete some documents of a search index", min_format=WITH_SEARCH, event="del",
+    ),
+)
+# fmt: on

@@ -1,0 +1,27 @@
+"""The commands of the search modules of Redis and Valkey that comity lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from types import MappingProxyType
+
+_NAMES_BY_ADVICE = {
+    "use FT.SEARCH, and group or combine its results in the application": "AGGREGATE CURSOR HYBRID TAGVALS",
+    "drop the index and create it again": "ALTER",
+    "use the index's own name": "ALIASADD ALIASDEL ALIASLIST ALIASUPDATE",
+    "use FT.DROPINDEX": "DROP",
+    "write and read documents with the hash and JSON commands": "ADD DEL GET MGET",
+    "the search commands are FT.CREATE, FT.SEARCH, FT.INFO, FT._LIST and FT.DROPINDEX": (
+        "CONFIG DICTADD DICTDEL DICTDUMP EXPLAIN EXPLAINCLI PROFILE SPELLCHECK SUGADD SUGDEL SUGGET SUGLEN "
+        "SYNADD SYNDUMP SYNUPDATE"
+    ),
+}
+
+UNSUPPORTED_COMMANDS: Mapping[bytes, str] = MappingProxyType(
+    {
+        f"FT.{name}".encode(): f"ERR FT.{name} is not supported; {advice}"
+        for advice, names in _NAMES_BY_ADVICE.items()
+        for name in names.split()
+    }
+)
+"""The error text for each upper-case name."""
