@@ -134,7 +134,8 @@ bench: setup
 
 soak: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors "dask[distributed]"
+		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors "dask[distributed]" \
+		langgraph langgraph-checkpoint-redis
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py
 	$(BIN)/python examples/sqlite_transactions.py

@@ -80,9 +80,9 @@ def test_lock_stays_exclusive_when_leader_is_killed(cluster: Cluster) -> None:
     assert held == [1] * 100
 
 
-def started(command: list[str], port: int) -> subprocess.Popen[bytes]:
+def started(command: list[str], port: int, **options: Any) -> subprocess.Popen[bytes]:
     environment = {**os.environ, "REDIS_URL": f"redis://127.0.0.1:{port}/0", "PYTHONPATH": str(EXAMPLES)}
-    return subprocess.Popen(command, env=environment, cwd=EXAMPLES)
+    return subprocess.Popen(command, env=environment, cwd=EXAMPLES, **options)
 
 
 QUEUES = {
@@ -145,6 +145,24 @@ def test_bullmq_runs_each_job_once_when_leader_is_killed(cluster: Cluster, tmp_p
     )
     timer.join()
     assert visits(port, 1) == [1] * JOBS
+
+
+@pytest.mark.soak
+def test_langgraph_run_continues_from_its_last_checkpoint_when_leader_is_killed(cluster: Cluster) -> None:
+    pytest.importorskip("langgraph.checkpoint.redis")
+    first, second = follower_ports(cluster)
+    command = [sys.executable, "langgraph_run.py"]
+    with started(command, first, stdout=subprocess.PIPE) as run:
+        assert [run.stdout.readline() for _ in range(5)][-1] == b"step 5\n"
+        cluster.wait_leader().kill()
+        assert [run.stdout.readline() for _ in range(3)][-1] == b"step 8\n"
+        run.kill()
+        last_begun = 8 + len(run.stdout.readlines())
+    with started(command, second, stdout=subprocess.PIPE) as run:
+        *steps, total, checkpoints = run.stdout.read().decode().splitlines()
+    numbers = [int(line.removeprefix("step ")) for line in steps]
+    assert numbers in (list(range(last_begun, 21)), list(range(last_begun + 1, 21)))
+    assert (total, checkpoints) == ("total 2870", "checkpoints 22")
 
 
 def visits(port: int, timeout_s: float) -> list[int]:
