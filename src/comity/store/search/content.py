@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from comity.store.search.definition import Definition
 from comity.store.search.query import Returned, Search
 from comity.store.search.sources import source_of
+from comity.store.state.index_definition import Definition
 from comity.store.values.value import Value
 
 

@@ -11,10 +11,10 @@ from typing import Any, NamedTuple
 
 from comity.store.errors import CommandError
 from comity.store.search.case_folding import fold
-from comity.store.search.definition import Definition, Field
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.sources import SOURCES, source_of
 from comity.store.search.tokens import number_of, tags_of, words_of
+from comity.store.state.index_definition import Definition, Field
 from comity.store.values.value import Value
 
 FieldValue = list[bytes] | list[float] | list[list[bytes]] | bytes

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any, ClassVar, Protocol
 
-from comity.store.search.definition import Definition
 from comity.store.search.limits import MAX_PATH_VISITS
 from comity.store.search.options import over_limit
+from comity.store.state.index_definition import Definition
 from comity.store.types import hashes, json
 from comity.store.types.hashes.searchable import all_fields, field_value
 from comity.store.types.json import documents, paths, stored

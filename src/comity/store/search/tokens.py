@@ -11,7 +11,7 @@ from itertools import filterfalse
 from math import isinf
 
 from comity.store.search.case_folding import fold
-from comity.store.search.definition import Field
+from comity.store.state.index_definition import Field
 
 SEPARATORS = b" \t!\"#$%&'()*+,-./:;<=>?@[]^`{|}~"
 """What ends a word, unless a backslash precedes it. As in Redis, a line break does not: it is dropped."""

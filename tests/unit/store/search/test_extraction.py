@@ -14,11 +14,11 @@ from comity.store.errors import CommandError
 from comity.store.search.case_folding import fold
 from comity.store.search.content import content_of
 from comity.store.search.create_syntax import parse_definition
-from comity.store.search.definition import Definition, Field, VectorSpace
 from comity.store.search.extraction import covers, extract
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
 from comity.store.search.query import And, Returned, Search
 from comity.store.search.tokens import SEPARATORS, number_of, tags_of, words_of
+from comity.store.state.index_definition import Definition, Field, VectorSpace
 
 HASHES = Definition(
     1,
