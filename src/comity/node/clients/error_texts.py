@@ -381,7 +381,7 @@ ERROR_TEXTS = (
     "ERR the JSON document has an unknown CBOR item",
     "ERR the JSON document has the unknown encoding …",
     "ERR the JSON path matches more than … values; use a narrower path",
-    "ERR the JSON path visits more than … values; use a narrower path",
+    "ERR the JSON path visits more than … values, the limit for this document; use a narrower path",
     "ERR the JSON result would have more than … bytes; select less",
     "ERR the amendment must be charter version …, signed by the operator",
     "ERR the answer would have more than … bytes; ask for fewer keys at a time",

@@ -92,7 +92,7 @@ class _Json:
             return []
         if dialect < _DIALECT_WITH_ALL_MATCHES:
             return list(map(_as_text, self.select(identifier)[:1]))
-        (found,) = paths.select_all([paths.parse(identifier)], self._document(), self._charge)
+        found = paths.parse(identifier).values(self._document(), self._charge)
         return [documents.render(found)] if found and found[0] != [] else []
 
     def whole(self, dialect: int) -> list[tuple[bytes, bytes]]:

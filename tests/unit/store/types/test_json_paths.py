@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from comity.store.errors import CommandError, LimitError
-from comity.store.types.json import documents, paths, selectors
+from comity.store.types.json import documents, paths, rendering, selectors
 
 DOCUMENT = {"a": [1, 2, {"b": True}], "x-y": {"1": "one", "$ref": None}, "é": [[1, 2], [3]], "it's": 0}
 
@@ -230,7 +230,7 @@ def test_long_path_is_rejected():
 
 @pytest.mark.parametrize(
     ("path", "visits"),
-    [("$", 0), ("$.a[2].b", 9), ("$.*", 9), ("$..b", 31), ("$.a[?@.b == true]", 18), ("$[?@ == $.é]", 24)],
+    [("$", 0), ("$.a[2].b", 21), ("$.*", 13), ("$..b", 35), ("$.a[?@.b == true]", 26), ("$[?@ == $.é]", 28)],
 )
 def test_counted_work_stays_as_it_was_logged(path, visits):
     charged = []
@@ -254,12 +254,27 @@ DEEP = documents.parse(b"[" * 128 + b"]" * 128)
     ids=["descendants", "unions", "filters", "pairs", "long arrays", "long strings"],
 )
 def test_exploding_path_stops_at_a_limit_and_is_charged(path, document, limit, monkeypatch):
+    monkeypatch.setattr(selectors, "FREE_VISITS", 10_000)
     monkeypatch.setattr(selectors, "MAX_VISITS", 40_000)
     monkeypatch.setattr(selectors, "MAX_MATCHES", 10_000 if limit == "visits" else 1000)
     charged = []
     with pytest.raises(LimitError, match=limit):
         find(path, document, charged.append)
-    assert 0 < sum(charged) <= 40_000
+    assert 0 < sum(charged) <= min(40_000, 10_000 + 4 * len(documents.render(document)))
+
+
+def test_a_large_document_allows_more_visits(monkeypatch):
+    monkeypatch.setattr(selectors, "FREE_VISITS", 10)
+    assert len(values("$..*", [[0, []]] * 100)) == 300
+
+
+def test_overlapping_values_and_indentation_cannot_exceed_the_limit_on_results(monkeypatch):
+    monkeypatch.setattr(rendering, "MAX_RESULT_BYTES", 1000)
+    assert paths.parse(b"$[0,0]").values(["a" * 498], lambda _: None) == ["a" * 498] * 2
+    with pytest.raises(LimitError, match="result"):
+        paths.parse(b"$..*").values(DEEP, lambda _: None)
+    with pytest.raises(LimitError, match="result"):
+        documents.render(DEEP, indent=b" ")
 
 
 TOKENS = [*"$@.[]()*,:!<aé0\"'\\ ", "..", "[?", "==", "=~", "&&", "||", "-1", "1e999", "true", "count("]

@@ -7,16 +7,25 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from operator import getitem
 from typing import Any, NamedTuple, Protocol
 
 from comity.store.errors import LimitError
+from comity.store.types.json import rendering
 from comity.store.types.json.documents import CHARACTERS_PER_VISIT, are_equal
 
 MAX_VISITS = 4_000_000
-"""The values that the paths of one command may visit in one document."""
+"""The values that a path may visit in any document."""
+FREE_VISITS, VISITS_PER_BYTE = 100_000, 4
+"""A smaller document has a lower limit, so that a path whose matches multiply is rejected quickly."""
+VISITS_PER_SEGMENT = 4
 MAX_MATCHES = 1_000_000
 """The values that a path, or any beginning of it, may match."""
-TOO_MANY_VISITS = b"ERR the JSON path visits more than %d values; use a narrower path" % MAX_VISITS
+VISITS_PER_CHARGE = 8192
+"""A long evaluation is charged in steps, so that the command can report its progress."""
+TOO_MANY_VISITS = (
+    b"ERR the JSON path visits more than %d values, the limit for this document; use a narrower path"
+)
 TOO_MANY_MATCHES = b"ERR the JSON path matches more than %d values; use a narrower path" % MAX_MATCHES
 
 NOTHING: Any = object()
@@ -35,19 +44,30 @@ class Match(NamedTuple):
 
 
 class Walk:
-    """The evaluation of paths on one document."""
+    """The evaluation of a path on one document."""
 
-    __slots__ = ("root", "visits")
+    __slots__ = ("_charge", "_charged", "_limit", "root", "visits")
 
-    def __init__(self, root: Any) -> None:
+    def __init__(self, root: Any, charge: Callable[[int], None]) -> None:
         self.root = root
-        self.visits = 0
+        self.visits = self._charged = 0
+        self._charge = charge
+        self._limit = FREE_VISITS
 
     def visit(self, count: int) -> None:
         """Count work that is about to be done, or raise `LimitError`."""
-        if self.visits + count > MAX_VISITS:
-            raise LimitError(TOO_MANY_VISITS)
+        if self.visits + count > self._limit:  # Few paths get here, so the size is not known before.
+            self._limit = min(FREE_VISITS + VISITS_PER_BYTE * len(rendering.compact(self.root)), MAX_VISITS)
+            if self.visits + count > self._limit:
+                raise LimitError(TOO_MANY_VISITS % self._limit)
         self.visits += count
+        if self.visits - self._charged >= VISITS_PER_CHARGE:
+            self.settle()
+
+    def settle(self) -> None:
+        """Charge the visits that are not charged yet."""
+        owed, self._charged = self.visits - self._charged, self.visits
+        self._charge(owed)
 
 
 class Selector(Protocol):
@@ -124,49 +144,50 @@ class Segment(NamedTuple):
         return first.step if is_plain and isinstance(first, Child) else None
 
 
-def _with_descendants(containers: list[tuple[Any, int]], walk: Walk) -> list[tuple[Any, int]]:
-    """Return each container with its depth, followed by those inside it, in the order of the text."""
-    found = []
-    pending = containers[::-1]
-    while pending:
-        found.append(pending.pop())
-        container, depth = found[-1]
-        walk.visit(1 + len(container))
-        for child in reversed(container.values() if container.__class__ is dict else container):
-            if child.__class__ is dict or child.__class__ is list:
-                pending.append((child, depth + 1))
-    return found
+def _with_descendants(values: list[Any], depths: list[int], walk: Walk) -> tuple[list[Any], list[int]]:
+    """Return each value followed by the arrays and objects inside it, in the order of the text."""
+    found, found_depths = [], []
+    values, depths = values[::-1], depths[::-1]
+    while values:
+        value, depth = values.pop(), depths.pop()
+        if value.__class__ is dict or value.__class__ is list:
+            walk.visit(1 + len(value))
+            found.append(value)
+            found_depths.append(depth)
+            for child in reversed(value.values() if value.__class__ is dict else value):
+                if child.__class__ is dict or child.__class__ is list:
+                    values.append(child)
+                    depths.append(depth + 1)
+    return found, found_depths
 
 
-def find(segments: Iterable[Segment], start: Any, walk: Walk) -> list[Match]:
+Columns = tuple[list[Any], list[Any], list[Any], list[int]]
+"""Matches as one list for each field of `Match`. An object for each would keep the garbage collector busy."""
+
+
+def select(segments: Iterable[Segment], start: Any, walk: Walk) -> Columns:
     """Apply segments to a value, one after the other."""
-    matches = [Match(None, None, start, 0)]
+    parents: list[Any] = [None]
+    steps: list[Any] = [None]
+    values, depths = [start], [0]
     for selectors, descends in segments:
-        containers = [
-            (value, depth)
-            for _, _, value, depth in matches
-            if value.__class__ is dict or value.__class__ is list
-        ]
-        if not containers:
-            return []
-        if descends:
-            containers = _with_descendants(containers, walk)
-        walk.visit(len(containers) * len(selectors))
-        # Count first, so that a path past a limit fails before its matches are built.
-        selected = []
-        count = 0
-        for container, depth in containers:
-            for selector in selectors:
-                if steps := selector.steps(container, walk):
-                    count += len(steps)
-                    if count > MAX_MATCHES:
-                        raise LimitError(TOO_MANY_MATCHES)
-                    selected.append((container, steps, depth + 1))
-        walk.visit(2 * count)
-        matches = [
-            Match(parent, step, parent[step], depth) for parent, steps, depth in selected for step in steps
-        ]
-    return matches
+        if not values:
+            break
+        containers, outer_depths = _with_descendants(values, depths, walk) if descends else (values, depths)
+        walk.visit(VISITS_PER_SEGMENT + len(containers) * len(selectors))
+        parents, steps, depths = [], [], []
+        for container, depth in zip(containers, outer_depths, strict=True):
+            if container.__class__ is dict or container.__class__ is list:
+                for selector in selectors:
+                    if found := selector.steps(container, walk):
+                        if len(steps) + len(found) > MAX_MATCHES:
+                            raise LimitError(TOO_MANY_MATCHES)
+                        walk.visit(2 * len(found))
+                        steps += found
+                        parents += [container] * len(found)
+                        depths += [depth + 1] * len(found)
+        values = list(map(getitem, parents, steps))
+    return parents, steps, values, depths
 
 
 # -- filters
@@ -192,7 +213,7 @@ class Query:
     def values(self, current: Any, walk: Walk) -> Sequence[Any]:
         value = current if self.is_relative else walk.root
         if self.only_steps is None:
-            return [match.value for match in find(self.segments, value, walk)]
+            return select(self.segments, value, walk)[2]
         for step in self.only_steps:
             if value.__class__ is dict:
                 if step not in value:
