@@ -93,12 +93,15 @@ def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
     client = Client(backup.cluster, 1, 3)
     client("SET orders:7 saved")
     client("RPUSH list x")
+    client("HSET document n 1")
+    client("FT.CREATE i SCHEMA n NUMERIC")
     backup.moment()
     for name, data in backup.shelf.objects.items():
         (tmp_path / name).write_bytes(data)
     words = ("restore", tmp_path, "--database")
-    assert "database 9: 2 keys" in run(node, *words, 3, "--as-database", 9)
+    assert "database 9: 3 keys" in run(node, *words, 3, "--as-database", 9)
     assert in_database(node, 9).get("orders:7") == "saved"
+    assert [each.id for each in in_database(node, 9).ft("i").search("@n:[1 1]").docs] == ["document"]
     assert len(json.loads(run(node, "keyspace", "info", ":db9"))["shards"]) == 2
     assert "database 1 is not empty" in run(node, *words, 3, "--as-database", 1, code=2)
     assert "out of range" in run(node, *words, 3, "--as-database", 99, code=2)
@@ -107,5 +110,5 @@ def test_restore_copies_a_database_into_an_empty_one_only(node, tmp_path):
     assert "database 11 (keyspace :db9)" in run(node, "status", "--database", 11)
     assert "keeps its replication mode" in run(node, *words, 3, "--as-database", 9)
     assert in_database(node, 9).get("orders:7") == "saved"
-    run(node, *words, 3, "--as", "old")
+    assert "index 'i' does not cover the keys" in run(node, *words, 3, "--as", "old")
     assert in_database(node, 0).get("old:orders:7") == "saved"

@@ -117,6 +117,19 @@ def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
 
 
 @pytest.mark.soak
+def test_restore_brings_a_search_index_back_with_its_documents(tmp_path, monkeypatch):
+    with backed_up(1, tmp_path, monkeypatch) as port:
+        call = RespConnection(port)
+        restore = documented("Undoing a flush, swap or drop", tmp_path)[1][:-1]
+        assert call("FT.CREATE", "i", "SCHEMA", "n", "NUMERIC") == b"OK"
+        for event, command in enumerate(["FLUSHDB", "FT.DROPINDEX i DD"], 1):
+            call("HSET", f"document:{event}", "n", event)
+            assert (call(*command.split()), call("DBSIZE"), call("FT._LIST")) == (b"OK", 0, [])
+            run_command(*restore, event, "--yes")
+            assert call("FT.SEARCH", "i", "@n:[1 2]", "LIMIT", 0, 0) == [event]
+
+
+@pytest.mark.soak
 def test_restore_covers_every_mode_and_type_and_a_drop(tmp_path, monkeypatch):
     with backed_up(3, tmp_path, monkeypatch) as port:
         call = RespConnection(port)

@@ -10,6 +10,8 @@ Each layer imports only from those below it, which `make lint` checks:
     status/      cluster status, alerts, trace collection
     repair/      restoring damaged or differing replicas from peers
     scrub/       verifying files, comparing replicas
+    feed/        COMITY.CHANGES
+    search/      the FT.* commands
     control/     catalogue reconciliation, controller, rebalancer, migration
     txn/         the stages of MULTI, scripts and commands on several groups
     dispatch/    client input, admission, dispatcher, scatter-gather, blocking commands, proxying

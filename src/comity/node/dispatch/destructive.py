@@ -193,7 +193,8 @@ class DestructiveRecorder(Commands):
         clients.hold_output(connection)
         clients.parked.forget(connection)
         connection.deferred = True
-        self._edit_until_stored(partial(indexes.without_indexes, numbers=numbers), on_result)
+        edit = partial(indexes.without_indexes, numbers=numbers)
+        self.delay(0, partial(self._edit_until_stored, edit, on_result))  # Once the reply is in the output.
 
     def _edit_until_stored(
         self, edit: Edit, on_first_reply: Callable[[bytes], None] = lambda _: None
@@ -409,7 +410,11 @@ class _Recording:
     def _drop_emptied_indexes(self, reply: bytes, has_succeeded: bool) -> None:
         executed = [*(self.targets if has_succeeded else ()), *self.script_flushes]
         recorder, flushes = self.recorder, [each for each in executed if each[0].encode() in FLUSH_COMMANDS]
-        flushed = recorder.scope_of(self._catalogue, flushes)
+        # After a SWAPDB in between, it is unknown which of the two keyspaces the command has emptied.
+        before, now = (
+            recorder.scope_of(each, flushes) for each in (self._catalogue, recorder.metadata.catalogue)
+        )
+        flushed = before.keys() & now.keys()
         named = [name.decode(errors="surrogateescape") for name in recorder.router.tables[0].owners]
         if numbers := indexes.emptied_indexes(self._catalogue, flushed, named):
             recorder.drop_indexes(self.connection, numbers, reply)

@@ -1,8 +1,10 @@
 """FT.DROPINDEX DD, and the flushes that drop indexes."""
 
+from unittest.mock import Mock
+
 import pytest
 from tests.support.backed_up_events import backed_up, before
-from tests.support.feed_consumer import Consumer, finish_migrations
+from tests.support.feed_consumer import Consumer, finish_migrations, run_until
 from tests.support.memory_client import OK, Client
 from tests.support.searching import CREATE, UNKNOWN, cluster_with_index, found, keys, write_documents
 
@@ -10,7 +12,10 @@ from comity.backup.bootstrap import restored_catalogue
 from comity.backup.image import apply_commands
 from comity.backup.restore_online import index_commands
 from comity.keyspaces import indexes
+from comity.keyspaces.catalogue import KeyspaceError
 from comity.store.search import deletion
+
+WITHOUT_INDEXES = indexes.without_indexes
 
 
 @pytest.fixture(autouse=True)
@@ -18,6 +23,7 @@ def small_steps(monkeypatch):
     monkeypatch.setattr(deletion, "STEP_DOCUMENTS", 2)
 
 
+@pytest.mark.slow
 def test_dd_deletes_exactly_the_documents_and_is_a_destructive_event():
     cluster, client = cluster_with_index("CONFIG SET comity-changes yes", nodes=1, documents=7)
     client.pipeline("SET o:string 1", "HSET o:invalid n text", "HSET other n 1")
@@ -83,6 +89,18 @@ def test_flush_drops_the_indexes_before_the_next_command(flush):
     assert found(other) == []
     client.pipeline(*FLUSHES[flush.replace("once", "flushdb")])
     assert found(other) == UNKNOWN
+
+
+@pytest.mark.slow
+def test_flush_is_indeterminate_until_its_indexes_are_dropped(monkeypatch):
+    cluster, client = cluster_with_index(nodes=1, documents=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(indexes, "without_indexes", Mock(side_effect=KeyspaceError("a failure")))
+        flushed, pong = client.pipeline("FLUSHDB", "PING")
+        assert (flushed.split(",")[0], pong) == ("INDETERMINATE the keys were deleted", b"PONG")
+        assert client("FT._LIST") == [b"i"]
+        indexes.without_indexes.side_effect = WITHOUT_INDEXES
+    run_until(cluster, lambda: client("FT._LIST") == [])
 
 
 def test_flush_that_does_not_run_keeps_the_indexes():

@@ -16,7 +16,10 @@ from tests.support.searching import (
 )
 
 from comity.node import NodeLimits
+from comity.node.control.index_activation import IndexActivation
+from comity.node.groups.internal_requests import submit
 from comity.store.machine.state_machine import StateMachine
+from comity.store.search.activation import CONFIGURE, configure_command
 from comity.store.state.shard_index import ShardIndex
 
 pytestmark = pytest.mark.slow
@@ -134,6 +137,27 @@ def test_no_key_is_missing_or_repeated_during_a_migration(change):
     assert admin.receive() == [OK]
     finish_migrations(cluster)
     assert [found(searcher) for searcher in searchers] == [expected] * 3
+
+
+def test_migration_copies_nothing_until_its_targets_have_the_index(monkeypatch):
+    cluster, client = cluster_with_index("KEYSPACE CREATE o", nodes=1, documents=3)
+    with monkeypatch.context() as patch:
+        patch.setattr(IndexActivation, "_command", lambda *_: [CONFIGURE, b"0", b"malformed"])
+        assert client("KEYSPACE ALTER o SHARDS 2") == OK
+        host = cluster.hosts[1]
+        targets = host.metadata_group.catalogue.migrations["o"].targets
+        assert [host.router.replicas[number].count_keys()[0] for number in targets] == [0, 0]
+    finish_migrations(cluster)
+    assert found(client) == keys(range(3))
+
+
+def test_shard_that_has_lost_its_index_gets_it_again():
+    cluster, client = cluster_with_index(nodes=1, documents=3)
+    assert found(client) == keys(range(3))
+    host = cluster.hosts[1]
+    submit(host.default, [configure_command(host.default.machine.search_version, [])], None)
+    cluster.turn(1)
+    assert (indexed_groups(cluster), found(client)) == ([], keys(range(3)))
 
 
 def test_node_that_has_missed_a_migration_returns_no_partial_result():
