@@ -15,7 +15,13 @@ import msgspec
 
 from comity.store.engines.layout import Cell
 from comity.store.search.extraction import Extracted, covers, extract
-from comity.store.search.limits import MAX_DOCUMENT_KEY_BYTES, MAX_DOCUMENT_TERMS, MAX_TERM_BYTES
+from comity.store.search.limits import (
+    MAX_DOCUMENT_KEY_BYTES,
+    MAX_DOCUMENT_TERMS,
+    MAX_INDEXED_BYTES,
+    MAX_TERM_BYTES,
+)
+from comity.store.search.sources import source_of
 from comity.store.search.terms import prefixes_of, split_text
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.values.rows import encode
@@ -34,7 +40,8 @@ MAX_PENDING_TERMS = 20_000
 WINDOW_TERMS = 32
 """Changed entries are written in windows of this many, each as a batch if its entries are close together."""
 LARGE_VALUE_BYTES = 16 << 10
-"""Progress is reported before a larger value is read."""
+BYTES_PER_ELEMENT = 16
+"""Indexing a larger value is announced as work on this many times fewer elements; see `Rows.on_progress`."""
 
 _NO_PREFIXES: frozenset[bytes] = frozenset()
 
@@ -109,18 +116,25 @@ class Upkeep:
         return work
 
     def _extract(self, value: Value) -> Extracted | None:
-        rows = self.index.nodes.rows
-        if value.rows.content_bytes > LARGE_VALUE_BYTES:
-            rows.report_progress()
-        else:
-            rows.step()
+        definition, size = self.index.definition, value.rows.content_bytes
+        if size > LARGE_VALUE_BYTES and definition.on == "HASH":
+            select = source_of(definition, value, 0).select
+            size = sum([len(data) for field in definition.fields for data in select(field.identifier)])
+        self._announce(size)
         try:
-            return extract(self.index.definition, value, 0)
+            return extract(definition, value, 0)
         except msgspec.DecodeError:
             return None  # A migration or a transaction stores a large document in parts.
         except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all
             self._on_failure(error)
             return None
+
+    def _announce(self, size: int) -> None:
+        """Report in advance the work on `size` bytes, so that other nodes do not take it for a failure."""
+        if size > LARGE_VALUE_BYTES:
+            self.index.nodes.rows.report_progress(min(size, MAX_INDEXED_BYTES) // BYTES_PER_ELEMENT)
+        else:
+            self.index.nodes.rows.step()
 
     def _set_vector(self, field: int, key: bytes, vector: bytes | None) -> None:
         index = self.index
@@ -140,6 +154,7 @@ class Upkeep:
         self.index.is_unflushed = True
         work = 0
         if old_record is not None:
+            self._announce(len(old_record))
             old_prefixes = prefixes_of(self.index.definition, decode_indexed(old_record))
             gone, prefixes = old_prefixes - prefixes, prefixes - old_prefixes
             _note(self._removed, self._added, {prefix + key for prefix in gone})

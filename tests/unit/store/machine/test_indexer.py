@@ -150,12 +150,15 @@ def test_indexing_counts_toward_the_budget_of_an_entry_but_does_not_split_a_tran
     assert len(index_of(replica).documents) == 200
 
 
-def test_progress_is_reported_for_each_large_document():
+def test_work_on_large_indexed_values_is_announced_in_advance():
     replica, reports = indexed(), []
     replica.run([b"HSET", b"doc:0", b"text", b"word " * 10_000])
     replica.machine.on_progress = reports.append
     replica.run(*[[b"COPY", b"doc:0", b"doc:%d" % number] for number in range(1, 6)])
-    assert len(reports) >= 5
+    assert len([elements for elements in reports if elements > 3000]) == 5
+    reports.clear()
+    replica.run(words("DEL doc:1"), [b"HSET", b"doc:9", b"unindexed", bytes(50_000), b"n", b"1"])
+    assert len([elements for elements in reports if elements > 3000]) == 1
 
 
 @pytest.mark.parametrize(
