@@ -244,6 +244,22 @@ def test_work_of_one_command_is_limited_across_paths_and_documents():
         assert context.scanned_count >= 5000
 
 
+@pytest.mark.parametrize(
+    ("document", "text", "reports"),
+    [
+        ("0", 'JSON.SET k $ "' + "x" * 600_000 + '"', 1),
+        (nested(40), "JSON.DEL k $..*..*..*..x", 5),
+    ],
+    ids=["large argument", "costly path"],
+)
+def test_long_command_reports_its_progress_as_it_goes(document, text, reports):
+    replica, seen = Replica(Log()), []
+    run(replica, f"JSON.SET k $ {document}")
+    replica.machine.on_progress = seen.append
+    run(replica, text)
+    assert len(list(filter(None, seen))) >= reports
+
+
 def test_power_does_not_depend_on_the_decimal_context():
     with decimal.localcontext(prec=3, rounding=decimal.ROUND_UP) as context:
         context.traps[decimal.FloatOperation] = context.traps[decimal.Inexact] = True

@@ -23,6 +23,9 @@ LEGACY_ROOT = b"."
 """The default path."""
 TEXT_BYTES_PER_VISIT = 64
 """Decoding or encoding this much text counts as visiting one element."""
+LONG_TEXT_BYTES = 512 << 10
+DENSE_BYTES_PER_ELEMENT = 16
+"""At worst, decoding this much text takes as long as a command takes for one element of a collection."""
 VISITS_PER_CHECK = 4096
 """A command checks its limit and reports its progress after this many visits."""
 
@@ -42,6 +45,18 @@ json_command = partial(
     min_format=WITH_JSON,
 )
 """Builds the table entry of a JSON.* command."""
+
+
+def json_argument(ctx: CommandContext, text: bytes) -> Any:
+    """Parse an argument that is JSON text."""
+    if len(text) > LONG_TEXT_BYTES:
+        _expect_decoding(ctx, text)
+    return documents.parse(text)
+
+
+def _expect_decoding(ctx: CommandContext, text: bytes) -> None:
+    """Report the progress of a command in advance, because decoding is one step that nothing interrupts."""
+    ctx.rows.report_progress(len(text) // DENSE_BYTES_PER_ELEMENT)
 
 
 def path_argument(args: list[bytes], at: int = 2) -> Path:
@@ -109,12 +124,13 @@ class Work:
 class Document:
     """A command's decoded copy of a document."""
 
-    __slots__ = ("_holder", "size", "work")
+    __slots__ = ("_holder", "work")
 
     def __init__(self, work: Work, text: bytes) -> None:
         work.convert(len(text))
+        if len(text) > LONG_TEXT_BYTES:
+            _expect_decoding(work.ctx, text)
         self.work = work
-        self.size = len(text)
         self._holder = [stored.decode(text)]
 
     @property

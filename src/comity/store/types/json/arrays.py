@@ -9,8 +9,8 @@ from comity.store.compat.arguments import arity_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
-from comity.store.types.json import documents, paths, replies
-from comity.store.types.json.access import LEGACY_ROOT, Targets, json_command
+from comity.store.types.json import paths, replies
+from comity.store.types.json.access import LEGACY_ROOT, Targets, json_argument, json_command
 from comity.store.types.json.paths import Match, Path
 
 MOVES_PER_VISIT = 256
@@ -26,7 +26,7 @@ def _arrays(ctx: CommandContext, key: bytes, path: Path) -> Targets:
 
 def _insert(ctx: CommandContext, args: list[bytes], index: int | None, texts: list[bytes]) -> bytes:
     """Insert values before `index`, or at the end, and return the new lengths."""
-    path, values = paths.parse(args[2]), [documents.parse(text) for text in texts]
+    path, values = paths.parse(args[2]), [json_argument(ctx, text) for text in texts]
     targets = _arrays(ctx, args[1], path)
     targets.document.check_insertion([match.depth + 1 for match in targets.suitable], values)
 

@@ -44,6 +44,7 @@ _decode = msgspec.json.Decoder().decode
 _SHAPES = bytes.maketrans(b"123456789{,: \t\r\n", b"000000000[[[[[[[")
 """Makes all digits alike, and everything that may precede a number, except a minus."""
 _DIGITS = b"0" * 19
+_ALL_BUT_OPENERS = bytes(range(256)).translate(None, b"[{")
 _NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
@@ -63,7 +64,7 @@ def parse(text: bytes) -> Any:
 
 def _value_of(text: bytes) -> Any:
     """Like `parse`, but raise a `ValueError` whose message is of no use."""
-    if text.count(b"[") + text.count(b"{") > MAX_DEPTH:
+    if len(text.translate(None, _ALL_BUT_OPENERS)) > MAX_DEPTH:
         nesting = memoryview(structure_of(text).translate(_NESTING, b",")).cast("b")
         if max(accumulate(nesting), default=0) > MAX_DEPTH:
             raise ValueError("too deep")

@@ -25,6 +25,7 @@ from comity.store.types.json.access import (
     WRONG_MATCH,
     Document,
     Work,
+    json_argument,
     json_command,
     lookup,
     open_document,
@@ -250,7 +251,7 @@ def arrindex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.ARRINDEX: return the first position of a value in arrays, or -1."""
     if len(args) > 6:
         raise arity_error(args[0])
-    path, wanted = paths.parse(args[2]), documents.parse(args[3])
+    path, wanted = paths.parse(args[2]), json_argument(ctx, args[3])
     start, stop = [*map(arguments.integer, args[4:]), 0, 0][:2]
     document = open_document(ctx, args[1])
     if document is None:

@@ -16,7 +16,14 @@ from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.json import documents, paths
-from comity.store.types.json.access import LEGACY_ROOT, WRONG_MATCH, Targets, check_growth, json_command
+from comity.store.types.json.access import (
+    LEGACY_ROOT,
+    WRONG_MATCH,
+    Targets,
+    check_growth,
+    json_argument,
+    json_command,
+)
 from comity.store.types.json.paths import Match
 from comity.store.types.json.replies import number_reply
 
@@ -60,7 +67,7 @@ def _calculate(operation: Callable[[Any, Any], Any], one: Any, other: Any) -> An
 
 def _change_numbers(operation: Callable[[Any, Any], Any], ctx: CommandContext, args: list[bytes]) -> bytes:
     """Apply an operation to numbers. RESP2 has the results as JSON text, and RESP3 always has an array."""
-    path, operand = paths.parse(args[2]), documents.parse(args[3])
+    path, operand = paths.parse(args[2]), json_argument(ctx, args[3])
     if operand.__class__ not in (int, float):
         raise CommandError(b"ERR bad input number")
     targets = Targets(ctx, args[1], path, (int, float))
@@ -102,7 +109,7 @@ def strappend(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.STRAPPEND: append to strings, and return their new lengths in bytes."""
     if len(args) > 4:
         raise arity_error(args[0])
-    path, suffix = paths.parse(args[2] if len(args) == 4 else LEGACY_ROOT), documents.parse(args[-1])
+    path, suffix = paths.parse(args[2] if len(args) == 4 else LEGACY_ROOT), json_argument(ctx, args[-1])
     targets = Targets(ctx, args[1], path, (str,))
     if path.is_legacy:
         targets.require_one(b"not a string")

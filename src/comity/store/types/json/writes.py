@@ -15,6 +15,7 @@ from comity.store.types.json import documents, paths, stored
 from comity.store.types.json.access import (
     Document,
     Work,
+    json_argument,
     json_command,
     lookup,
     open_existing,
@@ -36,7 +37,7 @@ def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.SET: create or replace a document, or values in it. The key keeps its TTL."""
     condition = _parse_options(args[4:], (ONLY_NEW, ONLY_EXISTING)) if len(args) > 4 else b""
     key, path = args[1], paths.parse(args[2])
-    value, new = lookup(ctx, key), documents.parse(args[3])
+    value, new = lookup(ctx, key), json_argument(ctx, args[3])
     if condition == ONLY_EXISTING and value is None:
         return ctx.null
     if path.is_root:
@@ -105,7 +106,7 @@ def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
     changed: dict[bytes, bytes] = {}
     for at in range(1, len(args), 3):
         key, path = args[at], paths.parse(args[at + 1])
-        value, new = lookup(ctx, key), documents.parse(args[at + 2])
+        value, new = lookup(ctx, key), json_argument(ctx, args[at + 2])
         if path.is_root:
             changed[key] = documents.render(new)
             documents.check_size(changed[key])
@@ -132,7 +133,7 @@ def merge(ctx: CommandContext, args: list[bytes]) -> bytes:
     """
     _parse_options(args[4:], ())
     key, path = args[1], paths.parse(args[2])
-    value, patch = lookup(ctx, key), documents.parse(args[3])
+    value, patch = lookup(ctx, key), json_argument(ctx, args[3])
     if value is None:
         if not path.is_root:
             raise CommandError(NOT_AT_ROOT)
