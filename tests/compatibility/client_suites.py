@@ -52,6 +52,8 @@ class Suite(NamedTuple):
     is_cluster: bool = False
     has_reference: bool = True
     """False if the reference lacks the commands, so that every test must pass."""
+    modules: tuple[str, ...] = ()
+    """The modules that redis-py's tests are told the server has."""
 
 
 SUITES = {
@@ -59,8 +61,8 @@ SUITES = {
     "cluster": Suite("redis_py", (*_REDIS_PY, "-m", f"not onlynoncluster and {_NEEDS_MORE}"), True),
     "fakeredis": Suite("fakeredis", ("test", "-m", "real")),
     "bloom": Suite("redis_py", _BLOOM, has_reference=False),
-    "json-resp2": Suite("redis_py", (*_JSON, "--protocol=2"), has_reference=False),
-    "json-resp3": Suite("redis_py", (*_JSON, "--protocol=3"), has_reference=False),
+    "json-resp2": Suite("redis_py", (*_JSON, "--protocol=2"), has_reference=False, modules=("ReJSON",)),
+    "json-resp3": Suite("redis_py", (*_JSON, "--protocol=3"), has_reference=False, modules=("ReJSON",)),
     "fakeredis-bloom": Suite(
         "fakeredis", ("test/test_stack/test_bloomfilter.py", "-m", "real"), has_reference=False
     ),
@@ -146,7 +148,8 @@ def run_tests(
 ) -> bool:
     """Run the selected tests, append to `results`, and return False if the time ran out."""
     plan = results.with_suffix(".plan")
-    plan.write_text(json.dumps({"ports": ports, "results": str(results), **selection}), encoding="utf-8")
+    settings = {"ports": ports, "results": str(results), "modules": suite.modules, **selection}
+    plan.write_text(json.dumps(settings), encoding="utf-8")
     command = [options.python, "-m", "pytest", "-p", "suite_plugin", f"--timeout={TEST_S}", *suite.arguments]
     command += ["-q", "--tb=short", "--continue-on-collection-errors"]
     if options.keyword:

@@ -60,6 +60,13 @@ def pytest_configure() -> None:
     patch(tracemalloc, "start", lambda: None)  # redis-py's tests start it, and it makes them much slower.
 
 
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection(session: pytest.Session) -> None:
+    """Keep redis-py from skipping the tests of a module's commands, which comity has without modules."""
+    if PLAN["modules"]:
+        session.config.REDIS_INFO["modules"] = [{"name": name, "ver": 999_999} for name in PLAN["modules"]]
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Keep the tests that the plan asks for."""

@@ -27,7 +27,9 @@ _MISSING_KEY_REPLIES: tuple[object, ...] = (None, b"", b"none", 0, -1, -2, [], {
 """The decoded replies with which reads may answer if their key does not exist."""
 _MAX_MISSING_KEY_REPLY_BYTES = 16
 """A longer reply shows that its key exists, unless the command is in `_VARIABLE_LENGTH_COMMANDS`."""
-_VARIABLE_LENGTH_COMMANDS = frozenset({"mget", "hmget", "smismember", "zmscore", "geopos", "geohash"})
+_VARIABLE_LENGTH_COMMANDS = frozenset(
+    {"mget", "json.mget", "hmget", "smismember", "zmscore", "geopos", "geohash"}
+)
 """The commands whose reply for a missing key grows with their arguments."""
 _first = itemgetter(0)
 

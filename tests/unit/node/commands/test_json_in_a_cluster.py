@@ -95,6 +95,14 @@ def test_transaction_and_script_use_a_large_document_across_keyspaces(client):
     assert client("JSON.MGET raft:t chain:t .") == [LARGE.replace(":0", ":2.5").encode(), b"[2.5]"]
 
 
+@pytest.mark.slow
+def test_script_reads_a_document_that_is_first_fetched_in_part(client):
+    assert client('JSON.SET raft:part $ {"text":"' + "x" * 2_000_000 + '","n":1}') == OK
+    script = "return(redis.call('JSON.SET',KEYS[2],'$',redis.call('JSON.NUMINCRBY',KEYS[1],'n',1)))"
+    assert client(f"EVAL {script} 2 raft:part chain:part") == OK
+    assert client.pipeline("JSON.GET raft:part n", "JSON.GET chain:part") == [b"2", b"2"]
+
+
 def test_script_sees_resp3_types(client):
     assert client('JSON.SET typed $ {"a":[true,0.5]}') == OK
     script = "redis.setresp(3) local a = redis.call('JSON.GET', 'typed', 'FORMAT', 'EXPAND')[1][1].map.a"
