@@ -6,6 +6,7 @@ import decimal
 import json
 import random
 
+import jsonpath_rfc9535
 import pytest
 from tests.support.memory_client import parse_all
 from tests.support.state_machines import SMALL, Log, Replica, words
@@ -258,6 +259,39 @@ def test_long_command_reports_its_progress_as_it_goes(document, text, reports):
     replica.machine.on_progress = seen.append
     run(replica, text)
     assert len(list(filter(None, seen))) >= reports
+
+
+def random_value(generator, depth):
+    children = [random_value(generator, depth - 1) for _ in range(generator.randint(1, 3))] if depth else []
+    if not depth or (depth < 4 and generator.random() < 0.2):
+        return generator.randrange(3)
+    return children if generator.random() < 0.5 else dict(zip("abc", children, strict=False))
+
+
+def replaced(value, places, new, place=()):
+    """Return a value with `new` at the `places`, or without them for None, and how many it has reached."""
+    if place in places:
+        return new, 1
+    if isinstance(value, int):
+        return value, 0
+    children = value if isinstance(value, dict) else dict(enumerate(value))
+    results = {step: replaced(child, places, new, (*place, step)) for step, child in children.items()}
+    kept = {step: child for step, (child, _) in results.items() if child is not None}
+    return kept if isinstance(value, dict) else [*kept.values()], sum(count for _, count in results.values())
+
+
+@pytest.mark.parametrize("path", ["$..a", "$..[0,-1]", "$.*..[1,'b',0,1]", "$..*[::2]", "$..[?@.a]..*"])
+def test_overlapping_matches_are_set_and_removed_as_in_a_model(path):
+    replica, generator = Replica(Log()), random.Random(path)
+    for _ in range(25):
+        document = random_value(generator, 4)
+        places = {node.location for node in jsonpath_rfc9535.find(path, document)}
+        create = "JSON.SET k $ " + json.dumps(document).replace(" ", "")
+        *_, text = run(replica, create, f"JSON.SET k {path} [9] XX", "JSON.GET k")
+        assert json.loads(text) == replaced(document, places, [9])[0]
+        _, count, text = run(replica, create, f"JSON.DEL k {path}", "JSON.GET k")
+        rest, removed = replaced(document, places, None)
+        assert (text and json.loads(text), count) == (rest or None, removed)
 
 
 def test_power_does_not_depend_on_the_decimal_context():
