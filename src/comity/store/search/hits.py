@@ -10,14 +10,13 @@ from comity.store.errors import LimitError
 from comity.store.search import vectors
 from comity.store.search.content import content_of
 from comity.store.search.effort import LOOKUP
-from comity.store.search.key_sets import KeySet, Listed, keys_in, listed
+from comity.store.search.key_sets import KeySet, Listed, keys_in, listed, lowest
 from comity.store.search.ordering import FieldOrder, Hit, sort_key
 from comity.store.search.pages import Page, State
 from comity.store.search.query import Near, Nearest, Search
 from comity.store.search.results import is_reordered
 from comity.store.search.selection import leaves_of
 from comity.store.search.visibility import Visible
-from comity.store.types.large_sort import first_sorted
 
 TOO_LARGE = b"ERR the results of one shard exceed %d bytes: use a lower LIMIT, RETURN or NOCONTENT"
 MAX_PRINTED_INTEGER = 2.0**63
@@ -84,7 +83,7 @@ class ShardSearch:
         self._effort.spend(len(keys))
         is_descending = self._search.is_descending
         hits = ((sort_key(distances.get(key), is_descending), key) for key in keys_in(keys.chunks()))
-        return list(first_sorted(hits, count, len(keys)))
+        return lowest(hits, count)
 
     def _range_distances(self, name: bytes, keys: KeySet) -> dict[bytes, float]:
         """Return the distances that a VECTOR_RANGE yields under a name, for the matches in its range."""
@@ -94,7 +93,7 @@ class ShardSearch:
     def _add_nearest(self, page: Page, matching: KeySet, nearest: Nearest) -> None:
         search, changed = self._search, self._visible.changed
         if self._selector.are_few(matching):
-            allowed = listed(matching, self._effort).difference(changed)
+            allowed = {key: None for key in listed(matching, self._effort) if key not in changed}
             found = vectors.nearest(self._ctx, self._index, nearest, allowed)
         else:
             found = vectors.nearest(

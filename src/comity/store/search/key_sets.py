@@ -6,19 +6,26 @@ loop.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Container, Iterable, Iterator
 from itertools import chain, filterfalse, islice
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 from comity.store.search.effort import LOOKUP, Effort
 from comity.store.search.terms import span_from
-from comity.store.types.large_sort import first_sorted, large_sorted
+from comity.store.types.large_sort import large_sorted
 from comity.store.values.tree import Tree
 
 CHUNK_KEYS = 4096
 """The keys of a set in memory that are handled in one call."""
+MAX_UNDIVIDED_KEYS = 1 << 18
+PARTS = 64
+PART_SHIFT = 24
+"""A part is chosen by the bits of a hash from this one on, because its dictionary uses the lower ones."""
 COMPARED_KEYS = 64
 """A complement compares ranges of this many keys directly, and halves longer ones."""
+
+
+Item = TypeVar("Item", bytes, tuple[bytes, bytes])
 
 
 class KeySet(Protocol):
@@ -35,16 +42,49 @@ class KeySet(Protocol):
         """Return the `count` lowest keys, in order."""
 
 
-class Listed(set[bytes]):
-    """Keys in memory."""
+class Listed:
+    """Keys in memory. Many are divided by hash, because it takes a second to free one set of millions."""
+
+    __slots__ = ("_parts",)
+
+    def __init__(self, keys: Iterable[bytes] = ()) -> None:
+        self._parts: list[dict[bytes, None]] = [{}]
+        for chunk in in_chunks(keys):
+            self.update(chunk)
+
+    def __del__(self) -> None:
+        while self._parts:
+            self._parts.pop()
+
+    def __len__(self) -> int:
+        return sum(map(len, self._parts))
+
+    def __contains__(self, key: object, /) -> bool:
+        parts = self._parts
+        return key in parts[(hash(key) >> PART_SHIFT) % len(parts)]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return keys_in(self.chunks())
+
+    def update(self, keys: Iterable[bytes]) -> None:
+        """Add a few keys, while the set is being built."""
+        parts = self._parts
+        if len(parts) > 1:
+            for key in keys:
+                parts[(hash(key) >> PART_SHIFT) % PARTS][key] = None
+            return
+        parts[0].update(dict.fromkeys(keys))
+        if len(parts[0]) > MAX_UNDIVIDED_KEYS:
+            self._parts = [{} for _ in range(PARTS)]
+            self.update(parts[0])
 
     def chunks(self) -> Iterator[list[bytes]]:
         """Yield all keys, in no particular order."""
-        return in_chunks(self)
+        yield from in_chunks(chain.from_iterable(self._parts))  # The generator keeps the set alive.
 
     def first(self, count: int) -> list[bytes]:
         """Return the `count` lowest keys, in order."""
-        return list(first_sorted(self, count, len(self)))
+        return lowest(self, count)
 
 
 class _Ordered:
@@ -151,12 +191,23 @@ def in_chunks(keys: Iterable[bytes]) -> Iterator[list[bytes]]:
         yield chunk
 
 
+def lowest(items: Iterable[Item], count: int) -> list[Item]:
+    """Return the `count` lowest items in order. Hold only about as many others at a time."""
+    found: list[Item] = []
+    remaining = iter(items)
+    while count and (batch := list(islice(remaining, max(count, CHUNK_KEYS)))):
+        if len(found) == count:
+            batch = list(filter(found[-1].__gt__, batch))
+        found = large_sorted(found + batch)[:count]
+    return found
+
+
 def keys_in(chunks: Iterable[list[bytes]]) -> Iterator[bytes]:
     """Yield the keys of chunks one by one."""
     return chain.from_iterable(chunks)
 
 
-def _lacking(chunks: Iterable[list[bytes]], others: set[bytes]) -> Iterator[list[bytes]]:
+def _lacking(chunks: Iterable[list[bytes]], others: Container[bytes]) -> Iterator[list[bytes]]:
     for chunk in chunks:
         yield list(filterfalse(others.__contains__, chunk))
 
@@ -191,10 +242,7 @@ def listed(keys: KeySet, effort: Effort) -> Listed:
         return keys
     effort.hold(len(keys))
     effort.expect(len(keys))
-    found = Listed()
-    for chunk in keys.chunks():
-        found.update(chunk)
-    return found
+    return Listed(keys_in(keys.chunks()))
 
 
 def intersection(one: KeySet, other: KeySet, effort: Effort) -> Listed:
@@ -220,7 +268,4 @@ def without(keys: KeySet, subset: KeySet, effort: Effort) -> KeySet:
     if not isinstance(keys, Listed):
         return Amended(keys, removed, Listed())
     effort.spend(len(keys))
-    rest = Listed()
-    for chunk in _lacking(keys.chunks(), removed):
-        rest.update(chunk)
-    return rest
+    return Listed(keys_in(_lacking(keys.chunks(), removed)))

@@ -7,16 +7,15 @@ direction, and puts documents without a value last.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import filterfalse, islice
+from itertools import chain, filterfalse, islice
 from operator import itemgetter
 
 from comity.store.search import terms
 from comity.store.search.effort import LOOKUP
 from comity.store.search.extraction import SortValue
-from comity.store.search.key_sets import KeySet, Listed, keys_in, tails, without
+from comity.store.search.key_sets import KeySet, Listed, keys_in, lowest, tails, without
 from comity.store.search.visibility import Visible
 from comity.store.state.shard_index import Indexed
-from comity.store.types.large_sort import first_sorted, large_sorted
 
 BACKWARD_ENTRIES = 32
 """The entries that a descending walk reads at a time."""
@@ -68,9 +67,9 @@ class FieldOrder:
             unsorted = (
                 (self.sort_key_of(key, indexed), key) for key, indexed in self._selector.records(keys)
             )
-            hits = list(first_sorted(unsorted, count, len(keys)))
+            hits = lowest(unsorted, count)
         if changed:
-            hits = large_sorted([*hits, *((self.sort_key_of(key), key) for key in changed)])[:count]
+            hits = lowest(chain(hits, ((self.sort_key_of(key), key) for key in changed)), count)
         return hits
 
     def _walked(self, keys: KeySet, count: int) -> list[Hit] | None:
@@ -111,12 +110,12 @@ class FieldOrder:
             return
         while start < stop:
             entries = list(keys_in(tails(tree, max(start, stop - BACKWARD_ENTRIES), stop, 0, effort)))
-            lowest = _number_prefix(entries[0])  # Its entries may begin earlier.
-            if higher := [entry for entry in entries if not entry.startswith(lowest)]:
+            prefix = _number_prefix(entries[0])  # Its entries may begin earlier.
+            if higher := [entry for entry in entries if not entry.startswith(prefix)]:
                 yield sorted(higher, key=_number_prefix, reverse=True)
                 stop -= len(higher)
             else:
                 effort.spend(LOOKUP)
-                first = tree.rank(lowest)
+                first = tree.rank(prefix)
                 yield from tails(tree, first, stop, 0, effort)
                 stop = first

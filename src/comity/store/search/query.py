@@ -84,7 +84,7 @@ class Nearest(NamedTuple):
 
     field: int
     vector: bytes
-    count: int
+    count: int  # type: ignore[assignment]
     distance_name: bytes
 
 
@@ -103,7 +103,7 @@ class Search(NamedTuple):
     condition: Condition
     nearest: Nearest | None = None
     offset: int = 0
-    count: int = 10
+    count: int = 10  # type: ignore[assignment]
     sort_by: bytes = b""
     """The name of a field or a distance. Ties, and all results without it, are ordered by key."""
     is_descending: bool = False

@@ -165,7 +165,7 @@ class Selector:
         for key, indexed in self.records(keys, size):
             if matches(condition, indexed.values, _unreachable):
                 self.effort.hold(1)
-                found.add(key)
+                found.update((key,))
         return found
 
     def _keys_of_terms(self, condition: Term | Range | Missing) -> Iterator[list[bytes]]:
@@ -230,7 +230,7 @@ class Selector:
         """Return the distances of those documents whose indexed vectors are in a range."""
         if near not in self._all_distances:
             if self.are_few(keys):
-                return vectors.within(self.ctx, self.index, near, listed(keys, self.effort))
+                return vectors.within(self.ctx, self.index, near, dict.fromkeys(listed(keys, self.effort)))
             self._all_distances[near] = vectors.within(self.ctx, self.index, near)
         found = self._all_distances[near]
         if keys is self.documents:

@@ -26,6 +26,7 @@ from comity.store.search.key_sets import (
 from comity.store.search.matching import matches
 from comity.store.search.query import And, Condition, Missing, Near, Nearest, Not, Or
 from comity.store.search.selection import EVERYTHING, Selector, simplified, size_of
+from comity.store.types.large_sort import large_sorted
 from comity.store.values.field_ttl import has_expired
 from comity.store.values.value import Value
 
@@ -50,7 +51,7 @@ class Visible:
         if only_keys is None:
             found = selector.select(condition)
         else:
-            named = intersection(Listed(only_keys), selector.documents, effort)
+            named = intersection(Listed(large_sorted(list(only_keys))), selector.documents, effort)
             found = selector.narrow(named, condition)
         found = without(found, self._hidden_among(found), effort)
         if not self._has_expired_fields():
@@ -58,7 +59,7 @@ class Visible:
         stale = collected(self._due(terms.FIELD_EXPIRY), effort)
         stale = collected(selector.narrow(stale, _relaxed(condition)).chunks(), effort)
         suspects = collected(chain(stale.chunks(), self._due(terms.FAILED_FIELD_EXPIRY)), effort)
-        self._read_again(condition, Listed(suspects if only_keys is None else suspects & only_keys))
+        self._read_again(condition, Listed(key for key in suspects if only_keys is None or key in only_keys))
         return Amended(found, intersection(found, stale, effort), Listed(self.changed))
 
     def _has_expired_fields(self) -> bool:

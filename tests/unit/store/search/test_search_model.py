@@ -192,6 +192,7 @@ def random_search(rng, visible):
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch):
     monkeypatch.setattr(key_sets, "CHUNK_KEYS", 7)
+    monkeypatch.setattr(key_sets, "MAX_UNDIVIDED_KEYS", 100)
     monkeypatch.setattr(key_sets, "COMPARED_KEYS", 4)
     monkeypatch.setattr(ordering, "BACKWARD_ENTRIES", 9)
     monkeypatch.setattr(results, "MAX_WASTED_CONTENTS", 10)
