@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import re
+
+from tests.compatibility.reasons import reason_of
+
 DIFFERENCES = (
     (
         r"::test_(not_require_full_coverage_cluster_down_error|cluster_links)\b",
@@ -23,4 +27,14 @@ DIFFERENCES = (
         "Tests for Valkey or Redis 8 are skipped, because comity reports the version Redis 7.4",
     ),
     (r"bloom\w*.py::test_(create|bf_reserve|create_cf|cf_\w+)\b", "There are no cuckoo filters"),
+    (r"test_search.py::\w+::test_client$", "Searches do not stem words, so `king` does not find `kings`"),
 )
+
+
+def difference_of(test: str, failure: str) -> str:
+    """Return why a test failed, or "". A search test may end with an error that names what is unsupported."""
+    if "/test_search.py::" in test and (
+        found := re.search(r"ResponseError: (?:.*caused error: )?(.*? is not supported)", failure)
+    ):
+        return found[1]
+    return reason_of(test, DIFFERENCES)

@@ -27,8 +27,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import redis
-from tests.compatibility.client_differences import DIFFERENCES
-from tests.compatibility.reasons import reason_of
+from tests.compatibility.client_differences import difference_of
 
 START_S = 90
 TEST_S = 20
@@ -41,6 +40,8 @@ _SERVERLESS = ("test_scenario", "test_multidb", "maint_notifications", "test_obs
 _REDIS_PY = ("tests", *(f"--ignore-glob=*/{name}" for name in _SERVERLESS))
 _BLOOM = ("tests/test_bloom.py", "tests/test_asyncio/test_bloom.py", "-k", "test_bf_ or test_create")
 _JSON = ("tests/test_json.py", "tests/test_asyncio/test_json.py")
+_SEARCH = ("tests/test_search.py",)
+_STACK = ("ReJSON", "search")
 _NEEDS_MORE = "not redismod and not ssl and not replica and not cp_integration"
 
 
@@ -63,6 +64,8 @@ SUITES = {
     "bloom": Suite("redis_py", _BLOOM, has_reference=False),
     "json-resp2": Suite("redis_py", (*_JSON, "--protocol=2"), has_reference=False, modules=("ReJSON",)),
     "json-resp3": Suite("redis_py", (*_JSON, "--protocol=3"), has_reference=False, modules=("ReJSON",)),
+    "search-resp2": Suite("redis_py", (*_SEARCH, "--protocol=2"), has_reference=False, modules=_STACK),
+    "search-resp3": Suite("redis_py", (*_SEARCH, "--protocol=3"), has_reference=False, modules=_STACK),
     "fakeredis-bloom": Suite(
         "fakeredis", ("test/test_stack/test_bloomfilter.py", "-m", "real"), has_reference=False
     ),
@@ -208,7 +211,7 @@ def run_suite(options: argparse.Namespace, name: str) -> bool:
 def report(name: str, wanted: list[str], results: Results) -> bool:
     """Print the counts of a suite, and return whether each of the `wanted` tests passed or has a reason."""
     tried = [test for test in wanted if test in results]
-    reasons = {test: reason_of(test, DIFFERENCES) for test in tried if results[test][0] != "passed"}
+    reasons = {test: difference_of(test, results[test][1]) for test in tried if results[test][0] != "passed"}
     passed = len(tried) - len(reasons)
     print(f"{name}: {len(tried)} of {len(wanted)} tests have run on comity, and {passed} pass")
     for reason, count in Counter(filter(None, reasons.values())).most_common():

@@ -74,6 +74,13 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items[:] = [
         item for item in items if item.nodeid not in finished and (wanted is None or item.nodeid in wanted)
     ]
+    if "search" in PLAN["modules"]:  # Also run the tests of Redis 8, to see that none gets a wrong result.
+        for node in {node for item in items for node in item.listchain()}:
+            node.own_markers[:] = [
+                mark
+                for mark in node.own_markers
+                if "version required >=" not in mark.kwargs.get("reason", "")
+            ]
 
 
 _reports: list[pytest.TestReport] = []
