@@ -34,8 +34,9 @@ CLIENTS = """
 ## Client libraries
 
 `python -m tests.compatibility.client_suites` runs the tests of redis-py and fakeredis that pass on Valkey
-9.1, and their tests of Bloom filters and JSON. Like Valkey, comity gets three primaries and three replicas
-for the cluster tests. These differences make tests fail:
+9.1, and their tests of Bloom filters, JSON and search. Like Valkey, comity gets three primaries and three
+replicas for the cluster tests. A search test may end with an error that names an unsupported command or
+option. These differences make other tests fail:
 
 """
 

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 from tests.compatibility import __main__ as runner
+from tests.compatibility.client_differences import difference_of
 from tests.compatibility.reasons import reason_of
 from tests.compatibility.valkey_page import page, units_of
 from tests.compatibility.valkey_units import parse
@@ -33,3 +34,11 @@ def test_unknown_failure_or_early_end_fails_the_run(monkeypatch, tmp_path, outpu
     monkeypatch.setattr(runner, "run_unit", lambda valkey, name, *rest: parse(name, output))
     monkeypatch.setattr(sys, "argv", ["runner", str(tmp_path), "--only", "sort"])
     assert runner.main() == status
+
+
+def test_search_test_may_fail_only_with_an_error_that_names_what_is_unsupported():
+    test = "tests/test_search.py::TestAny::test_any"
+    rejection = "E   redis.exceptions.ResponseError: GEO is not supported; use GEOSEARCH"
+    assert difference_of(test, rejection) == "GEO is not supported"
+    assert not difference_of(test, "E   assert 2 == 3")
+    assert not difference_of("tests/test_commands.py::test_any", rejection)
