@@ -151,6 +151,14 @@ def test_migration_copies_nothing_until_its_targets_have_the_index(monkeypatch):
     assert found(client) == keys(range(3))
 
 
+def test_migration_ends_although_indexing_a_part_of_each_batch_spends_the_budget(monkeypatch):
+    cluster, client = cluster_with_index("KEYSPACE CREATE o SHARDS 2", nodes=1, documents=120)
+    monkeypatch.setattr("comity.store.search.upkeep.DOCUMENT_VISITS", 1_000_000)
+    assert client("KEYSPACE ALTER o SHARDS 1") == OK
+    finish_migrations(cluster)
+    assert found(client) == keys(range(120))
+
+
 def test_shard_that_has_lost_its_index_gets_it_again():
     cluster, client = cluster_with_index(nodes=1, documents=3)
     assert found(client) == keys(range(3))
