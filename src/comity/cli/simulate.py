@@ -119,6 +119,9 @@ def simulate(
         bool,
         typer.Option("--change-feed", help="Like --generated, but also check the events of change feeds."),
     ] = False,
+    search: Annotated[
+        bool, typer.Option("--search", help="Like --generated, but also check searches against full scans.")
+    ] = False,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -150,10 +153,12 @@ def simulate(
         mutants or replay is not None or replication in TWO_PHASE_MODES
     ):
         simulations.usage_error(f"{chosen[0]} cannot be combined with --mutants, --replay or two-phase")
-    if change_feed and (mixed or mutant or generated is False):
-        simulations.usage_error("--change-feed cannot be combined with --mixed, --mutant or --no-generated")
-    generated = change_feed or generated
-    simulations.mixed, simulations.generated, simulations.feeds = mixed, generated, change_feed
+    for option, is_chosen in (("--change-feed", change_feed), ("--search", search)):
+        if is_chosen and (mixed or mutant or generated is False):
+            simulations.usage_error(f"{option} cannot be combined with --mixed, --mutant or --no-generated")
+    generated = change_feed or search or generated
+    simulations.mixed, simulations.generated = mixed, generated
+    simulations.feeds, simulations.searches = change_feed, search
     if generated and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
         simulations.usage_error("--generated cannot be combined with --all, --mutants, --replay or two-phase")
     if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):

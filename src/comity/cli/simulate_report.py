@@ -88,6 +88,8 @@ class Simulations:
         """True for --generated, False for --no-generated, and None if both parts of each seed run."""
         self.feeds = False
         """Whether --change-feed was passed."""
+        self.searches = False
+        """Whether --search was passed."""
         self.scenario = ScenarioOptions()
         self.interrupted = False
         self.schedule_unmatched = False
@@ -167,6 +169,7 @@ class Simulations:
             mixed=self.mixed,
             generated="also" if self.generated is None else "only" if self.generated else "no",
             feeds=self.feeds,
+            searches=self.searches,
         )
         try:
             return self.scenario.apply_to(plan)
@@ -518,6 +521,7 @@ class Simulations:
             *[("generated rounds", f"{summary.rounds:,}, {summary.undecided_rounds:,} undecided")]
             * bool(summary.rounds),
             *[("change feeds", _format_counts(summary.feeds))] * bool(summary.feeds),
+            *[("searches", _format_counts(summary.searches))] * bool(summary.searches),
             *confidence_rows(summary.confidence),
         ]
         self.console.print("")
@@ -576,8 +580,8 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
-    if plan.feeds:
-        words.append("--change-feed")
+    if plan.feeds or plan.searches:
+        words += ["--change-feed"] * plan.feeds + ["--search"] * plan.searches
     elif plan.generated != "also":
         words.append("--generated" if plan.generated == "only" else "--no-generated")
     if plan.liars:

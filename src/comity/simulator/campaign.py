@@ -64,6 +64,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a seed runs the generated workload after its other case, or instead of it; see `rounds`."""
     feeds: bool = False
     """Whether the generated workload runs with change feeds, and checks their events."""
+    searches: bool = False
+    """Whether the generated workload runs with search indexes, and checks searches."""
 
     @property
     def can_generate(self) -> bool:
@@ -101,9 +103,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         """Return the generated part of `seed`. It has a cluster of its own size."""
         allowed, without = self.choice.only, self.choice.without
         may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
-        case = generated_case(
-            seed, self.protocol, self.duration_ms, self.mixed if may_upgrade else None, self.feeds
-        )
+        mixed = self.mixed if may_upgrade else None
+        case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
         return with_suitable_faults(self.choice.applied(case))
 
     def failing_case(self, seed: int, violation: Violation) -> Case:
@@ -147,6 +148,8 @@ class Summary(msgspec.Struct, kw_only=True):
     """The number of injected faults by kind."""
     feeds: dict[str, int] = {}
     """The sums of `Result.feeds`."""
+    searches: dict[str, int] = {}
+    """The sums of `Result.searches`."""
     covered: CoverageTotals = msgspec.field(default_factory=CoverageTotals)
     protocol: str = ""
     """The protocol under test. `confidence` compares the run with its mutants (deliberate bugs)."""
@@ -162,6 +165,7 @@ class Summary(msgspec.Struct, kw_only=True):
         self.operations = _sum(self.operations, result.operations)
         self.faults = _sum(self.faults, result.faults)
         self.feeds = _sum(self.feeds, result.feeds)
+        self.searches = _sum(self.searches, result.searches)
         self.covered.add(result)
 
     def settle(self, asked: range, done: set[int]) -> None:

@@ -141,7 +141,7 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
 def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if mutant.generated:
-        case = generated_case(seed, mutant.protocol, feeds=mutant.feeds)
+        case = generated_case(seed, mutant.protocol, feeds=mutant.feeds, searches=mutant.searches)
         return msgspec.structs.replace(case, mutant=mutant.name)
     case = case_of(
         seed,

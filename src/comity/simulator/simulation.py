@@ -72,6 +72,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The number of those in which the search for an order that fits the model hit its limit."""
     feeds: dict[str, int] = {}
     """The numbers of checked events, migrations and expired cursors of the change feeds, if any are on."""
+    searches: dict[str, int] = {}
+    """The number of searches that a full scan has explained, in total and by their kind of result."""
     began_ms: int = 0
     """Virtual time at which the workload started. The times in a case are relative to it."""
     states: tuple[int, ...] = ()

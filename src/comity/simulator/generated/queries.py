@@ -31,7 +31,7 @@ class CreateIndex(msgspec.Struct, frozen=True, omit_defaults=True, tag="CreateIn
         options = {
             "a": "TAG" + " CASESENSITIVE" * self.is_case_sensitive,
             "b": "NUMERIC INDEXMISSING SORTABLE",
-            "c": "TEXT INDEXMISSING",
+            "c": "TEXT INDEXMISSING SORTABLE",
             "v": f"VECTOR FLAT 6 TYPE FLOAT32 DIM 2 DISTANCE_METRIC {self.metric}",
         }
         words = ["FT.CREATE", self.name, "ON", "JSON" if self.is_json else "HASH"]

@@ -13,9 +13,9 @@ from enum import Enum, auto
 
 from comity.formats import resp
 from comity.formats.reply_arrays import split_array
-from comity.security.users import READS
 from comity.simulator.generated import programs
 from comity.simulator.generated.differences import mismatch
+from comity.simulator.generated.generator import USERS
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words, without_once
 from comity.simulator.model import allowed
@@ -296,8 +296,7 @@ class _Session:
 
     def _add_index_command(self, words: Words, reply: bytes | None) -> None:
         """Add a command on indexes. No prefix of an index is wholly open to a user with restricted keys."""
-        rights = self._history.rules.users.get(self._state.user)
-        if rights and not rights.allows_all_keys(READS) and reply:
+        if reply and "~*" not in USERS.get(self._state.user.decode(), "~*").split():
             if reply.startswith(b"-NOPERM"):
                 return
             if words[0] == b"FT.SEARCH" and reply[:1] != b"-":

@@ -9,6 +9,7 @@ import msgspec
 from comity.store.engines.layout import Cell
 from comity.store.feed.records import NO_TYPE
 from comity.store.state.context import CommandContext
+from comity.store.types.registry import TYPE_BY_KIND
 from comity.store.types.small_order import compacted
 from comity.store.values.paged_string import as_string
 from comity.store.values.value import KINDS, new_value
@@ -55,7 +56,11 @@ class Change(NamedTuple):
             return cls()
         if stored.kind == STRING:
             return cls(b"string", stored.expires_ms, stored.content)
-        return cls(KINDS[stored.kind].name, stored.expires_ms)
+        kind = KINDS[stored.kind]
+        if TYPE_BY_KIND[kind].event_value is None:
+            return cls(kind.name, stored.expires_ms)
+        _, [(_, pieces)], _ = msgspec.msgpack.decode(stored.content)
+        return cls(kind.name, stored.expires_ms, b"".join(pieces))
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the key has a TTL that has ended."""

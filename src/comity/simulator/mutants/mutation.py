@@ -53,6 +53,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """Whether the generated workload has to find the bug, with the seed's own features and faults."""
     feeds: bool = False
     """Whether that workload runs with change feeds."""
+    searches: bool = False
+    """Whether it runs with search indexes."""
 
 
 def always(value: Any) -> Callable[..., Any]:

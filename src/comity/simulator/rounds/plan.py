@@ -10,6 +10,7 @@ from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.generator import Features, setup
+from comity.simulator.generated.searches import INDEXED_TYPES, Searches
 from comity.simulator.generated.steps import Step, SwitchProtocol, Transaction, command
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
@@ -37,25 +38,29 @@ def generated_case(
     duration_ms: int = 8_000,
     mixed: bool | None = False,
     feeds: bool = False,
+    searches: bool = False,
 ) -> Case:
     """Return the generated part of a seed.
 
     A tenth of the cases include a rolling upgrade. If `mixed` is true all do, and if it is None, none.
     With `feeds`, every keyspace has a change feed and migrations are frequent, but there is no upgrade.
+    With `searches`, the same holds for search indexes, and most steps write or search documents.
     """
     count = max(1, duration_ms // ROUND_MS)
     stream = SeededRng(seed, "generated workload")
-    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS, feeds)
+    is_focused = feeds or searches
+    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS, is_focused)
     thresholds = draw_thresholds(SeededRng(seed, "generated thresholds"))
     has_proxies = stream.chance(0.35)
     keyspaces, prefixes = _keyspaces(stream, protocol, has_proxies)
     features = replace(Features.draw(stream, prefixes), block_ms=stream.pick((0, 0, 2, 20)), maxmemory=False)
+    features = _with_documents(SeededRng(seed, "generated documents"), features, searches)
     if prefixes != ("",):
         # Database 0 cannot be swapped while it has keyspaces. What a script's flush does to them depends on
         # the group in which the script runs.
         flushes = features.flushes and not (features.scripts or features.functions)
         features = replace(features, swaps=False, flushes=flushes)
-    if (stream.chance(0.1) or mixed) and mixed is not None and not feeds:
+    if (stream.chance(0.1) or mixed) and mixed is not None and not is_focused:
         settings = replace(settings, earlier=tuple(range(1, NODES + 1)))
         faults = (*faults[:1], *_upgrade(stream, count))
         thresholds = {name: value for name, value in thresholds.items() if name not in WORK_BUDGETS}
@@ -73,8 +78,10 @@ def generated_case(
         # An event has no value if the string is stored in pages.
         thresholds = {name: value for name, value in thresholds.items() if "WHOLE_BYTES" not in name}
         keyspaces += _feed_settings(stream, features, has_keyspace=prefixes != ("",))
+    if searches:
+        keyspaces.append(Searches(stream, features).setup())
     planner = _RoundPlanner(
-        stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, feeds
+        stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, is_focused
     )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
     return Case(
@@ -92,6 +99,22 @@ def with_suitable_faults(case: Case) -> Case:
     """Return a case of rounds without the faults from which a node does not recover."""
     faults = tuple(fault for fault in case.faults if fault.kind in FAULT_KINDS)
     return replace(case, faults=faults, settings=replace(case.settings, misdirect=0.0))
+
+
+def _with_documents(stream: SeededRng, features: Features, searches: bool) -> Features:
+    """Add JSON to the types of some seeds. For searches, make documents most of the keys."""
+    if not searches:
+        return replace(features, types=(*features.types, "json")) if stream.chance(0.2) else features
+    others = [kind for kind in features.types[:1] if kind not in INDEXED_TYPES and stream.chance(0.3)]
+    return replace(
+        features,
+        types=(*stream.pick((("hash",), ("json",), INDEXED_TYPES)), *others),
+        keys_per_type=stream.between(5, 8) // len(features.prefixes) + 1,
+        databases=min(features.databases, 2),
+        swaps=False,
+        searches=True,
+        expiring=stream.chance(0.6),
+    )
 
 
 def _environment(stream: SeededRng, duration_ms: int, is_harsh: bool) -> tuple[Settings, tuple[Fault, ...]]:
@@ -156,9 +179,9 @@ class _RoundPlanner:
         protocol: str,
         keyspace: str,
         limits_memory: bool,
-        has_feeds: bool,
+        is_focused: bool,
     ) -> None:
-        """`keyspace` is the one that may be resharded."""
+        """`keyspace` is the one that may be resharded. `is_focused` is true for feeds and searches."""
         self._stream = stream
         self._features = features
         self._protocol = protocol
@@ -169,11 +192,11 @@ class _RoundPlanner:
         self._nodes = stream.shuffled(list(range(1, NODES + 1)))[: stream.pick((1, 2, NODES, NODES))]
         self._limits_memory = limits_memory
         self._tracks = stream.chance(0.2)
-        self._has_feeds = has_feeds
+        self._is_focused = is_focused
         """Probes are left out then, because the model does not follow their changes."""
-        self._probes = stream.chance(0.3) and not has_feeds
+        self._probes = stream.chance(0.3) and not is_focused
         self._stampedes = stream.pick((0.0, 0.2, 0.5))
-        self._migrates = stream.chance(0.2) or has_feeds
+        self._migrates = stream.chance(0.2) or is_focused
         self._kills = (features.scripts or features.functions) and stream.chance(0.15)
         self._is_full = False
 
@@ -186,13 +209,13 @@ class _RoundPlanner:
             (stream.chance(0.1), "notify-keyspace-events", "KEA"),
         )
         first_setup += [command("CONFIG", "SET", name, value) for is_on, name, value in settings if is_on]
-        # A feed is most at risk when a fault strikes a migration.
-        risky = {fault.at_ms // ROUND_MS for fault in faults if self._has_feeds}
+        # A feed or an index is most at risk when a fault strikes a migration.
+        risky = {fault.at_ms // ROUND_MS for fault in faults if self._is_focused}
         rounds = [
             self._round(number * ROUND_MS, [] if number else first_setup, 0.7 if number in risky else 0.15)
             for number in range(count)
         ]
-        if count > 1 and stream.chance(0.3) and not self._has_feeds:
+        if count > 1 and stream.chance(0.3) and not self._is_focused:
             setup = (*rounds[-1].setup, self._set_memory(is_full=False))
             rounds[-1] = Round(at_ms=rounds[-1].at_ms, setup=setup, sessions=(stream.pick(probes.ALONE),))
         elif count > 1 and self._features.transactions and stream.chance(0.3):

@@ -28,6 +28,7 @@ from comity.simulator.model.server import NULLS, Model, Request, Rules
 from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.rounds.consumer import Consumer
 from comity.simulator.rounds.feed_audit import FeedAudit
+from comity.simulator.rounds.indexes import SearchSteps
 from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
 from comity.simulator.scrubs import check_final_scrub
 from comity.simulator.settings import Case, Fault, Round, Session
@@ -58,6 +59,7 @@ class RoundsSimulation(Simulation):
         self._data: Data = {}
         self._audits: list[FeedAudit] = []
         self._feed_counts: Counter[str] = Counter()
+        self._search_steps = SearchSteps(case)
         self._deadline_ns = 0
         self._is_lossy = bool(case.settings.loss or case.settings.reorder)
 
@@ -119,6 +121,7 @@ class RoundsSimulation(Simulation):
     def _run_round(self, plan: Round, faults: list[Fault]) -> None:
         observer, start_ns = self._observer, self.world.now_ns
         before, times_ms, routing = self._data, observer.times_ms(), observer.routing()
+        catalogue = observer.hosts[0].metadata_group.catalogue
         causes, elections = self._layout_causes(), self.cluster.oracle.election_count
         for fault in faults:
             delay_ns = int(fault.at_ms * MILLISECOND_NS) % FAULTY_PAUSE_NS
@@ -162,6 +165,7 @@ class RoundsSimulation(Simulation):
         shard_of = _either(routing, observer.routing())
         history = RoundHistory(plan.at_ms, connections, before, self._data, rules, shard_of)
         history.feeds = self._read_feeds(before)
+        history.searches = self._search_steps.history(catalogue, observer.hosts[0].metadata_group.catalogue)
         self.histories.append(history)
         for exchange in (exchange for each in connections for exchange in each.exchanges):
             if allowed.is_unknown(exchange.reply, history.causes):
@@ -314,6 +318,7 @@ class RoundsSimulation(Simulation):
             violation=violation and msgspec.structs.replace(violation, is_generated=True),
             operations=dict(self._outcomes),
             feeds=dict(self._feed_counts),
+            searches=dict(sum((each.searches.counts for each in self.histories), Counter[str]())),
             rounds=rounds,
             undecided_rounds=undecided,
         )

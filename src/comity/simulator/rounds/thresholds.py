@@ -91,6 +91,21 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (32,),
     "node.dispatch.tracking.MAX_EVICTED_KEYS": (1,),
     "node.dispatch.proxy_server.PARTIAL_AFTER_BYTES": (1, 20),
+    # JSON and search
+    "store.types.json.stored.PIECE_BYTES": (7, 40),
+    "store.machine.indexer.KEYS_PER_UPDATE": (2,),
+    "store.machine.indexer.STEP_VISITS": (1, 60),
+    "store.search.upkeep.MAX_PENDING_TERMS": (1,),
+    "store.search.upkeep.WINDOW_TERMS": (2,),
+    "store.search.upkeep.MAX_STORED_SORT_BYTES": (4,),
+    "store.search.key_sets.CHUNK_KEYS": (2,),
+    "store.search.key_sets.COMPARED_KEYS": (1,),
+    "store.search.ordering.BACKWARD_ENTRIES": (2,),
+    "store.search.effort.EFFORT_PER_STEP": (1,),
+    "store.search.results.MAX_WASTED_CONTENTS": (0,),
+    "store.search.results.WINDOW_MARGIN": (0,),
+    "store.search.vectors.MAX_INLINE_VECTORS": (2,),
+    "StoreLimits.vector_cache_bytes": (1000,),
 }
 """The small values of each threshold: a module's constant, or a field of some limits."""
 
