@@ -79,6 +79,16 @@ def test_contents_equal_the_events_and_the_feed_continues(cluster, keyspace, pre
     assert [change[:3] for change in until_idle(pages)] == [("del", prefix + b"hash", "none")]
 
 
+@pytest.mark.parametrize("size", [10, 65_534, 600_000])
+def test_document_written_across_shards_has_one_event_with_its_whole_text(cluster, size):
+    pages, text = connect(cluster).changes("o", prefix=b"o:j", block_s=0.02), b'"%b"' % (b"x" * size)
+    next(pages)
+    keys = [b"o:j%d" % number for number in range(4)]
+    assert Client(cluster)(["JSON.MSET", *(word for key in keys for word in (key, "$", text))]) == OK
+    expected = [(key, "ReJSON-RL", text if len(text) <= 65_536 else None) for key in keys]
+    assert sorted((each.key, each.type, each.value) for each in until_idle(pages)) == expected
+
+
 def test_contents_of_default_leave_out_named_keyspaces(cluster):
     Client(cluster).pipeline("SET o:listed 1", "SET carts:listed 1", "SET listed 1")
     keys = {change.key for change in until_idle(connect(cluster).changes(start="contents", block_s=0.02))}

@@ -100,7 +100,7 @@ class _Parser:
         return segments
 
     def segments(self) -> tuple[Segment, ...]:
-        segments = []
+        segments: list[Segment] = []
         while True:
             descends = self.accept(b"..")
             has_dot = descends or self.accept(b".")
@@ -153,7 +153,7 @@ class _Parser:
             raise self.error(b"invalid escape in the string", quoted.start()) from None
 
     def disjunction(self) -> Test:
-        alternatives = []
+        alternatives: list[Test] = []
         while not alternatives or self.accept(b"||"):
             tests = [self.test()]
             while self.accept(b"&&"):
