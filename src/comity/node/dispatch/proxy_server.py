@@ -19,16 +19,13 @@ from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
-from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import are_valid_group_commands, submit
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED, REPLICA_BEHIND
 from comity.node.runtime.spans import parse_traceparent
-from comity.replica import EVENTUAL, LINEARIZABLE
+from comity.replica import LINEARIZABLE
 from comity.store.commands.two_phase import REFUSED
-from comity.store.search.shard_search import INFO, SEARCH
 
-SEARCH_READS = (SEARCH, INFO)
 DUPLICATE_WINDOW_REQUESTS = 4096
 """The number of request IDs remembered for each peer. Peer connections do not reorder messages that far."""
 PARTIAL_AFTER_BYTES = 1 << 20
@@ -83,8 +80,6 @@ class ProxyServer(Commands):
             rejection = MOVED  # One of the two nodes has missed a SWAPDB.
         elif relay.can_fail_over and (group.is_lagging or group.is_damaged or self.context.withdrawn):
             rejection = REPLICA_BEHIND
-        elif group.has_locks and first in SEARCH_READS and _awaits_locks(group, relay):
-            rejection = MOVED
         elif relay.importing:
             connection.queue.clear()
             relayed.oom_votes = reject_prepares_if_full(group, relay.commands)
@@ -182,11 +177,6 @@ class ProxyServer(Commands):
             relay.incarnation, relay.request, relayed.replies, token, connection.written, is_partial
         )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
-
-
-def _awaits_locks(group: GroupHandle, relay: messages.Relay) -> bool:
-    """Return whether a read that bypasses the dispatcher has to wait for a transaction."""
-    return relay.level != EVENTUAL and group.is_blocked(relay.commands[0])
 
 
 class ProxiedRequest(msgspec.Struct, eq=False):

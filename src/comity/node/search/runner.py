@@ -4,6 +4,10 @@ Each shard is read like any key in it, at the client's consistency level and wit
 names the catalogue version that routed it, and a shard that has given up keys since then rejects it. So the
 answers together have each key exactly once, even if this node has missed a migration. They are not one
 snapshot: the shards answer at different moments.
+
+A shard does not answer while prepared cross-shard transactions write keys of the index. Under a steady stream
+of those it would never answer, so a read stops waiting after a few generations of them. The ones that it then
+misses were prepared after it began, but it may show later writes to other keys.
 """
 
 from __future__ import annotations
@@ -27,11 +31,14 @@ from comity.node.txn.retries import MISROUTED
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
-from comity.store.search.pages import State
+from comity.store.search.pages import Counts, Page, State
+from comity.store.state.txn_table import TxnId
 from comity.units import MILLISECOND_NS
 
 MIN_PAUSE_NS, MAX_PAUSE_NS = MILLISECOND_NS, 32 * MILLISECOND_NS
 """The pause between two attempts doubles within this range."""
+MAX_LOCK_GENERATIONS = 2
+"""A read waits this many times for all the transactions that a shard has prepared."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
 
 
@@ -60,6 +67,8 @@ class Run:
     """The shards that the current attempt has yet to ask, last first."""
     sessions: dict[int, Connection] = field(default_factory=dict)
     """The connections of the commands in flight, by group ID."""
+    awaited: dict[int, list[set[TxnId]]] = field(default_factory=dict)
+    """By group ID, the generations of prepared transactions. All but the last have been decided."""
     version: int = 0
     """The catalogue version that has routed the current attempt."""
     buffered_bytes: int = 0
@@ -216,8 +225,11 @@ class Runner(Commands):
     def _ask(self, run: Run, asked: Round, shard: Shard) -> None:
         """Send a shard its command, unless it has to wait for the next attempt."""
         client, group = run.request.connection, self.router.serving_handle(shard.number)
-        command, level = asked.command(shard, run.version), run.level or group.level
-        if run.version != self.context.catalogue_version or self._must_wait(group, asked, command, level):
+        level, generations = run.level or group.level, len(run.awaited.get(shard.number, ()))
+        if not asked.writes and (level == EVENTUAL or generations > MAX_LOCK_GENERATIONS):
+            shard = shard._replace(ignores_locks=True)
+        command = asked.command(shard, run.version)
+        if run.version != self.context.catalogue_version or self._must_wait(group, asked, level):
             return
         session = run.sessions[shard.number] = new_session(self.context, trace=run.request.trace)
         session.is_subrequest, session.level = True, level
@@ -228,17 +240,13 @@ class Runner(Commands):
         if error := submit(group, [command], lambda found: found, session):
             raise Rejected(error)
 
-    def _must_wait(self, group: GroupHandle, asked: Round, command: list[bytes], level: str) -> bool:
-        """Return whether a group is frozen or locked. Raise `Rejected` if it rejects the command."""
+    def _must_wait(self, group: GroupHandle, asked: Round, level: str) -> bool:
+        """Return whether a group is frozen. Raise `Rejected` if it rejects the command."""
         error = self.admission.rejection(group, asked.writes, removes=True)
         if error is None and level not in group.guarantees.levels:
             error = unsupported_level_error(group, level)
         if error is not None and error is not HELD:
             raise Rejected(error)
-        if group.has_locks and level != EVENTUAL and group.is_blocked(command):
-            self.context.lock_contended = True
-            self.context.timers.invalidate(TimerId.TRANSACTIONS)
-            return True
         return error is HELD
 
     def _on_output(self, run: Run, shard: Shard, session: Connection) -> None:
@@ -254,12 +262,20 @@ class Runner(Commands):
             may_wait = run.round.awaits_indexing and self.context.now_ns + MAX_PAUSE_NS < run.give_up_ns
             if answer.state is State.UNKNOWN:
                 self.scopes.activation.repeat(shard.number)
+            elif isinstance(answer, Page | Counts) and answer.state is State.LOCKED:
+                self._await(run.awaited.setdefault(shard.number, []), answer.transactions)
             elif answer.state is State.READY or not may_wait:
                 self._buffer(run, len(reply))
                 run.answers[shard.number] = answer
         elif reply not in MISROUTED:
             raise Rejected(reply)
         self._continue(run)
+
+    def _await(self, generations: list[set[TxnId]], prepared: list[TxnId]) -> None:
+        if not generations or generations[-1].isdisjoint(prepared):
+            generations.append(set(prepared))
+        self.context.lock_contended = True
+        self.context.timers.invalidate(TimerId.TRANSACTIONS)
 
     def _buffer(self, run: Run, size: int) -> None:
         limits = self.context.request_limits

@@ -33,6 +33,8 @@ class Shard(NamedTuple):
     number: int
     skipped_prefixes: tuple[bytes, ...]
     """Those of the keyspaces that have taken keys from it. A replica may still hold those keys."""
+    ignores_locks: bool = False
+    """Set by the runner for a read that need not wait for prepared transactions any longer."""
 
 
 class Scope(NamedTuple):

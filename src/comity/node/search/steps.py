@@ -59,7 +59,9 @@ def _pages(
 
     def command(shard: Shard, version: int) -> list[bytes]:
         number = scope.definition.number
-        return search_command(number, args, shard.skipped_prefixes, window_of[shard.number], version)
+        return search_command(
+            number, args, shard.skipped_prefixes, window_of[shard.number], version, shard.ignores_locks
+        )
 
     pages: list[Page] = yield Round(scope.shards, command, decode_page)
     if any(page.state is not State.READY for page in pages):
@@ -69,7 +71,7 @@ def _pages(
 
 def _counting(scope: Scope, awaits_indexing: bool) -> Round:
     def command(shard: Shard, version: int) -> list[bytes]:
-        return info_command(scope.definition.number, shard.skipped_prefixes, version)
+        return info_command(scope.definition.number, shard.skipped_prefixes, version, shard.ignores_locks)
 
     return Round(scope.shards, command, decode_counts, awaits_indexing)
 

@@ -8,7 +8,6 @@ from comity.formats.versions import SUPPORTED
 from comity.store.command_table import (
     COMMANDS_READING_UNDECLARED_KEYS,
     INTERNAL,
-    INTERNAL_READS_OF_ANY_KEY,
     TABLE,
     arity_fits,
     find,
@@ -66,7 +65,7 @@ def key_accesses(args: list[bytes], cluster_format: int = SUPPORTED.newest) -> I
         yield args[1:], False
     elif name in INTERNAL_READS:
         yield keys_of(INTERNAL[name], args), False
-    elif name == LIST_KEYS or name in INTERNAL_READS_OF_ANY_KEY:
+    elif name == LIST_KEYS:
         yield None, False
     elif name == EVICT:
         yield args[1::2], True

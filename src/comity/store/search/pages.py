@@ -7,6 +7,7 @@ from enum import IntEnum
 import msgspec
 
 from comity.store.compat.replies import bulk
+from comity.store.state.txn_table import TxnId
 
 
 class State(IntEnum):
@@ -17,6 +18,8 @@ class State(IntEnum):
     """Some keys that existed before the index have not been indexed yet."""
     UNKNOWN = 2
     """The shard has not activated the index yet, or has dropped it."""
+    LOCKED = 3
+    """Prepared cross-shard transactions write keys of the index, and may already have been acknowledged."""
 
 
 class Page(msgspec.Struct, array_like=True):
@@ -36,6 +39,8 @@ class Page(msgspec.Struct, array_like=True):
     """The position of the first hit that has content."""
     contents: list[tuple[int, bytes]] = []
     """For the hits from there on, the number of returned fields, and their names and values in RESP2."""
+    transactions: list[TxnId] = []
+    """Those that have made the state LOCKED."""
 
 
 class Counts(msgspec.Struct, array_like=True):
@@ -53,6 +58,8 @@ class Counts(msgspec.Struct, array_like=True):
     total_bytes: int = 0
     vector_bytes: int = 0
     """The part of `total_bytes` that is vectors."""
+    transactions: list[TxnId] = []
+    """Those that have made the state LOCKED."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

@@ -17,6 +17,8 @@ from comity.store.search.search_syntax import parse_search
 from comity.store.search.selection import EVERYTHING, Selector
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
+from comity.store.state.shard_index import ShardIndex
+from comity.store.state.txn_table import WHOLE_GROUP, TxnId
 
 SEARCH = b"COMITY.SEARCH"
 INFO = b"COMITY.INDEXINFO"
@@ -34,6 +36,8 @@ class Scope(msgspec.Struct, array_like=True):
     """The prefixes of the keys that the shard may still hold, but no longer owns."""
     version: int | None
     """The catalogue version that chose the shard. If the shard has given up keys since, it replies MOVED."""
+    ignores_locks: bool
+    """Whether the shard answers although it is LOCKED."""
     window: tuple[int, int] | None = None
     """The positions [start, stop) of the hits that get content, or None for all; see `results`."""
 
@@ -48,17 +52,21 @@ def search_command(
     skipped_prefixes: Sequence[bytes] = (),
     window: range | None = None,
     version: int | None = None,
+    ignores_locks: bool = False,
 ) -> list[bytes]:
     """Return the read that gives a shard's `Page` for the words of an FT.SEARCH; see `Scope`."""
     bounds = None if window is None else (window.start, window.stop)
-    return [SEARCH, _encode(Scope(number, tuple(skipped_prefixes), version, bounds)), *args]
+    return [SEARCH, _encode(Scope(number, tuple(skipped_prefixes), version, ignores_locks, bounds)), *args]
 
 
 def info_command(
-    number: int, skipped_prefixes: Sequence[bytes] = (), version: int | None = None
+    number: int,
+    skipped_prefixes: Sequence[bytes] = (),
+    version: int | None = None,
+    ignores_locks: bool = False,
 ) -> list[bytes]:
     """Return the read that gives a shard's `Counts`; see `Scope`."""
-    return [INFO, _encode(Scope(number, tuple(skipped_prefixes), version))]
+    return [INFO, _encode(Scope(number, tuple(skipped_prefixes), version, ignores_locks))]
 
 
 def _scope_of(ctx: CommandContext, args: list[bytes]) -> Scope:
@@ -71,12 +79,24 @@ def _scope_of(ctx: CommandContext, args: list[bytes]) -> Scope:
     return scope
 
 
+def _locking(ctx: CommandContext, scope: Scope, index: ShardIndex) -> list[TxnId]:
+    """Return the prepared transactions that a read has to wait for."""
+    if scope.ignores_locks:
+        return []
+    prefixes = (*index.definition.prefixes, WHOLE_GROUP)
+    return [
+        txn for txn, vote in ctx.txns.votes.items() if any(key.startswith(prefixes) for key in vote.writes)
+    ]
+
+
 def search(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.SEARCH scope FT.SEARCH index query ...: return this shard's page."""
     scope = _scope_of(ctx, args)
     index = ctx.search_indexes.get(scope.number)
     if index is None or not index.is_complete:
         return encode_reply(Page(State.UNKNOWN if index is None else State.INDEXING))
+    if transactions := _locking(ctx, scope, index):
+        return encode_reply(Page(State.LOCKED, transactions=transactions))
     effort = Effort(ctx)
     try:
         effort.spend(len(args[4]) + len(args))
@@ -92,6 +112,8 @@ def count(ctx: CommandContext, args: list[bytes]) -> bytes:
     scope = _scope_of(ctx, args)
     if (index := ctx.search_indexes.get(scope.number)) is None:
         return encode_reply(Counts(State.UNKNOWN))
+    if transactions := _locking(ctx, scope, index):
+        return encode_reply(Counts(State.LOCKED, transactions=transactions))
     effort, failed = Effort(ctx), index.failed
     visible = Visible(Selector(ctx, index, effort), scope.skipped_prefixes)
     skipped = [positions_of(failed, prefix, effort) for prefix in visible.skipped_prefixes]

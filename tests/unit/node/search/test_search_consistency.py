@@ -2,7 +2,7 @@
 
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
-from tests.support.memory_client import OK, Client
+from tests.support.memory_client import OK, Client, parse_all
 from tests.support.recording_cluster import started
 from tests.support.searching import (
     CREATE,
@@ -213,6 +213,19 @@ def test_search_sees_every_part_of_an_acknowledged_cross_shard_transaction():
             writes = [f"HSET o:{key} n {key} t {level}{number}" for key in range(6)]
             search = f"COMITY.AT {level} FT.SEARCH i @t:{{{level}{number}}} LIMIT 0 0"
             assert client.pipeline("MULTI", *writes, "EXEC", search)[-1] == [6]
+
+
+def test_search_ends_under_a_steady_stream_of_cross_shard_transactions():
+    cluster, client = cluster_with_index("KEYSPACE CREATE o SHARDS 3")
+    writer = Client(cluster)
+    for number in range(25):
+        writer.send("MULTI", *[f"HSET o:{number}x{key} n 1" for key in range(16)], "EXEC")
+        if number == 3:
+            client.send("FT.SEARCH i * LIMIT 0 0")
+        cluster.run(1)
+        assert parse_all(cluster.received(1, writer.connection))[-1] == [1] * 16
+    ((total,),) = parse_all(cluster.received(1, client.connection))
+    assert total >= 3 * 16
 
 
 def test_long_search_leaves_the_event_loop_of_a_remote_shard():

@@ -9,11 +9,10 @@ from tests.support.state_machines import START_MS, Log, Replica, words
 from comity.store.limits import ELEMENTS_SETTING, ReplicatedLimits, StoreLimits
 from comity.store.machine import indexer
 from comity.store.machine.access_tracker import used_keys
-from comity.store.machine.lock_checks import is_blocked
 from comity.store.search.activation import configure_command
 from comity.store.search.pages import State, decode_counts, decode_page
 from comity.store.search.shard_search import info_command, search_command
-from comity.store.state.txn_table import PreparedTxn, TxnTable
+from comity.store.state.txn_table import WHOLE_GROUP, PreparedTxn
 from comity.store.values.rows import Rows
 
 SCHEMA = (
@@ -152,14 +151,26 @@ def test_shard_that_has_given_up_keys_rejects_an_older_route():
         assert all(reply.startswith(start) for reply in machine.read(reads, 2))
 
 
-@pytest.mark.parametrize("command", [search_command(1, search_words("*")), info_command(1)])
-def test_search_waits_for_prepared_writes_and_uses_no_key(command):
-    txns = TxnTable()
-    txns.prepare((1, 1, 1), PreparedTxn([1, 2], [b"read"], [], [], 0, 0))
-    assert not is_blocked(txns, command)
-    txns.prepare((1, 1, 2), PreparedTxn([1, 2], [], [b"written"], [], 0, 0))
-    assert is_blocked(txns, command)
-    assert not list(used_keys([command]))
+@pytest.mark.parametrize(
+    ("reads", "writes", "is_locked"),
+    [([b"k1"], [b"other"], False), ([], [b"other", b"k2"], True), ([], [WHOLE_GROUP], True)],
+)
+def test_search_reports_the_prepared_writes_to_keys_of_its_index(reads, writes, is_locked):
+    machine = Shards("PREFIX 1 k SCHEMA n NUMERIC").machine
+    machine.context.txns.prepare((1, 1, 1), PreparedTxn([1, 2], reads, writes, [], 0, 0))
+    for ignores in (False, True):
+        commands = [
+            search_command(1, search_words("*"), ignores_locks=ignores),
+            info_command(1, ignores_locks=ignores),
+        ]
+        page, counts = machine.read(commands, 2)
+        expected = (State.LOCKED, [(1, 1, 1)]) if is_locked and not ignores else (State.READY, [])
+        for answer in decode_page(page), decode_counts(counts):
+            assert (answer.state, answer.transactions) == expected
+
+
+def test_search_is_no_access_for_eviction():
+    assert not list(used_keys([search_command(1, search_words("*")), info_command(1)]))
 
 
 def test_selective_search_does_not_list_a_backlog_of_expired_keys():
