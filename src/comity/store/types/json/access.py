@@ -160,10 +160,10 @@ class Document:
         """Add the identities of all arrays and objects in a value to a set."""
         pending = [value]
         while pending:
-            if (each := pending.pop()).__class__ in (list, dict):
+            if isinstance(each := pending.pop(), list | dict):
                 self.work.visit(len(each))
                 covered.add(id(each))
-                pending += each if each.__class__ is list else each.values()
+                pending += each if isinstance(each, list) else each.values()
 
     def check_insertion(self, depths: list[int], values: list[Any]) -> None:
         """Raise `CommandError` unless the document can hold a copy of all `values` at each of the depths.

@@ -6,7 +6,7 @@ first match alone.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sized
 from typing import Any
 
 from comity.formats.resp import array, integer
@@ -182,7 +182,7 @@ def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     return _without_key(ctx, path)
 
 
-def _length_of(kind: type) -> Describe:
+def _length_of(kind: type[Sized]) -> Describe:
     return lambda _, value: integer(len(value)) if value.__class__ is kind else None
 
 
