@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import gzip
+import os
 import socket
 
 import pytest
+import uvloop
 from tests.support.cli_output import run_cli
 from tests.support.real_nodes import running_cluster
 
+from comity.server.export_processes import ExportProcesses
 from comity.store.rdb.crc64 import crc64
 
 
@@ -40,3 +43,18 @@ def test_export_to_an_unusable_path_is_rejected_before_connecting(tmp_path, caps
     code, _, err = run_cli(capsys, "export", str(tmp_path / name))
     assert code == 2
     assert str(tmp_path) in err
+
+
+def test_export_process_starts_without_the_fork_handlers_that_hang_in_blas():
+    forks, outcomes = [], []
+    os.register_at_fork(before=lambda: forks.append(1))
+
+    async def launch_and_stop():
+        processes = ExportProcesses("", lambda event: event())
+        processes.launch(outcomes.append)
+        while not outcomes:
+            await processes.close()
+
+    uvloop.run(launch_and_stop())
+    assert not forks
+    assert "could not be started" not in repr(outcomes)

@@ -82,7 +82,6 @@ class AsyncioDriver(HostLoop):
             ],
         )
         self._loop_lock = self.watchdog.loop_lock
-        host.factory.vector_cache.lock = self.watchdog.read_lock
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
         self._sync_policy = SyncPolicy()
@@ -94,6 +93,7 @@ class AsyncioDriver(HostLoop):
         self._closed = False
         self._record_fsync = host.metrics.wal_appends.uncounted.append
         host.context.allow_long_turns(self.peers.broadcast, elapsed_ns)
+        host.factory.vector_cache.allow_threads(self.watchdog.read_lock)
         host.fast_path.connect(
             StepOutput(
                 self.peers.broadcast,

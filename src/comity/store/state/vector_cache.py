@@ -103,9 +103,7 @@ class VectorCache:
     def __init__(self, max_bytes: int) -> None:
         self.max_bytes = max_bytes
         self.lock: AbstractContextManager[object] = nullcontext()
-        """Held while a matrix is read or changed, and for `use` and `make_room`. An I/O driver that runs long
-        reads on threads replaces it.
-        """
+        """Held while a matrix is read or changed, and for `use` and `make_room`."""
         self.has_searched = False
         """Whether NumPy is known to be imported."""
         self.missed_vectors = 0
@@ -113,6 +111,10 @@ class VectorCache:
         self._entries: list[weakref.ref[CacheEntry]] = []
         """Least recently used first. The list is replaced, never changed, so any thread may read it."""
         self._uses = 0
+
+    def allow_threads(self, lock: AbstractContextManager[object]) -> None:
+        """Take a real lock. An I/O driver that runs long reads on threads calls this before the first."""
+        self.lock = lock
 
     @property
     def used_bytes(self) -> int:

@@ -246,7 +246,7 @@ def test_search_withstands_other_searches_and_cancellation_between_its_steps(see
             check_search(ctx, PLAIN, held, rng)
         depth -= 1
 
-    shard.cache.lock = Lock()
+    shard.cache.allow_threads(Lock())
     for _ in range(60):
         shard.write(random_changes(PLAIN, rng, rng.choice([3, 10, 10, 150])))
         views.append((shard.view(), dict(shard.expected)))
@@ -257,7 +257,7 @@ def test_search_withstands_other_searches_and_cancellation_between_its_steps(see
 @pytest.mark.usefixtures("small_steps")
 def test_threads_see_their_own_vectors_while_the_loop_writes() -> None:
     rng, shard = random.Random(0), Shard(PLAIN)
-    shard.cache.lock = threading.Lock()
+    shard.cache.allow_threads(threading.Lock())
     interval_s = sys.getswitchinterval()
     sys.setswitchinterval(1e-5)
     try:
