@@ -23,7 +23,7 @@ FieldValue = list[bytes] | list[float] | list[list[bytes]] | bytes
 A field that exists but has nothing to find is an empty list, as for JSON's null or with NOINDEX.
 """
 Values = list[FieldValue | None]
-"""One for each field of the definition. None means that the field is missing, or is a null vector."""
+"""One for each field of the definition. None means that the field is missing."""
 SortValue = float | bytes | None
 
 _NUMBER_TYPES = frozenset({int, float})
@@ -89,11 +89,11 @@ def _encoded(found: list[Any], max_bytes: int) -> list[bytes]:
     return list(map(str.encode, found))
 
 
-def _vector(field: Field, selected: list[Any]) -> bytes | None:
+def _vector(field: Field, selected: list[Any]) -> FieldValue:
     space, found = field.vectors, selected[0]
     assert space is not None
     if found is None:
-        return None
+        return []
     if isinstance(found, bytes) and len(found) == space.size_bytes:
         return found
     if found.__class__ is not list or len(found) != space.dimensions:
@@ -156,9 +156,3 @@ def values_of(definition: Definition, value: Value, now_ms: int) -> Values | Non
     """Return only the values of `extract`."""
     found = extract(definition, value, now_ms)
     return None if found is None else found.values
-
-
-def sort_value(definition: Definition, field: int, value: Value, now_ms: int) -> SortValue:
-    """Return only one sort value of `extract`."""
-    found = extract(definition, value, now_ms)
-    return None if found is None else found.sort_values[field]

@@ -157,7 +157,7 @@ FAILURE = "not indexed"
         ("$.a NUMERIC", "1", FAILURE),
         ("$.a NUMERIC", True, FAILURE),
         (f"$.a {VECTOR}", [1, 0.1], struct.pack("<2f", 1, 0.1)),
-        (f"$.a {VECTOR}", None, None),
+        (f"$.a {VECTOR}", None, []),
         (f"$.a {VECTOR}", [1], FAILURE),
         (f"$.a {VECTOR}", [1, True], FAILURE),
         (f"$.a {VECTOR}", [1, 1e300], FAILURE),
