@@ -8,6 +8,7 @@ from comity.formats import resp
 from comity.node.clients.connection import REPLICA, SENTINEL, Connection
 from comity.node.clients.probe_traffic import is_probe_greeting, may_be_probe
 from comity.node.commands.authentication import Authenticator
+from comity.node.commands.modules import module_list
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand, printable, subcommand
@@ -165,7 +166,7 @@ class ConnectionCommands(Commands):
             (resp.bulk(b"mode"), resp.bulk(mode)),
             # Every node accepts every command, so each is a master, except on its replica port.
             (resp.bulk(b"role"), resp.bulk(b"replica" if connection.role == REPLICA else b"master")),
-            (resp.bulk(b"modules"), resp.array([])),
+            (resp.bulk(b"modules"), module_list(self.context.format, protocol)),
             (resp.bulk(b"comity"), resp.bulk(self.version.encode())),
             (resp.bulk(b"comity-role"), resp.bulk(b"leader" if leads else b"follower")),
         ]

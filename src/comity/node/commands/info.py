@@ -9,6 +9,7 @@ from comity.formats import resp
 from comity.node.clients.connection import Connection
 from comity.node.commands.connection import REDIS_VERSION
 from comity.node.commands.memory import MemoryCommands
+from comity.node.commands.modules import module_fields
 from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import ZONE
@@ -73,7 +74,7 @@ class InfoCommand(Commands):
             "stats": self._stats,
             "replication": self._replication,
             "cpu": self.process.cpu_fields if self.process is not None else dict,
-            "modules": dict,
+            "modules": lambda: module_fields(self.context.format),
             "commandstats": self.statistics.commandstats,
             "latencystats": self.statistics.latencystats,
             "errorstats": self.statistics.errorstats,
@@ -209,6 +210,10 @@ class InfoCommand(Commands):
 
 
 def format_section(section: str, fields: Fields) -> str:
-    """Format one section of the INFO reply."""
-    lines: Iterable[str] = (f"{name}:{value}" for name, value in fields.items())
+    """Format one section of the INFO reply. A list gives a line for each of its items."""
+    lines: Iterable[str] = (
+        f"{name}:{each}"
+        for name, value in fields.items()
+        for each in (value if isinstance(value, list) else [value])
+    )
     return "\r\n".join([f"# {'CPU' if section == 'cpu' else section.capitalize()}", *lines]) + "\r\n"

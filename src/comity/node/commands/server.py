@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
+from comity.node.commands.modules import module_list
 from comity.node.commands.roles import PortRoles
 from comity.node.dispatch.local import (
     CLIENT_FLAGS,
@@ -35,13 +36,15 @@ class ServerCommands(Commands):
             NodeCommand("BGREWRITEAOF", 1, "admin noscript dangerous",
                 ignoring_arguments(lambda: b"+Background append only file rewriting started\r\n"), "server",
                 "1.0.0", "No effect: the log is compacted automatically"),
-            NodeCommand("MODULE", -2, "", None, "server", "4.0.0", "List modules; comity supports none",
+            NodeCommand("MODULE", -2, "", None, "server", "4.0.0", "List modules; none can be loaded",
                 complexity=PER_SUBCOMMAND),
-            subcommand("MODULE LIST", 2, "admin noscript dangerous",
-                ignoring_arguments(lambda: resp.array([])), "4.0.0",
-                "Return an empty list: modules are not supported"),
+            subcommand("MODULE LIST", 2, "admin noscript dangerous", self._modules, "4.0.0",
+                "List the modules whose commands are built in"),
             subcommand("MODULE HELP", 2, "loading stale", None, "5.0.0", "List the subcommands"),
         )  # fmt: skip
+
+    def _modules(self, connection: Connection, args: list[bytes]) -> bytes:
+        return module_list(self.context.format, connection.protocol)
 
     def _role(self, connection: Connection, args: list[bytes]) -> bytes:
         if (reply := self.roles.role_reply(connection)) is not None:

@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
-from comity.keyspaces import databases
+from comity.keyspaces import databases, indexes
 from comity.ops.export.snapshot import Snapshot
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.files import AUX, DATABASE, END, FUNCTIONS
@@ -59,7 +59,7 @@ class RdbFile:
         """The key of an encoded stream that only old servers, or only new ones, can read."""
 
     def warnings(self) -> list[str]:
-        """Return the reasons for which a server may not load what `parts` has encoded."""
+        """Return the reasons for which a server may not load what `parts` has encoded, or would lack data."""
         found = [
             f"the file has {plural}; a server without their Redis module rejects the whole file"
             for plural in sorted(self._module_types)
@@ -69,6 +69,11 @@ class RdbFile:
             "file or fails in the function; use `redis` instead, load the library again, and export again"
             for name, code in self._image.catalogue.libraries.items()
             if not self._flavor.is_valkey and uses_server_global(code)
+        ]
+        found += [
+            f"the file omits the search index {repr(definition.name[:100])[1:]}; repeat its FT.CREATE"
+            for home, definition in indexes.all_indexes(self._image.catalogue)
+            if home in self._keyspaces
         ]
         if self._ambiguous_stream is not None:
             name, version = ("Valkey", "9.1") if self._flavor.is_valkey else ("Redis", "8.8")

@@ -1,4 +1,4 @@
-"""What a follower does besides sending keys if its source is comity: keyspaces, and the role of a standby."""
+"""What a follower does besides sending keys if its source is comity: definitions, and a standby's role."""
 
 from __future__ import annotations
 
@@ -6,11 +6,13 @@ import time
 from collections.abc import Callable
 from functools import partial
 
+from comity.keyspaces import databases, indexes
 from comity.keyspaces.catalogue import Catalogue
 from comity.ops.follow.follower import Duties
 from comity.ops.follow.mirror import OWN_USER_STAYS, mirror_keyspaces
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.standby import Standby
+from comity.ops.importer.indexes import IndexCopier, Indexes
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.target import Target
 
@@ -19,7 +21,9 @@ KEYSPACES_EVERY_S = 5.0
 
 
 class ClusterDuties(Duties):
-    """Reports what the source's recovery points lack. With `mirrors`, it also creates missing keyspaces."""
+    """Copies search indexes, and reports what the source's recovery points lack. With `mirrors`, it also
+    creates missing keyspaces.
+    """
 
     def __init__(
         self, source: SegmentSource, target: Target, tell: Callable[[str], None], mirrors: bool
@@ -30,11 +34,25 @@ class ClusterDuties(Duties):
         """The source's keyspaces when they were last compared."""
         self._compare_at_s = 0.0
         self._problems: list[str] = []
+        self._copier = IndexCopier(target, owns_indexes=mirrors)
+        self._indexes: Indexes | None = None
+        self._retry_at_s = 0.0
 
     def prepare(self) -> None:
         """Give the destination the source's definitions, if it is to have them."""
-        if not self._mirrors or (catalogue := self._source.catalogue()) is None:
+        if (catalogue := self._source.catalogue()) is None:
             return
+        if self._mirrors:
+            self._mirror_keyspaces(catalogue)
+        wanted: Indexes = {
+            (databases.database_of(catalogue, home), definition.name): definition.arguments
+            for home, definition in indexes.all_indexes(catalogue)
+        }
+        if wanted != self._indexes or time.monotonic() >= self._retry_at_s:
+            self._copier.copy(wanted)
+            self._indexes, self._retry_at_s = wanted, time.monotonic() + KEYSPACES_EVERY_S
+
+    def _mirror_keyspaces(self, catalogue: Catalogue) -> None:
         names = {*catalogue.shard_maps(), *catalogue.desired}
         is_due = names != self._names or time.monotonic() >= self._compare_at_s
         for problem in self._mirror(catalogue, is_due):
@@ -55,13 +73,19 @@ class ClusterDuties(Duties):
         return [problem for problem in self._problems if problem not in known]
 
     def finish(self, as_of_ms: int) -> None:
-        """Add what was not copied to the import's report."""
+        """Compare the search indexes once more, and add what was not copied to the import's report."""
+        self._copier.forget()
+        self._copier.copy(self._indexes or {})
+        self._open(as_of_ms)
         report = self._target.report
         if self._source.warning:
             report.reject(NO_DATABASE, b"recovery point", self._source.warning)
         for number, problem in enumerate(self._problems, 1):
             if not problem.endswith(OWN_USER_STAYS):
                 report.reject(NO_DATABASE, b"definition %d" % number, problem)
+
+    def _open(self, as_of_ms: int) -> None:
+        """Open the destination to other writers, if it has rejected them."""
 
 
 class StandbyDuties(ClusterDuties):
@@ -94,7 +118,5 @@ class StandbyDuties(ClusterDuties):
         """End the source at its last complete recovery point."""
         self._source.stop_at_last_point()
 
-    def finish(self, as_of_ms: int) -> None:
-        """Open the standby to all writers."""
+    def _open(self, as_of_ms: int) -> None:
         self._problems = self._standby.promote(as_of_ms)
-        super().finish(as_of_ms)

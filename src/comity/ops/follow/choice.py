@@ -9,12 +9,14 @@ from typing import NamedTuple
 from comity.ops.follow import comity_block, redis_block
 from comity.ops.follow.between_clusters import ClusterDuties, StandbyDuties
 from comity.ops.follow.follower import MAX_LAG_S, Follower
-from comity.ops.follow.psync.source import PsyncForbiddenError, PsyncSource
+from comity.ops.follow.psync.source import TIMEOUTS, PsyncForbiddenError, PsyncSource
 from comity.ops.follow.scans import ScanSource
+from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.follow.segments.opening import from_backup, from_cluster
 from comity.ops.follow.source import Source
 from comity.ops.follow.standby import promotion_ms
 from comity.ops.importer.comity_source import create_keyspaces
+from comity.ops.importer.indexes import IndexCopier
 from comity.ops.importer.servers import SourceServers, reachable_options, source_options
 from comity.ops.importer.target import Target
 from comity.security.redaction import redact_url
@@ -53,8 +55,12 @@ def open_follower(
 ) -> Iterator[Follower]:
     """Connect to the source, which is a backup if there are no `servers`, and yield its follower."""
     if servers is not None and not servers.is_comity:
-        with closing(_open_redis(options, servers, target, tell)) as source:
-            yield Follower(source, target, owns_libraries=options.selects_all)
+        with (
+            closing(_open_redis(options, servers, target, tell)) as source,
+            closing(SourceServers(TIMEOUTS | reachable_options(options.source), options.master)) as spare,
+        ):
+            indexes = IndexDuties(spare, IndexCopier(target, owns_indexes=options.selects_all))
+            yield Follower(source, target, owns_libraries=options.selects_all, duties=indexes)
         return
     if servers is None:
         primary = source_options(options.primary) if options.primary else None

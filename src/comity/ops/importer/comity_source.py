@@ -40,6 +40,11 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
             target.limits.add_keyspace(wanted, mode.decode())
 
 
+def existing_databases(source: BulkConnection) -> set[int]:
+    """Return the numbers of the databases that exist, with or without keys."""
+    return {_database_of(name) for name, *_ in _call(source, b"KEYSPACE", b"LIST")}
+
+
 def keyspace_scans(
     source: BulkConnection,
     entry: Address,

@@ -15,6 +15,7 @@ import redis
 
 from comity.ops.importer import comity_source
 from comity.ops.importer.identity import first_selected_database, require_other_data
+from comity.ops.importer.indexes import IndexCopier, source_indexes
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.scanner import SourceScanner
 from comity.ops.importer.servers import Address, SourceServers
@@ -35,6 +36,7 @@ class LiveImport:
         self._scanner = SourceScanner(servers, target, self._wants)
         self._libraries: set[bytes] = set()
         """The source code of the function libraries that the last scan found."""
+        self._indexes = IndexCopier(target)
         self._needs_scan = True
         """Whether the next pass must scan all keys, as at the start and after a lost connection."""
 
@@ -81,9 +83,8 @@ class LiveImport:
         if not self._needs_scan and (changes := self._copy_notified()):
             return changes
         layout = self._servers.layout
-        changes = self._copy_libraries() + self._run(
-            self._scanner.copy_all(selected_scans(self._servers, self._target))
-        )
+        changes = self._copy_libraries() + self._indexes.copy(source_indexes(self._servers))
+        changes += self._run(self._scanner.copy_all(selected_scans(self._servers, self._target)))
         self._needs_scan = False
         if not changes:
             changes = self._copy_notified()

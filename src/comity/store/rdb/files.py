@@ -16,9 +16,9 @@ from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import (
     MODULE,
     check_type,
+    has_search_indexes,
     module_name,
     skip_module_fields,
-    skip_module_value,
     skip_string,
     skip_value,
 )
@@ -45,6 +45,8 @@ _NUMBERS_BY_OPCODE = {IDLE: 1, SIZES: 2, SLOTS: 3, RAM_LRU: 1, SLOT_NUMBER: 1}
 
 LOST_PRODUCERS = "imported without the IDs by which XADD IDMP recognizes a repeated entry"
 LOST_METADATA = "imported without the metadata that a module has attached"
+SEARCH_INDEXES = b"search indexes"
+LOST_INDEXES = "they are not read from files; import from the running server, or repeat each FT.CREATE"
 PARTIAL_SLOTS = "the file was saved during a slot migration to its node, and has only part of those slots"
 
 ReportLoss = Callable[[int | None, bytes, str], None]
@@ -197,7 +199,8 @@ class RdbFile:
         elif opcode == FREQ:
             reader.skip(1)
         elif opcode == MODULE_AUX:
-            skip_module_value(reader)
+            if has_search_indexes(reader):
+                self._report_loss(None, SEARCH_INDEXES, LOST_INDEXES)
         elif opcode == SLOT_IMPORT:
             skip_string(reader)
             for _ in range(2 * reader.number()):

@@ -27,8 +27,9 @@ from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.spool import SpoolError
 from comity.store.errors import StoreError
+from comity.store.rdb.files import SEARCH_INDEXES
 
-__all__ = ["PsyncForbiddenError", "PsyncSource"]
+__all__ = ["TIMEOUTS", "PsyncForbiddenError", "PsyncSource"]
 
 SLICE_S = 0.5
 """The longest time for which `advance` works. The follower waits for the destination after each call, so a
@@ -184,7 +185,8 @@ class PsyncSource:
         return self._holders[0] if self._holders else ()
 
     def _report_loss(self, database: int | None, name: bytes, reason: str) -> None:
-        self._losses[NO_DATABASE if database is None else database, name, reason] = None
+        if (database, name) != (None, SEARCH_INDEXES):  # `IndexDuties` copies those.
+            self._losses[NO_DATABASE if database is None else database, name, reason] = None
 
     def _work(self, wait_s: float) -> None:
         """Apply what has arrived for up to `SLICE_S`, and collect the changes."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 from comity.formats.errors import FormatError
@@ -12,7 +13,7 @@ from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.aof.streams import execute_at, release_entries
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.errors import CommandError
-from comity.store.rdb.files import LOST_PRODUCERS, ReportLoss
+from comity.store.rdb.files import LOST_INDEXES, LOST_PRODUCERS, SEARCH_INDEXES, ReportLoss
 from comity.store.scripts.libraries import decode_dump
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
 
@@ -21,6 +22,8 @@ COMMANDS_WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCON
 """Commands that change nothing that comity stores."""
 COMMANDS_WRITING_LATER_KEYS = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
 """Commands that only read their first key, and write any later one."""
+INDEX_COMMAND = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP|ALIAS|SYN|DICT).*")
+"""The search modules' writes that have no key. Redis replicates them under internal names."""
 JSON_ROOTS = (b"$", b".")
 UNSUPPORTED = b"-ERR the command is not supported\r\n"
 
@@ -82,6 +85,12 @@ class Replay:
         reply = self._run(args)
         if not reply.startswith(b"-"):
             return
+        if found := INDEX_COMMAND.fullmatch(args[0]):
+            if found[1] in (b"CREATE", b"ALTER"):
+                self._report_loss(None, SEARCH_INDEXES, LOST_INDEXES)
+            elif found[1] != b"DROP":
+                self._report_loss(None, args[0][:50], "search has no aliases, synonyms or dictionaries")
+            return
         reason = (b"%b in the AOF failed: %b" % (args[0][:50], reply[1:-2])).decode(errors="replace")
         if args[0] == b"SELECT":
             raise FormatError(reason)
@@ -118,7 +127,11 @@ class Replay:
 
     def _run_in_database(self, args: list[bytes]) -> bytes:
         entry = find(args[0])
-        if entry is None or entry.flags.isdisjoint(("write", "readonly")) or "internal" in entry.flags:
+        if (
+            entry is None
+            or entry.flags.isdisjoint(("write", "readonly"))
+            or entry.flags & {"internal", "connection"}
+        ):
             return UNSUPPORTED
         args = in_standard_form(args)
         database = self.store.database(self._selected_database)

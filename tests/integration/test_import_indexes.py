@@ -1,0 +1,157 @@
+"""An import brings the definitions of search indexes along, or says that it does not."""
+
+from contextlib import closing
+
+import pytest
+import redis
+from tests.support.import_sources import raw_client
+
+import comity
+from comity.ops.follow.search_indexes import IndexDuties
+from comity.ops.importer.aof.replay import Replay
+from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.index_info import create_arguments
+from comity.ops.importer.indexes import IndexCopier, _meaning, _read
+from comity.ops.importer.live_source import LiveImport
+from comity.ops.importer.servers import SourceServers, source_options
+from comity.ops.importer.target import Target
+from comity.store.rdb.file_reader import FileReader
+from comity.store.rdb.files import SEARCH_INDEXES, RdbFile
+from comity.store.rdb.skipping import _MODULE_NAME_ALPHABET
+
+BOOKS = (
+    "ON JSON PREFIX 2 a: b: STOPWORDS 1 the SCHEMA $.t AS t TEXT WEIGHT 2 NOSTEM SORTABLE UNF "
+    "$.g[*] AS g TAG CASESENSITIVE INDEXMISSING $.s AS s TAG SEPARATOR ; $.n AS n NUMERIC SORTABLE NOINDEX "
+    "$.v AS v VECTOR HNSW 12 TYPE FLOAT32 DIM 2 DISTANCE_METRIC L2 M 8 EF_CONSTRUCTION 9 EF_RUNTIME 7"
+)
+
+
+class Store:
+    def __init__(self, opened):
+        self.path = opened.redis().connection_pool.connection_kwargs["path"]
+        self.options = source_options(f"unix://{self.path}")
+
+    def __call__(self, text, database=0):
+        with raw_client(unix_socket_path=self.path, db=database) as client:
+            return client.execute_command(*text.split())
+
+
+@pytest.fixture(scope="module")
+def opened(tmp_path_factory):
+    directory = tmp_path_factory.mktemp("stores")
+    with comity.open(str(directory / "source")) as first, comity.open(str(directory / "target")) as second:
+        yield Store(first), Store(second)
+
+
+@pytest.fixture
+def stores(opened):
+    for store in opened:
+        store("FLUSHALL")
+    return opened
+
+
+def run_import(source, destination, **options):
+    with (
+        closing(SourceServers(source.options)) as servers,
+        closing(Target(destination.options, **options)) as target,
+    ):
+        servers.discover()
+        list(LiveImport(servers, target, lambda count: None).passes(5))
+        assert not target.report.changing
+        return {each.key: each.reason for each in target.report.rejections()}
+
+
+def test_live_import_creates_and_replaces_indexes_and_keeps_the_others(stores):
+    source, destination = stores
+    source("HSET h color red")
+    source("FT.CREATE colors SCHEMA color TAG")
+    source(f"FT.CREATE books {BOOKS}", database=3)
+    destination("FT.CREATE colors SCHEMA size NUMERIC")
+    destination("FT.CREATE own SCHEMA size NUMERIC")
+    assert run_import(source, destination, dry_run=True) == {}
+    assert destination("FT._LIST", database=3) == []
+    assert run_import(source, destination) == {}
+    assert destination("FT.SEARCH colors @color:{red} NOCONTENT") == [1, b"h"]
+    assert sorted(destination("FT._LIST")) == [b"colors", b"own"]
+    assert create_arguments(destination("FT.INFO books", database=3)) == tuple(BOOKS.encode().split())
+    assert run_import(source, destination, databases={3: 5}) == {}
+    assert destination("FT._LIST", database=5) == [b"books"]
+
+
+def test_follower_drops_what_the_source_lacks_and_reports_what_is_refused(stores):
+    source, destination = stores
+    source("FT.CREATE first SCHEMA a TAG")
+    destination("FT.CREATE stray SCHEMA a TAG")
+    with closing(SourceServers(source.options)) as servers, closing(Target(destination.options)) as target:
+        duties = IndexDuties(servers, IndexCopier(target, owns_indexes=True))
+        duties.prepare()
+        assert destination("FT._LIST") == [b"first"]
+        source("FT.DROPINDEX first")
+        source("FT.CREATE second SCHEMA a TAG")
+        destination("ACL SETUSER default -ft.create")
+        duties.finish(0)
+        destination("ACL SETUSER default +ft.create")
+        assert [each.key for each in target.report.rejections()] == [b"search index second in database 0"]
+        duties.finish(0)
+        assert (destination("FT._LIST"), target.report.is_complete) == ([b"second"], True)
+
+
+def test_definition_is_rebuilt_from_the_fields_that_redis_reports(stores):
+    source, _ = stores
+    source(f"FT.CREATE books {BOOKS}")
+    info = source("FT.INFO books")
+    at = info.index(b"create_arguments")
+    assert _meaning(create_arguments(info[:at] + info[at + 2 :])) == _meaning(tuple(info[at + 1]))
+
+
+def test_definition_is_rebuilt_from_the_nested_fields_of_valkey():
+    space = [b"dimensions", 3, b"distance_metric", b"IP", b"data_type", b"FLOAT32"]
+    attributes = [
+        b"identifier c attribute color type TAG SEPARATOR ; CASESENSITIVE 0 size 4".split(),
+        [*b"identifier v attribute v type VECTOR index".split(), [*space, b"algorithm", [b"name", b"FLAT"]]],
+    ]
+    rules = [b"key_type", b"HASH", b"prefixes", [b"p"], b"filter", b"@n>1"]
+    assert b" ".join(create_arguments([b"index_definition", rules, b"attributes", attributes])) == (
+        b"ON HASH PREFIX 1 p FILTER @n>1 SCHEMA c AS color TAG SEPARATOR ; "
+        b"v AS v VECTOR FLAT 6 TYPE FLOAT32 DIM 3 DISTANCE_METRIC IP"
+    )
+    with pytest.raises(ValueError, match="create it yourself"):
+        create_arguments([b"fields", []])
+
+
+@pytest.mark.parametrize(("error", "count"), [("NOPERM no", 1), ("ERR unknown command 'FT._LIST'", 0)])
+def test_denied_listing_is_not_taken_for_an_empty_one(error, count):
+    assert len(_read(lambda *_: redis.ResponseError(error), [], is_comity=False)) == count
+
+
+def test_indexes_that_redis_lists_in_every_database_belong_to_the_first():
+    replies = {b"FT._LIST": [b"i"], b"FT.INFO": [b"create_arguments", [b"SCHEMA"]]}
+    assert _read(lambda _, name, *__: replies[name], [2], is_comity=False) == {(0, b"i"): (b"SCHEMA",)}
+
+
+@pytest.mark.parametrize(
+    ("module", "fields", "is_lost"),
+    [("ft_index0", b"\2\1\5\1i", True), ("ft_index0", b"\2\0", False), ("scdtype00", b"\2\1", False)],
+)
+def test_file_with_indexes_reports_them(module, fields, is_lost):
+    identifier = sum(_MODULE_NAME_ALPHABET.index(each) << 58 - 6 * at for at, each in enumerate(module))
+    data = b"REDIS0011\xf7\x81%b\2\1%b\0\xff%b" % (identifier.to_bytes(8, "big"), fields, bytes(8))
+    losses = []
+    RdbFile(FileReader([data]), lambda *loss: losses.append(loss[1])).verify()
+    assert losses == [SEARCH_INDEXES] * is_lost
+
+
+@pytest.mark.parametrize("name", [b"FT.CREATE", b"FT._CREATEIFNX", b"_FT._CREATEIFNX"])
+def test_replayed_definition_is_reported_and_marks_no_key(tmp_path, name):
+    losses = []
+    with closing(ScratchStore(str(tmp_path))) as store:
+        replay = Replay(store, 1, lambda *loss: losses.append(loss[1]))
+        replay.execute([name, b"i", b"SCHEMA", b"a", b"TAG"], 1)
+        replay.execute([b"FT._DROPINDEXIFX", b"i"], 1)
+        assert (losses, store.database(0).cell(b"i")) == ([SEARCH_INDEXES], None)
+
+
+def test_libraries_find_the_modules_that_they_look_for(stores):
+    with redis.Redis(unix_socket_path=stores[0].path, decode_responses=True) as client:
+        for listed in (client.module_list(), client.info()["modules"]):
+            assert [each["name"] for each in listed] == ["bf", "ReJSON", "search"]
