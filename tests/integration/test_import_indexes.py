@@ -7,6 +7,7 @@ import redis
 from tests.support.import_sources import raw_client
 
 import comity
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
@@ -119,7 +120,9 @@ def test_definition_is_rebuilt_from_the_nested_fields_of_valkey():
         create_arguments([b"fields", []])
 
 
-@pytest.mark.parametrize(("error", "count"), [("NOPERM no", 1), ("ERR unknown command 'FT._LIST'", 0)])
+@pytest.mark.parametrize(
+    ("error", "count"), [("NOPERM no", 1), ("ERR unknown command 'FT._LIST'", 0), (REQUIRES_FINALIZE, 0)]
+)
 def test_denied_listing_is_not_taken_for_an_empty_one(error, count):
     assert len(_read(lambda *_: redis.ResponseError(error), [], is_comity=False)) == count
 

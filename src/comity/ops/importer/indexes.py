@@ -9,6 +9,7 @@ from typing import Any
 import redis
 from msgspec.structs import replace
 
+from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.importer.comity_source import existing_databases
 from comity.ops.importer.connection import is_error
@@ -41,7 +42,8 @@ def _read(call: Call, databases: Iterable[int], is_comity: bool) -> Indexes:
     by_database: dict[int, dict[bytes, tuple[bytes, ...] | str]] = {}
     for number in sorted({0, *databases}):
         if is_error(names := call(number, b"FT._LIST")):
-            return {} if "unknown command" in str(names).lower() else {UNLISTED: str(names)}
+            has_none = "unknown command" in str(names).lower() or REQUIRES_FINALIZE in str(names)
+            return {} if has_none else {UNLISTED: str(names)}
         found = {name: _definition(call(number, b"FT.INFO", name)) for name in names}
         if is_comity or found != by_database.get(0):  # Redis lists those of database 0 in every database.
             by_database[number] = found
