@@ -28,13 +28,18 @@ DIFFERENCES = (
     ),
     (r"bloom\w*.py::test_(create|bf_reserve|create_cf|cf_\w+)\b", "There are no cuckoo filters"),
     (r"test_search.py::\w+::test_client$", "Searches do not stem words, so `king` does not find `kings`"),
+    (r"::test_search_query_with_timeout$", "Searches ignore `TIMEOUT`, and never return partial results"),
+    (
+        r"::test_(search_query_with_timeout_fail_policy|aggregations_collect_|info_exposes_search_info)",
+        "`CONFIG` has no `search-*` settings, and `INFO` no `search` section",
+    ),
 )
+
+_REJECTION = r"(?:ResponseError: (?:.*caused error: )?|assert 'Syntax error' in ')(.*? is not supported)"
 
 
 def difference_of(test: str, failure: str) -> str:
     """Return why a test failed, or "". A search test may end with an error that names what is unsupported."""
-    if "/test_search.py::" in test and (
-        found := re.search(r"ResponseError: (?:.*caused error: )?(.*? is not supported)", failure)
-    ):
+    if "/test_search.py::" in test and (found := re.search(_REJECTION, failure)):
         return found[1]
     return reason_of(test, DIFFERENCES)

@@ -81,7 +81,9 @@ class TermClauses:
         if not pattern.text and pattern.part == "whole" and fields:
             fields = [field for field in fields if self._reader.fields[field].indexes_empty]
             if not fields:
-                raise self._reader.error(token, b"An empty string needs a field with INDEXEMPTY")
+                raise self._reader.error(
+                    token, b"Use `INDEXEMPTY` in field creation to find the empty string"
+                )
         return [Term(field, pattern) for field in fields]
 
     def word(self, scope: Sequence[int]) -> Condition | None:
