@@ -10,6 +10,8 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 
 from comity.formats.versions import WITH_SEARCH
+from comity.store.commands.migration import IMPORT_PART
+from comity.store.commands.patches import PATCH
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.execution import FailureHandler
 from comity.store.search.activation import CONFIGURE
@@ -39,6 +41,7 @@ class Indexer(Relay):
         "_context",
         "_dirtied_bytes",
         "_failed",
+        "_has_copies",
         "_next_set",
         "_prefixes",
         "_upkeeps",
@@ -52,6 +55,10 @@ class Indexer(Relay):
         """The changed keys that are not indexed yet, each with its value before the first change."""
         self._next_set: tuple[int, list[Definition]] | None = None
         """The version and the definitions that the current entry has brought."""
+        self._has_copies = False
+        """Whether the current entry has a migration's copies. Indexing must not spend its budget: a refused
+        part makes the migration start its batch again, for ever. The bytes in flight bound the work instead.
+        """
         self._dirtied_bytes = 0
         self._adopt_indexes()
 
@@ -81,8 +88,10 @@ class Indexer(Relay):
     def end_command(self, args: list[bytes]) -> None:
         if self.local.enabled:
             self.local.end_command(args)
+        if args and args[0] in (IMPORT_PART, PATCH):
+            self._has_copies = True
         # A rewind reports expired keys before the entry's budget and collection IDs begin.
-        if len(self._before_by_key) >= KEYS_PER_UPDATE and args is not EXPIRED:
+        if len(self._before_by_key) >= KEYS_PER_UPDATE and args is not EXPIRED and not self._has_copies:
             self._update_changed_keys()
 
     def put_all(
@@ -136,7 +145,7 @@ class Indexer(Relay):
         self._finish_upkeeps()
         # The node flushes by this count, and a short entry can change many rows.
         context.generated_bytes += max(0, self._dirtied_bytes + context.rows.dirty_bytes - dirty_bytes)
-        self._dirtied_bytes = 0
+        self._dirtied_bytes, self._has_copies = 0, False
         self.forward_totals()
 
     def _finish_upkeeps(self) -> None:

@@ -69,7 +69,6 @@ class InflightCopy(msgspec.Struct, eq=False):
 
     target: GroupHandle
     connection: Connection
-    commands: list[list[bytes]]
     replies_left: int
     size: int
     sent_ns: int
@@ -77,17 +76,6 @@ class InflightCopy(msgspec.Struct, eq=False):
     keys: list[bytes] = []
     on_done: Callable[[list[bytes]], None] | None = None
     replies: list[bytes] = []
-
-    def keys_to_repeat(self) -> list[bytes]:
-        """Return the keys to copy again after an error. Those before it count as copied where the order is
-        known, because indexing them may spend the budget of every log entry that they start.
-        """
-        if not (self.keys and _preserves_write_order(self.target)):
-            return self.keys
-        first = next(
-            args for args, reply in zip(self.commands, self.replies, strict=True) if reply[:1] == b"-"
-        )
-        return self.keys[self.keys.index(first[1]) :]
 
 
 SourceFactory = Callable[[Callable[[int], None]], MigrationSource]
@@ -489,7 +477,7 @@ class MigrationWorker:
         self.inflight_bytes += size
         now_ns, at_full_speed = self.context.now_ns, self.pacing.at_full_speed
         sent = InflightCopy(
-            group, connection, commands, len(commands), size, now_ns, at_full_speed, keys or [], on_done
+            group, connection, len(commands), size, now_ns, at_full_speed, keys or [], on_done
         )
         if rejection := submit(group, commands, partial(self._on_replies, sent), connection):
             self.fatal_error = rejection[5:].strip().decode("utf-8", "replace")
@@ -514,7 +502,7 @@ class MigrationWorker:
         if failed and self._may_need_blind_writes(group, failed[0]):
             self.blind_write_targets.add(group.number)  # The next probe is a blind write.
         elif failed:
-            self.source.requeue(sent.keys_to_repeat())
+            self.source.requeue(sent.keys)
             transient = (
                 b"-TRYAGAIN",
                 b"-CLUSTERDOWN",
