@@ -22,7 +22,7 @@ from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, Key
 from comity.simulator.model.full_scan import FullScan
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
-from comity.simulator.model.indexes import Call, Indexes, is_on_indexes
+from comity.simulator.model.indexes import INDEX_EXISTS, Call, Indexes, is_on_indexes
 from comity.simulator.model.server import (
     ERROR,
     FLUSHES,
@@ -41,6 +41,7 @@ from comity.store.command_table import arity_fits, find, keys_of
 _QUEUED = b"+QUEUED\r\n"
 _ABORTED = b"-EXECABORT \r\n"
 _SUMMED = frozenset({b"DEL", b"UNLINK", b"EXISTS", b"TOUCH"})
+_GATHERED = frozenset({b"MGET", b"JSON.MGET"})
 _ON_ALL_KEYS = LISTINGS | FLUSHES | SORTS | {b"SWAPDB"}
 
 
@@ -191,6 +192,7 @@ class _Session:
         )
         # A database that does not exist yet is not full, so the node learns of the limit only when it writes.
         has_written_nothing = reply == _QUEUED or (b"DB" in inner and not (reply or b"").startswith(b":1"))
+        has_written_nothing |= name == b"FT.CREATE" and INDEX_EXISTS in (reply or b"")
         is_oom = (reply or b"").startswith(b"-OOM")
         if not error and rules.is_full and needs_memory(inner) and (is_oom or not has_written_nothing):
             error = OUT_OF_MEMORY
@@ -323,9 +325,9 @@ class _Session:
             for covered in shards.values():
                 self._add([words], reply, flushed=frozenset(covered))
             return
-        elif len(positions) > 1 and (name in _SUMMED or name == b"MGET"):
+        elif len(positions) > 1 and (name in _SUMMED or name in _GATHERED):
             for part in positions.values():
-                commands = [[name, *(keys[at] for at in part)]]
+                commands = [[name, *(keys[at] for at in part), *inner[1 + len(keys) :]]]
                 if name in _SUMMED:
                     self._add(commands, reply, Kind.SUMMAND)
                 else:

@@ -3,8 +3,8 @@
 `generated.differences` says how two replies may differ. This module has the errors that mean "not executed"
 or "unknown". The manual's other differences are in the steps of the model that they concern:
 
-- Across shards, MGET, EXISTS, TOUCH, DEL, UNLINK, flushes and listings are not atomic, and a pipeline's plain
-  commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
+- Across shards, MGET, JSON.MGET, EXISTS, TOUCH, DEL, UNLINK, flushes and listings are not atomic, and a
+  pipeline's plain commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
 - A search reads each shard at one instant, but not all at the same one. See `full_scan`.
 - A command that overlaps the creation or removal of an index may find it or not. See `indexes`.
 - EXEC may fail without a change if a watched key migrates or is swapped, or during an upgrade. With several

@@ -19,8 +19,8 @@ from comity.simulator.model.data import Key
 from comity.simulator.model.history import ConnectionHistory, Exchange, SearchHistory
 from comity.simulator.model.server import FLUSHES, Request, has_flag
 
-UNKNOWN_INDEX = b"Unknown index name"
-_EXISTS = b"Index already exists"
+_UNKNOWN_INDEX = b"Unknown index name"
+INDEX_EXISTS = b"Index already exists"
 
 
 def is_on_indexes(words: Words) -> bool:
@@ -115,8 +115,8 @@ class Indexes:
         if reply[:1] != b"-":
             return self._may_find(call.index, call, name != b"FT.CREATE")
         if name == b"FT.CREATE":
-            return _EXISTS in reply and self._may_find(call.index, call, True)
-        return UNKNOWN_INDEX in reply and self._may_find(call.index, call, False)
+            return INDEX_EXISTS in reply and self._may_find(call.index, call, True)
+        return _UNKNOWN_INDEX in reply and self._may_find(call.index, call, False)
 
     def _may_find(self, key: Key, call: Call, exists: bool) -> bool:
         return any((index is not None) == exists for index in self.possible(key, call))

@@ -50,7 +50,7 @@ class ConcurrentGenerator:
             (features.blocking and self._waits, lambda: self._command(self._waits)),
         )
         self._patterns = [make for is_possible, make in patterns if is_possible and random.chance(0.7)]
-        self._share = random.pick((0.1, 0.3, 0.6)) if self._patterns else 0.0
+        self._share = random.pick((0.1,) if features.searches else (0.1, 0.3, 0.6)) if self._patterns else 0.0
 
     def steps(self) -> list[Step]:
         """Return the next step, and sometimes a retry if it is in CLIENT ONCE."""

@@ -197,6 +197,8 @@ class _RoundPlanner:
         self._probes = stream.chance(0.3) and not is_focused
         self._stampedes = stream.pick((0.0, 0.2, 0.5))
         self._migrates = stream.chance(0.2) or is_focused
+        if features.searches:  # Only a search of one shard is linearizable, so some seeds keep their layout.
+            self._migrates = stream.chance(0.6)
         self._kills = (features.scripts or features.functions) and stream.chance(0.15)
         self._is_full = False
 

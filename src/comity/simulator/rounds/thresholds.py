@@ -93,7 +93,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.dispatch.proxy_server.PARTIAL_AFTER_BYTES": (1, 20),
     # JSON and search
     "store.types.json.stored.PIECE_BYTES": (7, 40),
-    "store.machine.indexer.KEYS_PER_UPDATE": (2,),
+    "store.machine.indexer.KEYS_PER_UPDATE": (1, 2),
     "store.machine.indexer.STEP_VISITS": (1, 60),
     "store.search.upkeep.MAX_PENDING_TERMS": (1,),
     "store.search.upkeep.WINDOW_TERMS": (2,),
