@@ -123,10 +123,10 @@ def test_restore_brings_a_search_index_back_with_its_documents(tmp_path, monkeyp
         restore = documented("Undoing a flush, swap or drop", tmp_path)[1][:-1]
         assert call("FT.CREATE", "i", "SCHEMA", "n", "NUMERIC") == b"OK"
         for event, command in enumerate(["FLUSHDB", "FT.DROPINDEX i DD"], 1):
-            call("HSET", f"document:{event}", "n", event)
+            call("HSET", f"document:{event}", "n", str(event))
             assert (call(*command.split()), call("DBSIZE"), call("FT._LIST")) == (b"OK", 0, [])
             run_command(*restore, event, "--yes")
-            assert call("FT.SEARCH", "i", "@n:[1 2]", "LIMIT", 0, 0) == [event]
+            assert call("FT.SEARCH", "i", "@n:[1 2]", "LIMIT", "0", "0") == [event]
 
 
 @pytest.mark.soak
