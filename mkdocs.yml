@@ -47,6 +47,7 @@ nav:
       - Embedded mode: developing/embedded.md
       - Scripts: developing/scripts.md
       - Blocking commands: developing/blocking-commands.md
+      - JSON and search: developing/json-and-search.md
       - Bloom filters: developing/bloom-filters.md
       - Pub/Sub: developing/pubsub.md
       - Change feed: developing/change-feed.md
