@@ -7,6 +7,7 @@ import jsonpath_rfc9535
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from jsonpath_rfc9535.exceptions import JSONPathRecursionError
 
 from comity.store.errors import CommandError, LimitError
 from comity.store.types.json import documents, paths, rendering, selectors
@@ -107,8 +108,12 @@ def compare_with_library(source):
     generator = Generator(source)
     document, path = generator.document(), generator.query(2)
     place_of, found = dict(places(document)), find(path, document)
+    try:
+        nodes = jsonpath_rfc9535.find(path, document)
+    except JSONPathRecursionError:  # Version 2 of the library rejects long filters.
+        return False
     expected = []
-    for node in jsonpath_rfc9535.find(path, document):
+    for node in nodes:
         value, location = document, []
         for step in node.location:  # The library keeps negative indexes.
             location.append(step % len(value) if isinstance(step, int) else step)
