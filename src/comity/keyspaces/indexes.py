@@ -6,6 +6,7 @@ So SWAPDB exchanges them along with the keys. Those of `default` also cover the 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Collection, Iterator, Mapping
 
 from msgspec.structs import replace
@@ -77,14 +78,16 @@ def keyspaces_reached(home: str, definition: Definition, named: Collection[str])
     """Return the keyspaces that can have keys of an index, each with the prefixes of those keys. `named` are
     the keyspaces that take their keys out of `default`.
     """
-    starts = {name: key_prefix(name) for name in sorted(named)} if home == DEFAULT else {}
+    names = {key_prefix(name): name for name in named} if home == DEFAULT else {}
+    starts = sorted(names)
     reached: dict[str, list[bytes]] = {}
     for prefix in definition.prefixes:
-        if not prefix.startswith(tuple(starts.values())):
-            reached.setdefault(home, []).append(prefix)
-        for name, start in starts.items():
-            if prefix.startswith(start) or start.startswith(prefix):
-                reached.setdefault(name, []).append(max(prefix, start))
+        word, colon, _ = prefix.partition(b":")
+        reached.setdefault(names.get(word + colon, home), []).append(prefix)
+        at = bisect_left(starts, prefix)
+        while not colon and at < len(starts) and starts[at].startswith(prefix):
+            reached.setdefault(names[starts[at]], []).append(starts[at])
+            at += 1
     return reached
 
 
@@ -157,13 +160,18 @@ def check_indexes(before: Catalogue, after: Catalogue, protocols: Mapping[str, A
 
 
 def _objections(catalogue: Catalogue, protocols: Mapping[str, AnyProtocol]) -> set[str]:
-    found = set()
+    found: set[str] = set()
+    if not catalogue.indexes:
+        return found
+    groups = {group.number: group for group in catalogue.keyspaces.values()}
     for home, definition in all_indexes(catalogue):
         for name in _keyspaces_ever_reached(catalogue, home, definition):
             move = catalogue.migrations.get(name)
             changes = filter(None, (catalogue.desired.get(name), move.desired if move else None))
             modes: list[GroupSpec | DesiredState] = [change for change in changes if not change.drop]
-            for mode in {each.replication for each in (*modes, *catalogue.groups_of(name)[:1])}:
+            if (shards := catalogue.shard_maps().get(name)) and shards.groups[0] in groups:
+                modes.append(groups[shards.groups[0]])
+            for mode in {each.replication for each in modes}:
                 if mode not in protocols or not can_be_indexed(protocols[mode]):
                     found.add(unsupported_mode_text(definition, name, mode))
     return found

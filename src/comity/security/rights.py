@@ -238,12 +238,12 @@ class Permissions:
         return worst
 
     def index_denial(
-        self, command: Command, args: list[bytes], database: int, prefixes: Sequence[bytes], does: int
+        self, command: Command, args: list[bytes], database: int, prefixes: Sequence[bytes]
     ) -> Denial | None:
         """Return why the user may not run a command on a search index with these prefixes, or None. One
-        selector must allow the command, and grant the access bits in `does` for every key that the index can
-        have.
+        selector must allow the command, and let it read every key that the index can have. DD also writes.
         """
+        does = READ_WRITE if command.name == b"FT.DROPINDEX" and any(args[2:]) else READS
         name, uncovered = name_of(command, args), b"*"
         for scope in self._selectors:
             if scope.denial(command, name, args, [], database) is None:

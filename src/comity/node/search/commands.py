@@ -20,7 +20,6 @@ from comity.node.runtime.errors import HELD
 from comity.node.search import steps
 from comity.node.search.runner import Run, Runner
 from comity.node.search.scope import Rejected, Scope, error_of
-from comity.security.users import READ_WRITE, READS
 from comity.store.compat.arguments import syntax_error
 from comity.store.search.create_syntax import parse_definition
 from comity.store.state.index_definition import Definition
@@ -64,10 +63,10 @@ class SearchCommands(Commands):
     # -- reads
 
     def _search(self, connection: Connection, args: list[bytes]) -> None:
-        self.runner.run(connection, args, partial(steps.search, args, connection.protocol), READS)
+        self.runner.run(connection, args, partial(steps.search, args, connection.protocol))
 
     def _info(self, connection: Connection, args: list[bytes]) -> None:
-        self.runner.run(connection, args, partial(steps.info, connection.protocol), READS)
+        self.runner.run(connection, args, partial(steps.info, connection.protocol))
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes:
         if not self.router.ready:
@@ -79,7 +78,7 @@ class SearchCommands(Commands):
 
     def _create(self, connection: Connection, args: list[bytes]) -> bytes | None:
         definition, database = parse_definition(0, args), connection.database
-        self.scopes.check_permission(connection, args, definition, READS)
+        self.scopes.check_permission(connection, args, definition)
         if not self.router.ready:
             return HELD
         if indexes.find(self.metadata.catalogue, database, definition.name) is not None:
@@ -100,17 +99,17 @@ class SearchCommands(Commands):
         if [word.upper() for word in args[2:]] not in ([], [b""], [b"DD"]):
             raise syntax_error()
         metadata, deletes = self.router.default, any(args[2:])
-        definition = self.scopes.definition_of(connection, args, READ_WRITE if deletes else READS)
+        definition = self.scopes.definition_of(connection, args)
         if rejection := self.admission.rejection_ignoring_scripts(metadata, write=True, removes=True):
             return rejection
         if not deletes:
             self._remove(definition, partial(self._deliver, self.clients.reply_later(connection, args)))
         elif self.recorder.must_record(connection):
-            scope = self.scopes.find(connection, args, READ_WRITE)
+            scope = self.scopes.find(connection, args)
             self.recorder.record_node_command(connection, args, *self._targets(connection.database, scope))
         else:
             start = partial(_delete_documents, definition)
-            self.runner.run(connection, args, start, READ_WRITE, partial(self._on_deleted, definition))
+            self.runner.run(connection, args, start, partial(self._on_deleted, definition))
         return None
 
     def _targets(self, database: int, scope: Scope) -> set[Target]:

@@ -48,8 +48,6 @@ class Run:
 
     request: ClientRequest
     start: Callable[[Scope], Steps]
-    access: int
-    """The ACL bits that the command needs for the keys of the index."""
     on_end: Callable[[Run, bytes], None]
     """Receives the reply."""
     level: str
@@ -94,14 +92,13 @@ class Runner(Commands):
         connection: Connection,
         args: list[bytes],
         start: Callable[[Scope], Steps],
-        access: int,
         on_end: Callable[[Run, bytes], None] | None = None,
     ) -> None:
         """Execute the steps for the index that a command names. Their reply or error goes to `on_end`, or
         else to the client.
         """
         request = self.clients.reply_later(connection, args)
-        run = Run(request, start, access, on_end or self.deliver, connection.level)
+        run = Run(request, start, on_end or self.deliver, connection.level)
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
         self._runs[connection.number] = run
         connection.settle_retired_replica()
@@ -153,7 +150,7 @@ class Runner(Commands):
             self._end(run, INTERNAL_ERROR)
 
     def _ask_all(self, run: Run) -> None:
-        scope = self.scopes.find(run.request.connection, run.request.commands[0], run.access)
+        scope = self.scopes.find(run.request.connection, run.request.commands[0])
         if scope != run.scope or run.round is None:
             run.scope, run.steps = scope, run.start(scope)
             self._discard_answers(run)

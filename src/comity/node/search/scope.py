@@ -51,24 +51,24 @@ class Scopes:
     admission: Admission
     activation: IndexActivation
 
-    def definition_of(self, connection: Connection, args: list[bytes], access: int) -> Definition:
-        """Return the index that a command names. It needs the ACL bits `access` for all keys of the index."""
+    def definition_of(self, connection: Connection, args: list[bytes]) -> Definition:
+        """Return the index that a command names, if the client may use it."""
         catalogue, database = self.activation.metadata.catalogue, connection.database
         if not self.activation.router.ready or database in database_swaps.held_databases(catalogue):
             raise Rejected(HELD)
         if (definition := indexes.find(catalogue, database, args[1])) is None:
             raise error_of(indexes.UNKNOWN_INDEX)
-        self.check_permission(connection, args, definition, access)
+        self.check_permission(connection, args, definition)
         return definition
 
-    def find(self, connection: Connection, args: list[bytes], access: int) -> Scope:
+    def find(self, connection: Connection, args: list[bytes]) -> Scope:
         """Return the `definition_of` a command's index, with its shards."""
-        definition = self.definition_of(connection, args, access)
+        definition = self.definition_of(connection, args)
         table = self.activation.router.tables[connection.database]
         taken = tuple(
             start
             for start in sorted(name + b":" for name in table.owners)
-            if any(start.startswith(prefix) for prefix in definition.prefixes)
+            if start.startswith(definition.prefixes)
         )
         unnamed = table.default_owner.groups if taken else ()
         shards = [
@@ -102,9 +102,7 @@ class Scopes:
                 )
         return groups
 
-    def check_permission(
-        self, connection: Connection, args: list[bytes], definition: Definition, access: int
-    ) -> None:
+    def check_permission(self, connection: Connection, args: list[bytes], definition: Definition) -> None:
         """Check a command's ACLs and the write state, which may have changed while it was running."""
         if not connection.needs_acl_check:
             return
@@ -112,7 +110,7 @@ class Scopes:
         info = self.admission.command_index.by_name[args[0].upper()]
         denied = control.denial(connection, info, args)
         if denied is None and rights is not None:
-            denied = rights.index_denial(info.command, args, connection.database, definition.prefixes, access)
+            denied = rights.index_denial(info.command, args, connection.database, definition.prefixes)
         if denied is AWAITS_LEASE:
             raise Rejected(HELD)
         if denied is not None:

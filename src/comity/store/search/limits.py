@@ -1,7 +1,8 @@
 """The limits of index definitions, documents and queries."""
 
 MAX_FIELDS = 1024
-MAX_PREFIXES = 1024
+MAX_PREFIXES = 128
+"""Each change of the catalogue finds the shards of every prefix again, on the event loop."""
 MAX_STOP_WORDS = 1024
 MAX_DIMENSIONS = 32_768
 MAX_DEFINITION_BYTES = 128 << 10

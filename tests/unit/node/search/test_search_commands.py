@@ -183,6 +183,8 @@ def test_one_selector_must_cover_every_prefix_of_the_index(rules, may_read, may_
     commands = ["FT.SEARCH i *", "FT.INFO i", f"FT.CREATE j {schema}", "FT.DROPINDEX j", "FT.DROPINDEX i DD"]
     if not may_read:
         commands[3] = "FT.DROPINDEX i"
+    dry_runs = Client(cluster).pipeline(*[f"ACL DRYRUN u {commands[at]}" for at in (0, 1, 2, 4)])
+    assert [reply == OK for reply in dry_runs] == [may_read] * 3 + [may_delete]
     replies = client.pipeline(*commands)
     denials = [reply for reply in replies if isinstance(reply, str)]
     assert [reply not in denials for reply in replies] == [may_read] * 4 + [may_delete]

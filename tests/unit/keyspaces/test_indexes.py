@@ -1,0 +1,26 @@
+"""The keyspaces that an index reaches."""
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from comity.keyspaces.indexes import keyspaces_reached
+from comity.store.search.create_syntax import parse_definition
+
+
+@given(
+    st.sets(st.text("ab:", max_size=4), min_size=1, max_size=4),
+    st.sets(st.text("ab", min_size=1, max_size=3)),
+)
+def test_reached_keyspaces_match_a_comparison_of_every_prefix_with_every_name(prefixes, named):
+    words = ["FT.CREATE", "i", "PREFIX", str(len(prefixes)), *prefixes, "SCHEMA", "n", "TAG"]
+    definition = parse_definition(0, [word.encode() for word in words])
+    expected = set()
+    for prefix in prefixes:
+        if not any(prefix.startswith(f"{name}:") for name in named):
+            expected.add(("default", prefix))
+        for name in named:
+            if prefix.startswith(f"{name}:") or f"{name}:".startswith(prefix):
+                expected.add((name, max(prefix, f"{name}:")))
+    reached = keyspaces_reached("default", definition, named)
+    assert {(name, each.decode()) for name, own in reached.items() for each in own} == expected
+    assert keyspaces_reached(":db1", definition, named) == {":db1": list(definition.prefixes)}
