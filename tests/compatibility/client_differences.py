@@ -28,6 +28,10 @@ DIFFERENCES = (
     ),
     (r"bloom\w*.py::test_(create|bf_reserve|create_cf|cf_\w+)\b", "There are no cuckoo filters"),
     (r"test_search.py::\w+::test_client$", "Searches do not stem words, so `king` does not find `kings`"),
+    (
+        r"::test_search_resp3_bytes_keys\[default",
+        "One test expects redis-py's default result classes, which `--protocol=3` turns off",
+    ),
     (r"::test_search_query_with_timeout$", "Searches ignore `TIMEOUT`, and never return partial results"),
     (
         r"::test_(search_query_with_timeout_fail_policy|aggregations_collect_|info_exposes_search_info)",

@@ -264,7 +264,7 @@ def test_definition_has_the_defaults_of_redis():
         (b"a", b"b"),
         (
             Field(b"a", b"b", "TAG", b",", is_sortable=True, sorts_in_lower_case=True),
-            Field(b"weight", b"weight", "TEXT", is_sortable=True),
+            Field(b"weight", b"weight", "TEXT", is_sortable=True, reported_flags=(b"UNF",)),
         ),
         arguments=index.arguments,
     )
