@@ -20,6 +20,7 @@ from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
 from comity.store.state.shard_index import ShardIndex
+from comity.store.values.rows import LAST_ROW
 from comity.store.values.value import Value
 
 KEYS_PER_UPDATE = 16
@@ -31,6 +32,8 @@ MIN_STEP_VISITS, STEP_VISITS_PER_COMMAND = 400, 20
 """The work of background indexing in an entry for which clients are waiting."""
 SCANNED_KEY_VISITS = 4
 SCANNED_BYTES_PER_VISIT = 1 << 10
+WORN_OUT_ROW = LAST_ROW - (1 << 28)
+"""Row numbers are never reused, so an index that has reached this one is built anew."""
 
 
 class Indexer(Relay):
@@ -136,6 +139,8 @@ class Indexer(Relay):
             self._update_changed_keys()
         dirty_bytes = context.rows.dirty_bytes
         step_visits = MIN_STEP_VISITS + STEP_VISITS_PER_COMMAND * command_count
+        if self._next_set is None and any(_is_worn_out(upkeep.index) for upkeep in self._upkeeps):
+            self._next_set = context.search_indexes.version, [each.index.definition for each in self._upkeeps]
         if self._next_set is not None:
             self._finish_upkeeps()
             self._replace_indexes(*self._next_set)
@@ -156,7 +161,7 @@ class Indexer(Relay):
         context, indexes = self._context, self._context.search_indexes
         wanted = {definition.number: definition for definition in definitions}
         for number, index in [*indexes.items()]:
-            if wanted.get(number) != index.definition:
+            if wanted.get(number) != index.definition or _is_worn_out(index):
                 del indexes[number]
                 context.weight -= index.weight
                 if index.nodes.collection_id:
@@ -193,3 +198,7 @@ class Indexer(Relay):
             upkeep.index.next_position, upkeep.index.is_unflushed = next_position, True
         self.is_indexing = next_position is not None or len(upkeeps) < len(incomplete)
         context.scanned_count += work
+
+
+def _is_worn_out(index: ShardIndex) -> bool:
+    return index.nodes.last_row >= WORN_OUT_ROW

@@ -59,6 +59,18 @@ def test_eviction_frees_the_entries_of_its_keys_and_no_more_than_it_must():
     assert 85 <= client("DBSIZE") == client(COUNT)[0] <= 90
 
 
+def test_an_index_that_runs_out_of_row_numbers_is_built_anew():
+    client = Client(started(1))
+    assert client(CREATE) == OK
+    fill(client, 100)
+    (machine,) = machines(client.cluster)
+    ((number, worn),) = machine.context.search_indexes.items()
+    worn.nodes.last_row = indexer.WORN_OUT_ROW - 1
+    fill(client, 100, "later")
+    assert client(COUNT) == [200]
+    assert 0 < machine.context.search_indexes[number].nodes.last_row < 1000
+
+
 def test_a_scrub_finds_a_damaged_index():
     cluster = settled_cluster(ScrubbingCluster(3))
     client = Client(cluster)
