@@ -8,9 +8,11 @@ from tests.support.import_sources import raw_client
 
 import comity
 from comity.formats.versions import REQUIRES_FINALIZE
+from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.connection import BulkConnection
 from comity.ops.importer.index_info import create_arguments
 from comity.ops.importer.indexes import IndexCopier, _meaning, _read
 from comity.ops.importer.live_source import LiveImport
@@ -83,10 +85,11 @@ def test_follower_drops_what_the_source_lacks_and_reports_what_is_refused(stores
     source, destination = stores
     source("FT.CREATE first SCHEMA a TAG")
     destination("FT.CREATE stray SCHEMA a TAG")
+    destination("FT.CREATE stray SCHEMA a TAG", database=3)
     with closing(SourceServers(source.options)) as servers, closing(Target(destination.options)) as target:
         duties = IndexDuties(servers, IndexCopier(target, owns_indexes=True))
         duties.prepare()
-        assert destination("FT._LIST") == [b"first"]
+        assert (destination("FT._LIST"), destination("FT._LIST", database=3)) == ([b"first"], [])
         source("FT.DROPINDEX first")
         source("FT.CREATE second SCHEMA a TAG")
         destination("ACL SETUSER default -ft.create")
@@ -95,6 +98,25 @@ def test_follower_drops_what_the_source_lacks_and_reports_what_is_refused(stores
         assert [each.key for each in target.report.rejections()] == [b"search index second in database 0"]
         duties.finish(0)
         assert (destination("FT._LIST"), target.report.is_complete) == ([b"second"], True)
+
+
+def test_indexes_that_vanish_in_a_restart_of_the_source_stay_until_the_cutover(stores, monkeypatch):
+    source, destination = stores
+    info, restarted = BulkConnection.info, {}
+    monkeypatch.setattr(BulkConnection, "info", lambda *args: info(*args) | restarted)
+    monkeypatch.setattr(search_indexes, "READ_EVERY_S", 0)
+    source("FT.CREATE lost SCHEMA a TAG")
+    source("FT.CREATE dropped SCHEMA a TAG")
+    with closing(SourceServers(source.options)) as servers, closing(Target(destination.options)) as target:
+        duties = IndexDuties(servers, IndexCopier(target, owns_indexes=True))
+        duties.prepare()
+        restarted["run_id"] = "new"
+        for name in ("lost", "dropped"):
+            source(f"FT.DROPINDEX {name}")
+            duties.prepare()
+        assert destination("FT._LIST") == [b"lost"]
+        duties.finish(0)
+        assert destination("FT._LIST") == []
 
 
 def test_definition_is_rebuilt_from_the_fields_that_redis_reports(stores):

@@ -7,7 +7,7 @@ import time
 import redis
 
 from comity.ops.follow.follower import Duties
-from comity.ops.importer.indexes import UNLISTED, IndexCopier, source_indexes
+from comity.ops.importer.indexes import UNLISTED, IndexCopier, Indexes, source_indexes
 from comity.ops.importer.servers import SourceServers
 
 READ_EVERY_S = 5.0
@@ -19,27 +19,39 @@ class IndexDuties(Duties):
     def __init__(self, servers: SourceServers, copier: IndexCopier) -> None:
         self._servers, self._copier = servers, copier
         self._read_at_s = 0.0
+        self._run_id: object = None
+        self._listed: Indexes = {}
+        """The indexes that the server with `_run_id` had when it last listed them."""
+        self._kept: Indexes = {}
+        """The indexes that have vanished in a restart or failover. They stay until the cutover, because the
+        source may have lost its data, and then the import stops.
+        """
 
     def prepare(self) -> None:
         """Copy the definitions if that is due."""
         if time.monotonic() >= self._read_at_s:
-            self._copy()
+            self._copy(keeps_vanished=True)
 
     def finish(self, as_of_ms: int) -> None:
         """Compare the definitions as they are after the last write."""
         self._copier.forget()
-        if problem := self._copy():
+        if problem := self._copy(keeps_vanished=False):
             self._copier.copy({UNLISTED: problem})
 
-    def _copy(self) -> str:
+    def _copy(self, keeps_vanished: bool) -> str:
         """Return why the source cannot be asked, or ""."""
         try:
             self._servers.discover()
             indexes = source_indexes(self._servers)
+            run_id = self._servers.connection(self._servers.masters[0]).info(b"server").get("run_id")
         except (OSError, ValueError, redis.RedisError) as error:
             self._servers.close()
             return str(error)
         finally:
             self._read_at_s = time.monotonic() + READ_EVERY_S
-        self._copier.copy(indexes)
+        if UNLISTED not in indexes:
+            kept = self._kept if run_id == self._run_id else self._kept | self._listed
+            self._kept = {name: each for name, each in kept.items() if name not in indexes}
+            self._run_id, self._listed = run_id, indexes
+        self._copier.copy(self._kept | indexes if keeps_vanished else indexes)
         return ""

@@ -40,9 +40,11 @@ def create_keyspaces(source: BulkConnection, target: Target) -> None:
             target.limits.add_keyspace(wanted, mode.decode())
 
 
-def existing_databases(source: BulkConnection) -> set[int]:
-    """Return the numbers of the databases that exist, with or without keys."""
-    return {_database_of(name) for name, *_ in _call(source, b"KEYSPACE", b"LIST")}
+def existing_databases(keyspaces: Any) -> set[int]:
+    """Return the databases that exist, with or without keys, given the reply to KEYSPACE LIST."""
+    if is_error(keyspaces):
+        raise keyspaces
+    return {_database_of(name) for name, *_ in keyspaces}
 
 
 def keyspace_scans(

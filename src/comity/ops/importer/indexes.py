@@ -34,7 +34,10 @@ UNLISTED: Name = 0, b""
 def source_indexes(servers: SourceServers) -> Indexes:
     """Return the indexes of a running source."""
     entry = servers.masters[0]
-    numbers = existing_databases(servers.connection(entry)) if servers.is_comity else servers.databases()
+    if servers.is_comity:
+        numbers: Iterable[int] = existing_databases(servers.connection(entry).call(b"KEYSPACE", b"LIST"))
+    else:
+        numbers = servers.databases()
     return _read(lambda number, *words: servers.call(entry, number, words), numbers, servers.is_comity)
 
 
@@ -112,7 +115,10 @@ class IndexCopier:
         if not self._drops_others:
             return set()
         target, self._drops_others = self._target, False
-        return _read(target.call, target.key_databases(), target.limits.is_comity).keys() - {UNLISTED}
+        numbers = set(target.key_databases())
+        if target.limits.is_comity and not is_error(keyspaces := target.call(0, b"KEYSPACE", b"LIST")):
+            numbers |= existing_databases(keyspaces)
+        return _read(target.call, numbers, target.limits.is_comity).keys() - {UNLISTED}
 
     def _put(self, name: Name, arguments: tuple[bytes, ...] | str | None) -> str:
         """Make one index match its definition, or drop it if there is none. Return the error, if any."""
