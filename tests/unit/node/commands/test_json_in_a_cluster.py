@@ -162,6 +162,13 @@ def test_acl_category_and_key_patterns_apply():
         assert user(text).startswith("NOPERM")
 
 
+def test_user_who_may_only_write_cannot_test_values_with_a_filter():
+    client = Client(started(1))
+    assert client("ACL SETUSER u on nopass %W~k +@json") == OK
+    assert client.pipeline("AUTH u x", "JSON.SET k $ [7]") == [OK, OK]
+    assert client("JSON.DEBUG MEMORY k $[?@>5]").startswith("NOPERM")
+
+
 def placement(client):
     """Return the mode of the keyspace `moving`, and its number of shards."""
     mode = {row[0]: row[1] for row in client("KEYSPACE LIST")}[b"moving"]

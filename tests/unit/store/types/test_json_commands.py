@@ -246,6 +246,30 @@ def test_work_of_one_command_is_limited_across_paths_and_documents():
 
 
 @pytest.mark.parametrize(
+    "text",
+    [
+        "GET none" + "".join(f" $.name{n}" for n in range(500)),
+        "MSET" + " k $.name 1" * 500,
+        "MSET" + f' k $ "{"x" * 64_000}"' * 20,
+        "TYPE none $" + "[0]" * 1000,
+        "ARRAPPEND k a" + " 1" * 11_000,
+    ],
+    ids=lambda text: text[:15],
+)
+def test_parsing_arguments_counts_as_work(text):
+    replica = with_document(StoreLimits(encodings={**ENCODING_LIMITS, ELEMENTS_SETTING: 10_000}))
+    context = replica.machine.context
+    assert ELEMENTS_SETTING.encode() in context.execute(context, words(f"JSON.{text}"))
+    assert run(replica, "JSON.GET k") == [DOCUMENT]
+
+
+def test_values_that_cannot_fit_together_are_rejected_before_they_are_parsed(monkeypatch):
+    replica = with_document()
+    monkeypatch.setattr(documents, "MAX_BYTES", 1000)
+    assert "bytes" in run(replica, "JSON.ARRAPPEND k a {" + " 1234" * 300)[0]
+
+
+@pytest.mark.parametrize(
     ("document", "text", "reports"),
     [
         ("0", 'JSON.SET k $ "' + "x" * 600_000 + '"', 1),

@@ -105,3 +105,21 @@ def test_damaged_payload_is_rejected_or_gives_a_valid_document():
             assert reply.startswith(b"-ERR")
             with pytest.raises(FormatError):
                 payload_commands(b"k", damaged)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [cbor("99 4e20" + "00" * 20_000), payload(3, b"\5" + string(b'"%b"' % (b"a" * 600_000)))],
+    ids=["many values", "long text"],
+)
+def test_restoring_a_large_document_reports_its_progress(data):
+    replica, seen = Replica(Log()), []
+    replica.machine.on_progress = seen.append
+    assert replica.run([b"RESTORE", b"k", b"0", data]) == [b"+OK\r\n"]
+    assert max(seen, default=0) >= 20_000
+
+
+def test_decoding_stops_once_the_strings_are_too_long(monkeypatch):
+    monkeypatch.setattr(documents, "MAX_BYTES", 5)
+    damaged_later = cbor("83 63616161 63616161 ff")
+    assert b"bytes" in Replica(Log()).run([b"RESTORE", b"k", b"0", damaged_later])[0]

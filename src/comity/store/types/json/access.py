@@ -23,9 +23,13 @@ LEGACY_ROOT = b"."
 """The default path."""
 TEXT_BYTES_PER_VISIT = 64
 """Decoding or encoding this much text counts as visiting one element."""
+SHORT_TEXT_BYTES = 4 << 10
+"""Decoding a single argument of this length is not worth counting."""
 LONG_TEXT_BYTES = 512 << 10
 DENSE_BYTES_PER_ELEMENT = 16
 """At worst, decoding this much text takes as long as a command takes for one element of a collection."""
+VISITS_PER_PATH_BYTE = 4
+"""Parsing one byte of a path counts as visiting this many elements, also if the path is cached."""
 VISITS_PER_CHECK = 4096
 """A command checks its limit and reports its progress after this many visits."""
 
@@ -34,7 +38,6 @@ NO_KEY = b"ERR could not perform this operation on a key that doesn't exist"
 NO_PATH = b"ERR Path does not exist"
 NO_MATCH = b"ERR Path does not exist or %b"
 WRONG_MATCH = b"WRONGTYPE wrong type of path value - expected %b"
-TOO_DEEP = b"ERR recursion limit exceeded: a JSON document can have %d levels" % documents.MAX_DEPTH
 
 json_command = partial(
     command,
@@ -45,25 +48,37 @@ json_command = partial(
     min_format=WITH_JSON,
 )
 """Builds the table entry of a JSON.* command."""
+ADDS, REMOVES = "write denyoom unpredictable", "write removes unpredictable"
+"""The flags of commands that make a document larger, and of those that make it smaller."""
 
 
 def json_argument(ctx: CommandContext, text: bytes) -> Any:
     """Parse an argument that is JSON text."""
-    if len(text) > LONG_TEXT_BYTES:
-        _expect_decoding(ctx, text)
+    if len(text) > SHORT_TEXT_BYTES:
+        Work(ctx).decode(len(text))
     return documents.parse(text)
 
 
-def _expect_decoding(ctx: CommandContext, text: bytes) -> None:
-    """Report the progress of a command in advance, because decoding is one step that nothing interrupts."""
-    ctx.rows.report_progress(len(text) // DENSE_BYTES_PER_ELEMENT)
+def json_arguments(ctx: CommandContext, texts: list[bytes]) -> list[Any]:
+    """Parse arguments that are JSON text, if they fit in one document together."""
+    work, size = Work(ctx), sum(map(len, texts))
+    check_growth(size)
+    documents.check_size(b",".join(texts))
+    work.visit(len(texts))
+    work.decode(size)
+    return list(map(documents.parse, texts))
 
 
-def path_argument(args: list[bytes], at: int = 2) -> Path:
+def parse_path(ctx: CommandContext, text: bytes) -> Path:
+    """Parse the only path of a command."""
+    return Work(ctx).path(text) if len(text) > 1 else paths.parse(text)
+
+
+def path_argument(ctx: CommandContext, args: list[bytes], at: int = 2) -> Path:
     """Parse the optional path that ends a command."""
     if len(args) > at + 1:
         raise arity_error(args[0])
-    return paths.parse(args[at] if len(args) > at else LEGACY_ROOT)
+    return parse_path(ctx, args[at] if len(args) > at else LEGACY_ROOT)
 
 
 def lookup(ctx: CommandContext, key: bytes) -> Value | None:
@@ -107,6 +122,17 @@ class Work:
         """Count the decoding or encoding of `size` bytes of text."""
         self.visit(size // TEXT_BYTES_PER_VISIT)
 
+    def decode(self, size: int) -> None:
+        """Count text that is about to be decoded. Announce a long one, because nothing interrupts that."""
+        self.convert(size)
+        if size > LONG_TEXT_BYTES:
+            self.ctx.rows.report_progress(size // DENSE_BYTES_PER_ELEMENT)
+
+    def path(self, text: bytes) -> Path:
+        """Parse a path."""
+        self.visit(VISITS_PER_PATH_BYTE * min(len(text), paths.MAX_PATH_BYTES))
+        return paths.parse(text)
+
     def add_to_reply(self, size: int) -> None:
         """Count bytes of the reply. Paths can select the same value any number of times."""
         self._reply_bytes += size
@@ -127,9 +153,7 @@ class Document:
     __slots__ = ("_holder", "work")
 
     def __init__(self, work: Work, text: bytes) -> None:
-        work.convert(len(text))
-        if len(text) > LONG_TEXT_BYTES:
-            _expect_decoding(work.ctx, text)
+        work.decode(len(text))
         self.work = work
         self._holder = [stored.decode(text)]
 
@@ -172,7 +196,7 @@ class Document:
         """
         if depths:
             if max(depths) + max(map(documents.depth_of, values)) > documents.MAX_DEPTH:
-                raise CommandError(TOO_DEEP)
+                raise CommandError(documents.TOO_DEEP)
             if len(depths) > 1:
                 check_growth(len(depths) * (len(documents.render(values)) - len(b"[]")))
 
@@ -189,10 +213,10 @@ class Document:
         store(self.work.ctx, key, self.render())
 
 
-def open_document(ctx: CommandContext, key: bytes) -> Document | None:
-    """Return the document at a key, or None if it is missing."""
+def open_document(ctx: CommandContext, key: bytes, work: Work | None = None) -> Document | None:
+    """Return the document at a key, or None if it is missing. `work` is what the command has done so far."""
     value = lookup(ctx, key)
-    return None if value is None else Document(Work(ctx), stored.text_of(value))
+    return None if value is None else Document(work or Work(ctx), stored.text_of(value))
 
 
 def open_existing(ctx: CommandContext, key: bytes) -> Document:

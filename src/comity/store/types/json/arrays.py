@@ -9,8 +9,16 @@ from comity.store.compat.arguments import arity_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
-from comity.store.types.json import paths, replies
-from comity.store.types.json.access import LEGACY_ROOT, Targets, json_argument, json_command
+from comity.store.types.json import replies
+from comity.store.types.json.access import (
+    ADDS,
+    LEGACY_ROOT,
+    REMOVES,
+    Targets,
+    json_arguments,
+    json_command,
+    parse_path,
+)
 from comity.store.types.json.paths import Match, Path
 
 MOVES_PER_VISIT = 256
@@ -26,7 +34,7 @@ def _arrays(ctx: CommandContext, key: bytes, path: Path) -> Targets:
 
 def _insert(ctx: CommandContext, args: list[bytes], index: int | None, texts: list[bytes]) -> bytes:
     """Insert values before `index`, or at the end, and return the new lengths."""
-    path, values = paths.parse(args[2]), [json_argument(ctx, text) for text in texts]
+    path, values = parse_path(ctx, args[2]), json_arguments(ctx, texts)
     targets = _arrays(ctx, args[1], path)
     targets.document.check_insertion([match.depth + 1 for match in targets.suitable], values)
 
@@ -63,7 +71,7 @@ def arrpop(ctx: CommandContext, args: list[bytes]) -> bytes:
             raise CommandError(replies.FORMAT_NEEDS_RESP3)
     if len(rest) > 2:
         raise arity_error(args[0])
-    path = paths.parse(rest[0] if rest else LEGACY_ROOT)
+    path = parse_path(ctx, rest[0] if rest else LEGACY_ROOT)
     index = arguments.integer(rest[1]) if len(rest) == 2 else -1
     if reply_format and path.is_legacy:
         raise CommandError(b"ERR Legacy paths are supported only with FORMAT STRINGS")
@@ -86,7 +94,7 @@ def arrpop(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def arrtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.ARRTRIM: keep only the elements from start to stop of arrays, and return their new lengths."""
-    path, start, stop = paths.parse(args[2]), arguments.integer(args[3]), arguments.integer(args[4])
+    path, start, stop = parse_path(ctx, args[2]), arguments.integer(args[3]), arguments.integer(args[4])
     targets = _arrays(ctx, args[1], path)
 
     def edit(match: Match) -> bytes:
@@ -102,24 +110,22 @@ def arrtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     return targets.last(results) if path.is_legacy else array(results)
 
 
-_ADDS, _REMOVES = "write denyoom unpredictable", "write removes unpredictable"
-
 # fmt: off
 COMMANDS = (
     json_command(
-        "JSON.ARRAPPEND key path json...", -4, _ADDS, arrappend, summary="Append values to JSON arrays",
+        "JSON.ARRAPPEND key path json...", -4, ADDS, arrappend, summary="Append values to JSON arrays",
         access=INSERT_ACCESS,
     ),
     json_command(
-        "JSON.ARRINSERT key path index json...", -5, _ADDS, arrinsert,
+        "JSON.ARRINSERT key path index json...", -5, ADDS, arrinsert,
         summary="Insert values into JSON arrays", access=INSERT_ACCESS,
     ),
     json_command(
-        "JSON.ARRPOP key [FORMAT {STRINGS|EXPAND1|EXPAND}] [path [index]]", -2, _REMOVES, arrpop,
+        "JSON.ARRPOP key [FORMAT {STRINGS|EXPAND1|EXPAND}] [path [index]]", -2, REMOVES, arrpop,
         summary="Remove and return an element of JSON arrays", access=("RW access delete",),
     ),
     json_command(
-        "JSON.ARRTRIM key path start stop", 5, _REMOVES, arrtrim,
+        "JSON.ARRTRIM key path start stop", 5, REMOVES, arrtrim,
         summary="Keep only a range of the elements of JSON arrays", access=("RW delete",),
     ),
 )

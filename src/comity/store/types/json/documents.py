@@ -37,6 +37,7 @@ MAX_VALUES = 2_000_000
 """The values in a document, arrays and objects included. They decide the time and memory of parsing it."""
 TOO_LARGE = b"ERR a JSON document can have at most %d bytes" % MAX_BYTES
 TOO_MANY_VALUES = b"ERR a JSON document can have at most %d values" % MAX_VALUES
+TOO_DEEP = b"ERR recursion limit exceeded: a JSON document can have at most %d levels" % MAX_DEPTH
 CHARACTERS_PER_VISIT = 512
 """Comparing this many characters takes about as long as visiting a value."""
 

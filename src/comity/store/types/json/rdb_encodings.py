@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import math
 import struct
-from collections.abc import Callable
 from typing import Any
 
 from comity.formats.errors import FormatError
@@ -17,10 +16,12 @@ from comity.store.rdb.reading import Reader
 from comity.store.rdb.skipping import DOUBLE, SIGNED, STRING, UNSIGNED
 from comity.store.rdb.writing import length
 from comity.store.types.json import documents
+from comity.store.types.json.access import Work, check_growth
 
 MODULE_ID = 0x45E25238DF912C00
 """The type name `ReJSON-RL` in six bits per letter. The last ten bits are for the number of the encoding."""
-TOO_DEEP = b"ERR a JSON document can have at most %d levels" % documents.MAX_DEPTH
+VISITS_PER_VALUE = 2
+"""Decoding one value of a tree or of CBOR counts as visiting this many elements."""
 
 _BFLOAT16 = 0x10000
 """RedisJSON's own tag, for an array of the upper halves of 32-bit floats."""
@@ -36,35 +37,30 @@ def text_header(size_bytes: int) -> bytes:
     return length(MODULE_ID + 3) + length(STRING) + length(size_bytes)
 
 
-def read_document(reader: Reader, charge_bytes: Callable[[int], None] = lambda _: None) -> Any:
-    """Read a module's value up to its end mark, which is left unread.
+def read_document(reader: Reader, work: Work | None = None) -> Any:
+    """Read a module's value up to its end mark, which is left unread. A command passes its `work`.
 
     Raise `FormatError` if it is damaged. Raise `CommandError` if comity cannot hold the document; the reader
     then stands at the tag of a field.
     """
     encoding = reader.number() - MODULE_ID
     if encoding == 0:
-        return _Fields(reader).value(0)
+        return _Fields(reader, work).value(0)
     if encoding not in (2, 3, 4):
         raise CommandError(b"ERR the JSON document has the unknown encoding %d" % encoding)
     data = reader.field(STRING).string()
-    charge_bytes(len(data))
+    if work:
+        work.ctx.charge_bytes(len(data))
+        work.decode(len(data))
     if encoding == 2 and reader.field(UNSIGNED).number():  # It names a search index and a path.
         reader.field(STRING).string()
         reader.field(STRING).string()
     if encoding != 4:
         return documents.parse(data)
     cbor = Reader(data)
-    document = _Cbor(cbor).value(0)
+    document = _Cbor(cbor, work).value(0)
     cbor.expect_end()
     return document
-
-
-def _text(data: bytes) -> str:
-    try:
-        return data.decode()
-    except UnicodeDecodeError:
-        raise CommandError(b"ERR the JSON document has a string that is not UTF-8") from None
 
 
 def _finite(number: float) -> float | None:
@@ -73,11 +69,22 @@ def _finite(number: float) -> float | None:
 
 
 class _Decoder:
-    """Keeps a document within the limits on values and depth while it is decoded."""
+    """Keeps a document within its limits while it is decoded. A short payload can expand to a large one."""
 
-    def __init__(self, reader: Reader) -> None:
+    def __init__(self, reader: Reader, work: Work | None) -> None:
         self.reader = reader
+        self._work = work
         self._values = 1
+        self._text_bytes = 0
+
+    def text(self, data: bytes) -> str:
+        """Count and decode a string or a member's name."""
+        self._text_bytes += len(data)
+        check_growth(self._text_bytes)
+        try:
+            return data.decode()
+        except UnicodeDecodeError:
+            raise CommandError(b"ERR the JSON document has a string that is not UTF-8") from None
 
     def children(self, count: int, depth: int) -> range:
         """Count the children of an array or object that has `depth` others around it."""
@@ -85,7 +92,9 @@ class _Decoder:
         if self._values > documents.MAX_VALUES:
             raise CommandError(documents.TOO_MANY_VALUES)
         if depth >= documents.MAX_DEPTH:
-            raise CommandError(TOO_DEEP)
+            raise CommandError(documents.TOO_DEEP)
+        if self._work:
+            self._work.visit(VISITS_PER_VALUE * count)
         return range(count)
 
 
@@ -98,7 +107,7 @@ class _Fields(_Decoder):
             case 0x01:
                 return None
             case 0x02:
-                return _text(field(STRING).string())
+                return self.text(field(STRING).string())
             case 0x04:
                 return _finite(struct.unpack("<d", field(DOUBLE).take(8))[0])
             case 0x08:
@@ -118,7 +127,7 @@ class _Fields(_Decoder):
     def _name(self) -> str:
         if self.reader.field(UNSIGNED).number() != 0x80:
             raise FormatError("the JSON document has a member without a name")
-        return _text(self.reader.field(STRING).string())
+        return self.text(self.reader.field(STRING).string())
 
 
 class _Cbor(_Decoder):
@@ -137,11 +146,13 @@ class _Cbor(_Decoder):
             case 1:
                 return ~number if number < 1 << 63 else float(~number)
             case 3:
-                return _text(self.reader.take(number))
+                return self.text(self.reader.take(number))
             case 4:
                 return [self.value(depth + 1) for _ in self.children(number, depth)]
             case 5:
-                return {_text(self._string(3)): self.value(depth + 1) for _ in self.children(number, depth)}
+                return {
+                    self.text(self._string(3)): self.value(depth + 1) for _ in self.children(number, depth)
+                }
             case 6 if number in _ELEMENT_BY_TAG:
                 return self._typed_array(number, depth)
         raise CommandError(b"ERR the JSON document has an unknown CBOR item")

@@ -10,13 +10,13 @@ from collections.abc import Callable, Sized
 from typing import Any
 
 from comity.formats.resp import array, integer
-from comity.store.command import METADATA_ACCESS, MULTI_SHARD_TIP, READ_ACCESS
+from comity.store.command import MULTI_SHARD_TIP, READ_ACCESS
 from comity.store.compat import arguments
 from comity.store.compat.arguments import arity_error
 from comity.store.compat.replies import ZERO, bulk, joined_bulks
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
-from comity.store.types.json import documents, paths, replies
+from comity.store.types.json import documents, replies
 from comity.store.types.json.access import (
     LEGACY_ROOT,
     NO_KEY,
@@ -29,6 +29,7 @@ from comity.store.types.json.access import (
     json_command,
     lookup,
     open_document,
+    parse_path,
     path_argument,
 )
 from comity.store.types.json.paths import Path
@@ -61,11 +62,11 @@ def get(ctx: CommandContext, args: list[bytes]) -> bytes:
             return b"$%d\r\n[%b]\r\n" % (len(text) + 2, text)
         return b"$%d\r\n%b\r\n" % (len(text), text)
     texts, whitespace, reply_format = _parse_get(ctx, args)
-    named = {text: paths.parse(text) for text in texts}
-    document = open_document(ctx, args[1])
+    work = Work(ctx)
+    named = {text: work.path(text) for text in texts}
+    document = open_document(ctx, args[1], work)
     if document is None:
         return ctx.null
-    work = document.work
     if reply_format:
         found = (document.find(named[text]) for text in texts)
         return array(
@@ -111,7 +112,7 @@ def _selected_text(document: Document, path: Path, only_first: bool) -> bytes | 
 
 def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.MGET: return the values at a path in several documents. Other keys give null."""
-    keys, path, work = args[1:-1], paths.parse(args[-1]), Work(ctx)
+    keys, path, work = args[1:-1], parse_path(ctx, args[-1]), Work(ctx)
     ctx.prefetch(keys)
     parts = []
     for key in keys:
@@ -161,7 +162,7 @@ def _without_key(ctx: CommandContext, path: Path, error: bytes = NO_KEY) -> byte
 
 def type_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.TYPE: return the types of values. RESP3 has the reply inside one more array."""
-    path, reply = path_argument(args), ctx.null
+    path, reply = path_argument(ctx, args), ctx.null
     if document := open_document(ctx, args[1]):
         reply = _describe(document, path, lambda _, value: bulk(_TYPE_NAMES[type(value)]), needs_match=False)
     return reply if ctx.protocol == 2 else array([reply])
@@ -176,7 +177,7 @@ def _string_length(work: Work, value: Any) -> bytes | None:
 
 def strlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.STRLEN: return the lengths of strings, in bytes."""
-    path = path_argument(args)
+    path = path_argument(ctx, args)
     if document := open_document(ctx, args[1]):
         return _describe(document, path, _string_length, WRONG_MATCH % b"string")
     return _without_key(ctx, path)
@@ -188,7 +189,7 @@ def _length_of(kind: type[Sized]) -> Describe:
 
 def arrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.ARRLEN: return the lengths of arrays."""
-    path = path_argument(args)
+    path = path_argument(ctx, args)
     if document := open_document(ctx, args[1]):
         return _describe(document, path, _length_of(list), NO_MATCH % b"not an array")
     return _without_key(ctx, path)
@@ -196,7 +197,7 @@ def arrlen(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def objlen(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.OBJLEN: return the numbers of members of objects."""
-    path = path_argument(args)
+    path = path_argument(ctx, args)
     if document := open_document(ctx, args[1]):
         return _describe(document, path, _length_of(dict), WRONG_MATCH % b"object", needs_match=False)
     return _without_key(ctx, path, NO_MATCH % b"not an object")
@@ -213,7 +214,7 @@ def _member_names(work: Work, value: Any) -> bytes | None:
 
 def objkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.OBJKEYS: return the names of the members of objects."""
-    path = path_argument(args)
+    path = path_argument(ctx, args)
     if document := open_document(ctx, args[1]):
         return _describe(document, path, _member_names, NO_MATCH % b"not an object", needs_match=False)
     return _without_key(ctx, path)
@@ -221,7 +222,7 @@ def objkeys(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def resp(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.RESP: return values as nested RESP arrays."""
-    path = path_argument(args)
+    path = path_argument(ctx, args)
     document = open_document(ctx, args[1])
     return ctx.null if document is None else _describe(document, path, replies.as_nested_arrays)
 
@@ -235,7 +236,7 @@ def debug(ctx: CommandContext, args: list[bytes]) -> bytes:
         raise CommandError(b"ERR unknown subcommand - try `JSON.DEBUG HELP`")
     if len(args) < 3:
         raise arity_error(args[0])
-    path, value = path_argument(args, 3), lookup(ctx, args[2])
+    path, value = path_argument(ctx, args, 3), lookup(ctx, args[2])
     if value is None:
         return ZERO if path.is_legacy else array([])
     if path.is_root and path.is_legacy:
@@ -251,7 +252,7 @@ def arrindex(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.ARRINDEX: return the first position of a value in arrays, or -1."""
     if len(args) > 6:
         raise arity_error(args[0])
-    path, wanted = paths.parse(args[2]), json_argument(ctx, args[3])
+    path, wanted = parse_path(ctx, args[2]), json_argument(ctx, args[3])
     start, stop = [*map(arguments.integer, args[4:]), 0, 0][:2]
     document = open_document(ctx, args[1])
     if document is None:
@@ -313,7 +314,7 @@ COMMANDS = (
     json_command(
         "JSON.DEBUG subcommand key [path]", -2, _READ, debug,
         summary="MEMORY returns the sizes of JSON values as compact text", key=(2, 2, 1),
-        access=METADATA_ACCESS,
+        access=READ_ACCESS,  # A filter in the path can test any value.
     ),
 )
 # fmt: on

@@ -15,14 +15,16 @@ from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, arity_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
-from comity.store.types.json import documents, paths
+from comity.store.types.json import documents
 from comity.store.types.json.access import (
+    ADDS,
     LEGACY_ROOT,
     WRONG_MATCH,
     Targets,
     check_growth,
     json_argument,
     json_command,
+    parse_path,
 )
 from comity.store.types.json.paths import Match
 from comity.store.types.json.replies import number_reply
@@ -67,7 +69,7 @@ def _calculate(operation: Callable[[Any, Any], Any], one: Any, other: Any) -> An
 
 def _change_numbers(operation: Callable[[Any, Any], Any], ctx: CommandContext, args: list[bytes]) -> bytes:
     """Apply an operation to numbers. RESP2 has the results as JSON text, and RESP3 always has an array."""
-    path, operand = paths.parse(args[2]), json_argument(ctx, args[3])
+    path, operand = parse_path(ctx, args[2]), json_argument(ctx, args[3])
     if operand.__class__ not in (int, float):
         raise CommandError(b"ERR bad input number")
     targets = Targets(ctx, args[1], path, (int, float))
@@ -109,7 +111,7 @@ def strappend(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.STRAPPEND: append to strings, and return their new lengths in bytes."""
     if len(args) > 4:
         raise arity_error(args[0])
-    path, suffix = paths.parse(args[2] if len(args) == 4 else LEGACY_ROOT), json_argument(ctx, args[-1])
+    path, suffix = parse_path(ctx, args[2] if len(args) == 4 else LEGACY_ROOT), json_argument(ctx, args[-1])
     targets = Targets(ctx, args[1], path, (str,))
     if path.is_legacy:
         targets.require_one(b"not a string")
@@ -129,7 +131,7 @@ def strappend(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def toggle(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.TOGGLE: invert booleans, and return their new values."""
-    path = paths.parse(args[2])
+    path = parse_path(ctx, args[2])
     targets = Targets(ctx, args[1], path, (bool,))
     if path.is_legacy:
         targets.require_one(b"not a bool")
@@ -152,7 +154,7 @@ COMMANDS = (
     _update("JSON.NUMPOWBY key path number", 4, apply=numpowby, summary="Raise JSON numbers to a power"),
     _update("JSON.TOGGLE key path", 3, apply=toggle, since="2.0.0", summary="Invert JSON booleans"),
     json_command(
-        "JSON.STRAPPEND key [path] json", -3, "write denyoom unpredictable", strappend,
+        "JSON.STRAPPEND key [path] json", -3, ADDS, strappend,
         summary="Append to JSON strings", access=UPDATE_ACCESS,
     ),
 )

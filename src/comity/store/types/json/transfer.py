@@ -26,6 +26,7 @@ from comity.store.types.data_type import (
     Words,
 )
 from comity.store.types.json import documents, rdb_encodings
+from comity.store.types.json.access import Work
 from comity.store.types.json.stored import length_of, new_document, text_of
 from comity.store.types.previews import PAGE_TEXT_BYTES, position, text_page
 from comity.store.values.value import JSON_DOCUMENT, Value
@@ -58,7 +59,7 @@ class _Codec:
     route: Final = "either"
 
     def restore(self, ctx: CommandContext, reader: Reader) -> Value:
-        document = rdb_encodings.read_document(reader, ctx.charge_bytes)
+        document = rdb_encodings.read_document(reader, Work(ctx))
         reader.field(END).expect_end()
         return new_document(ctx, document)
 

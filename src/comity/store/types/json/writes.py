@@ -11,14 +11,17 @@ from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
-from comity.store.types.json import documents, paths, stored
+from comity.store.types.json import documents, stored
 from comity.store.types.json.access import (
+    ADDS,
+    REMOVES,
     Document,
     Work,
     json_argument,
     json_command,
     lookup,
     open_existing,
+    parse_path,
     path_argument,
     store,
 )
@@ -36,7 +39,7 @@ NO_SUCH_INDEX = b"ERR array index out of range"
 def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.SET: create or replace a document, or values in it. The key keeps its TTL."""
     condition = _parse_options(args[4:], (ONLY_NEW, ONLY_EXISTING)) if len(args) > 4 else b""
-    key, path = args[1], paths.parse(args[2])
+    key, path = args[1], parse_path(ctx, args[2])
     value, new = lookup(ctx, key), json_argument(ctx, args[3])
     if condition == ONLY_EXISTING and value is None:
         return ctx.null
@@ -105,8 +108,9 @@ def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
     work, reply = Work(ctx), OK
     changed: dict[bytes, bytes] = {}
     for at in range(1, len(args), 3):
-        key, path = args[at], paths.parse(args[at + 1])
-        value, new = lookup(ctx, key), json_argument(ctx, args[at + 2])
+        key, path = args[at], work.path(args[at + 1])
+        work.decode(len(args[at + 2]))
+        value, new = lookup(ctx, key), documents.parse(args[at + 2])
         if path.is_root:
             changed[key] = documents.render(new)
             documents.check_size(changed[key])
@@ -132,7 +136,7 @@ def merge(ctx: CommandContext, args: list[bytes]) -> bytes:
     or a member is stored as it is, with its nulls.
     """
     _parse_options(args[4:], ())
-    key, path = args[1], paths.parse(args[2])
+    key, path = args[1], parse_path(ctx, args[2])
     value, patch = lookup(ctx, key), json_argument(ctx, args[3])
     if value is None:
         if not path.is_root:
@@ -179,7 +183,7 @@ def _merged(work: Work, target: Any, patch: Any) -> Any:
 
 def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.DEL and JSON.FORGET: remove values. As in Redis 8, a document that becomes empty is deleted."""
-    key, path, value = args[1], path_argument(args), lookup(ctx, args[1])
+    key, path, value = args[1], path_argument(ctx, args), lookup(ctx, args[1])
     if value is None:
         return ZERO
     if path.is_root:
@@ -220,7 +224,7 @@ def _deletion_events(change: KeyChange) -> list[str]:
 
 def clear(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.CLEAR: empty arrays and objects, and set numbers to 0. Return how many have changed."""
-    path, document = path_argument(args), open_existing(ctx, args[1])
+    path, document = path_argument(ctx, args), open_existing(ctx, args[1])
     empty = {list: [], dict: {}, int: 0, float: 0}
     matches = document.outermost(
         [match for match in document.find(path) if match.value and match.value.__class__ in empty]
@@ -232,34 +236,33 @@ def clear(ctx: CommandContext, args: list[bytes]) -> bytes:
     return integer(len(matches))
 
 
-_ADDS, _REMOVES = "write denyoom unpredictable", "write removes unpredictable"
 _DELETE_ACCESS = ("RW delete",)
 
 # fmt: off
 COMMANDS = (
     json_command(
-        "JSON.SET key path json [NX|XX]", -4, _ADDS, set_, summary="Set a JSON document, or values in it",
+        "JSON.SET key path json [NX|XX]", -4, ADDS, set_, summary="Set a JSON document, or values in it",
         access=UPDATE_ACCESS,
     ),
     json_command(
-        "JSON.MSET {key path json}...", -4, _ADDS, mset, since="2.6.0",
+        "JSON.MSET {key path json}...", -4, ADDS, mset, since="2.6.0",
         summary="Set values in several JSON documents atomically", key=(1, -1, 3), access=UPDATE_ACCESS,
         complexity="O(N) in the size of the documents",
     ),
     json_command(
-        "JSON.MERGE key path json", -4, _ADDS, merge, since="2.6.0",
+        "JSON.MERGE key path json", -4, ADDS, merge, since="2.6.0",
         summary="Apply a merge patch (RFC 7396) to JSON values", access=UPDATE_ACCESS,
     ),
     json_command(
-        "JSON.DEL key [path]", -2, _REMOVES, delete, summary="Remove JSON values", access=_DELETE_ACCESS,
+        "JSON.DEL key [path]", -2, REMOVES, delete, summary="Remove JSON values", access=_DELETE_ACCESS,
         event=_deletion_events,
     ),
     json_command(
-        "JSON.FORGET key [path]", -2, _REMOVES, delete, summary="Remove JSON values, like JSON.DEL",
+        "JSON.FORGET key [path]", -2, REMOVES, delete, summary="Remove JSON values, like JSON.DEL",
         access=_DELETE_ACCESS, event=_deletion_events,
     ),
     json_command(
-        "JSON.CLEAR key [path]", -2, _REMOVES, clear, since="2.0.0",
+        "JSON.CLEAR key [path]", -2, REMOVES, clear, since="2.0.0",
         summary="Empty JSON arrays and objects, and set numbers to 0", access=UPDATE_ACCESS,
     ),
 )
