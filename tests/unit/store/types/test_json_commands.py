@@ -263,6 +263,14 @@ def test_parsing_arguments_counts_as_work(text):
     assert run(replica, "JSON.GET k") == [DOCUMENT]
 
 
+def test_formatting_counts_every_value_that_it_repeats():
+    replica = Replica(Log(), limits=StoreLimits(encodings={**ENCODING_LIMITS, ELEMENTS_SETTING: 10_000}))
+    run(replica, "JSON.SET k $ [[0" + ",0" * 3000 + "]]")
+    context = replica.machine.context
+    assert context.execute(context, words("JSON.GET k SPACE _ $[0,0]")).startswith(b"$")
+    assert ELEMENTS_SETTING.encode() in context.execute(context, words("JSON.GET k SPACE _ $[0,0,0,0]"))
+
+
 def test_values_that_cannot_fit_together_are_rejected_before_they_are_parsed(monkeypatch):
     replica = with_document()
     monkeypatch.setattr(documents, "MAX_BYTES", 1000)

@@ -26,6 +26,7 @@ __all__ = [
     "MAX_VALUES",
     "are_equal",
     "check_size",
+    "count_values",
     "depth_of",
     "parse",
     "render",
@@ -102,11 +103,16 @@ def check_size(text: bytes) -> None:
     """Raise `LimitError` if a JSON text has too many bytes or values, without parsing it."""
     if len(text) > MAX_BYTES:
         raise LimitError(TOO_LARGE)
-    if len(text) > MAX_VALUES and text.count(b",") + text.count(b"[") + text.count(b"{") >= MAX_VALUES:
-        # Every value but the root follows a comma, or is the first in an array or object.
-        structure = structure_of(text.translate(None, b" \t\r\n").replace(b"[]", b"").replace(b"{}", b""))
-        if len(structure.translate(None, b"]}")) >= MAX_VALUES:
-            raise LimitError(TOO_MANY_VALUES)
+    may_have_too_many = len(text) > MAX_VALUES and sum(map(text.count, b",[{")) >= MAX_VALUES
+    if may_have_too_many and count_values(text) > MAX_VALUES:
+        raise LimitError(TOO_MANY_VALUES)
+
+
+def count_values(text: bytes) -> int:
+    """Return the number of values in a JSON text, without parsing it."""
+    # Every value but the root follows a comma, or is the first in an array or object.
+    structure = structure_of(text.translate(None, b" \t\r\n").replace(b"[]", b"").replace(b"{}", b""))
+    return 1 + len(structure.translate(None, b"]}"))
 
 
 def render(document: Any, indent: bytes = b"", newline: bytes = b"", space: bytes = b"") -> bytes:

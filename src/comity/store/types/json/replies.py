@@ -17,7 +17,7 @@ EXPAND, EXPAND1 = b"EXPAND", b"EXPAND1"
 """The values of FORMAT that ask for RESP3 types instead of JSON text: at all levels, or only for scalars."""
 
 FORMATTED_BYTES_PER_VISIT = 8
-"""Adding whitespace to this much text counts as visiting one element."""
+"""Adding whitespace to this much text counts as visiting one element, unless it holds several values."""
 
 WRONG_FORMAT = b"ERR wrong reply format"
 FORMAT_NEEDS_RESP3 = b"ERR FORMAT argument is not supported on RESP2"
@@ -86,7 +86,8 @@ def expanded(work: Work, value: Any, reply_format: bytes) -> bytes:
 
 def formatted(work: Work, text: bytes, indent: bytes, newline: bytes, space: bytes) -> bytes:
     """Return compact text with the whitespace options of JSON.GET."""
-    work.visit(len(text) // FORMATTED_BYTES_PER_VISIT)
+    work.visit(visits := len(text) // FORMATTED_BYTES_PER_VISIT)
+    work.visit(max(0, documents.count_values(text) - visits))
     text = documents.render(stored.decode(text), indent, newline, space)
     work.convert(len(text))
     return text
