@@ -51,7 +51,8 @@ class BulkConnection:
     def send(self, commands: Sequence[Command]) -> None:
         """Send commands without waiting for their replies."""
         # redis-py's own packing inspects every argument, which takes several times as long.
-        self._connection.send_packed_command([b"".join(map(hiredis.pack_command, map(tuple, commands)))])
+        pack: Any = hiredis.pack_command  # Its annotation allows only one word.
+        self._connection.send_packed_command([b"".join(map(pack, map(tuple, commands)))])
 
     def receive(self, count: int) -> Iterator[Any]:
         """Yield the next `count` replies as they arrive."""
