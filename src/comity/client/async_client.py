@@ -19,7 +19,7 @@ from comity.client.changes import aexecute, reader_for
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
-from comity.client.pipeline import PipelineMixin
+from comity.client.pipeline import PipelineMixin, with_pipelines_of
 from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 
@@ -87,6 +87,14 @@ class AsyncClient(ExecutorMixin, redis.asyncio.Redis):  # type: ignore[misc]
         """
         kind = _Pipeline if self._has_executor else Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+
+    def json(self, *args: Any, **options: Any) -> Any:
+        """Return redis-py's JSON commands. Their pipelines are retried like those of `pipeline`."""
+        return with_pipelines_of(self, super().json(*args, **options))
+
+    def ft(self, *args: Any, **options: Any) -> Any:
+        """Return redis-py's search commands. Their pipelines are retried like those of `pipeline`."""
+        return with_pipelines_of(self, super().ft(*args, **options))
 
     def changes(
         self,

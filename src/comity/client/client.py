@@ -20,7 +20,7 @@ from comity.client.connections import FAILOVER_CLASSES, ConnectionPool
 from comity.client.executor import ExecutorMixin
 from comity.client.near_cache import CACHEABLE_ARGUMENT_TYPES, MISSING
 from comity.client.options import Options
-from comity.client.pipeline import PipelineMixin
+from comity.client.pipeline import PipelineMixin, with_pipelines_of
 from comity.client.urls import keywords_from_url
 from comity.client.verified import apply_trust_options
 
@@ -108,6 +108,14 @@ class Client(ExecutorMixin, redis.Redis):
         """
         kind = _Pipeline if self._has_executor else redis.client.Pipeline
         return kind(self.connection_pool, self.response_callbacks, transaction, shard_hint)
+
+    def json(self, *args: Any, **options: Any) -> Any:
+        """Return redis-py's JSON commands. Their pipelines are retried like those of `pipeline`."""
+        return with_pipelines_of(self, super().json(*args, **options))
+
+    def ft(self, *args: Any, **options: Any) -> Any:
+        """Return redis-py's search commands. Their pipelines are retried like those of `pipeline`."""
+        return with_pipelines_of(self, super().ft(*args, **options))
 
     def changes(
         self,

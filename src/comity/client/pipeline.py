@@ -7,6 +7,7 @@ import time
 from abc import abstractmethod
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from functools import cache
 from typing import Any
 
 import redis
@@ -134,3 +135,27 @@ class PipelineMixin:
             with suppress(redis.RedisError):
                 await self.fetch_replies([(("UNWATCH",), {})], transaction=False)
         self.watching = False
+
+
+def with_pipelines_of(client: Any, commands: Any) -> Any:
+    """Return redis-py's commands of a module, with a `pipeline` that retries as the client's own does.
+
+    redis-py builds that one itself, and it would apply its writes again after a lost reply.
+    """
+    make_plain = commands.pipeline
+
+    def pipeline(transaction: bool = True, shard_hint: Any = None) -> Any:
+        made, own = make_plain(transaction, shard_hint), client.pipeline()
+        if isinstance(own, PipelineMixin):
+            made.__class__ = _combined(type(own), type(made))
+        return made
+
+    commands.pipeline = pipeline
+    return commands
+
+
+@cache
+def _combined(own: type, of_module: type) -> type:
+    """Return a pipeline class with the execution of `own`, and the commands of a module."""
+    is_compatible = issubclass(of_module, own.__bases__[-1])  # Older versions lack one for asyncio.
+    return type(of_module.__name__, (own, of_module), {}) if is_compatible else of_module

@@ -1,0 +1,34 @@
+"""The pipelines of `json()` and `ft()` go through the executor, which applies a retried write only once."""
+
+import inspect
+
+import pytest
+
+import comity
+from comity.client.blocking import run_blocking
+from comity.client.pipeline import PipelineMixin
+
+
+@pytest.mark.parametrize("kind", [comity.Client, comity.AsyncClient])
+@pytest.mark.parametrize("transaction", [False, True])
+def test_json_pipeline_is_executed_like_the_clients_own(kind, transaction, monkeypatch):
+    sent = []
+
+    async def fetch_replies(self, commands, *, transaction):
+        sent.extend(args[0] for args, _ in commands)
+        replies = [b"OK", b'{"a":1}']
+        return [b"OK", b"QUEUED", b"QUEUED", replies] if transaction else replies
+
+    monkeypatch.setattr(PipelineMixin, "fetch_replies", fetch_replies)
+    pipeline = kind().json().pipeline(transaction)
+    assert isinstance(pipeline, PipelineMixin)
+    results = pipeline.set("k", "$", {"a": 1}).get("k").execute()
+    assert (run_blocking(results) if inspect.isawaitable(results) else results) == [True, {"a": 1}]
+    assert sent == ["JSON.SET", "JSON.GET"]
+
+
+@pytest.mark.parametrize("kind", [comity.Client, comity.AsyncClient])
+def test_search_pipeline_is_executed_like_the_clients_own(kind):
+    pipeline = kind().ft("books").pipeline(transaction=False)
+    assert isinstance(pipeline, PipelineMixin)
+    assert pipeline.index_name == "books"
