@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Collection, Sequence
+from itertools import islice
 from math import inf, nextafter
 
 from comity.store.search.case_folding import fold
@@ -90,11 +91,8 @@ class TermClauses:
         """Read a word, a pattern, a parameter or a phrase of dialect 2. Return None for a stop word."""
         token = self._reader.next()
         if token.kind == "quoted" and token.part == "whole" and token.text:
-            words = []
-            for found in _phrase_words(token.text):
-                self._charge(1)
-                words.append(unescaped(found[0]))
-            return self._phrase(scope, words)
+            found = islice(_phrase_words(token.text), self._remaining_terms + 1)
+            return self._phrase(scope, [unescaped(each[0]) for each in found])
         if self.is_stop_word(token):
             return None
         pattern = self._pattern(token)
@@ -108,7 +106,7 @@ class TermClauses:
         return self._phrase(scope, [unescaped(each.text) for each in tokens if not self.is_stop_word(each)])
 
     def _phrase(self, scope: Sequence[int], texts: list[bytes]) -> Condition:
-        self._charge(len(scope))
+        self._charge(len(texts) * max(len(scope), 1))
         words = tuple(map(fold, texts))
         if not words or any(b"\0" in word for word in words):
             return NOTHING

@@ -239,6 +239,14 @@ def test_query_beyond_a_limit_is_rejected(query, what):
         parsed(query)
 
 
+@pytest.mark.parametrize("dialect", [1, 2])
+def test_each_word_of_a_phrase_counts_once_for_each_field(dialect):
+    phrase = '"' + "a " * (limits.MAX_QUERY_TERMS // 2 + 1) + '"'
+    assert isinstance(parsed(f"@t:{phrase}", dialect=dialect).condition, Phrase)
+    with pytest.raises(CommandError, match=r"terms.* exceeds the maximum"):
+        parsed(phrase, dialect=dialect)
+
+
 @pytest.mark.parametrize(
     ("dialect", "number"),
     [(1, rb"-?\d+(\.\d+)?([eE]-?\d+)?|[+-]?inf"), (2, rb"[+-]?((\d+\.?\d*|\.\d+)([eE][+-]?\d+)?|inf)")],
