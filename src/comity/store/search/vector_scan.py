@@ -20,7 +20,7 @@ from comity.store.state.vector_cache import VectorCache, VectorJournal
 from comity.store.values.tree import Tree
 
 SPARSE_DIVISOR = 8
-"""Up to this fraction of a tree's keys are looked up one by one, and are no reason to cache the others."""
+"""Up to this fraction of a tree's keys are looked up one by one."""
 
 
 def scan_stored(tree: Tree, selection: Selection, allowed: Collection[bytes] | None) -> None:
@@ -96,16 +96,16 @@ class CachedScan:
             self._refill(keys, block, max(0, len(missing) - number * block_rows(self._space)))
         if end is None:
             return
-        if allowed is not None and _is_sparse(allowed, tree):
-            for keys in _in_blocks((key for key in allowed if key >= end), self._space):
-                self._show_stored(_look_up(tree, self._space, keys))
+        if allowed is None or not _is_sparse(allowed, tree):
+            for block in self._cached_from(end):
+                self._show_stored(block)
             return
-        position, start = tree.rank(end), end
-        for block in _blocks_from(tree, self._space, position):
-            position += len(block.keys)
-            self._show_stored(block)
-            start = self._extend(start, block, len(tree) - position)
-        self._finish(start)
+        # Cache a block for each that is looked up. That at most about doubles the cost of this search, and
+        # fills the matrix even if all searches are selective.
+        cached = self._cached_from(end, is_for_cache_only=True)
+        for keys in _in_blocks((key for key in allowed if key >= end), self._space):
+            self._show_stored(_look_up(tree, self._space, keys))
+            next(cached, None)
 
     def _show_stored(self, block: Block) -> None:
         self._cache.missed_vectors += len(block.keys)
@@ -145,12 +145,22 @@ class CachedScan:
             block = Block([block.keys[row] for row in rows], block.vectors[rows], block.norms[rows])
             missing.difference_update(block.keys[: matrix.add(block, upcoming, self._make_room)])
 
-    def _extend(self, start: bytes, block: Block, upcoming: int) -> bytes:
-        """Add a block of all the keys from `start` on, if the matrix ends there. Return the next start."""
-        with self._locked_matrix() as matrix:
-            if matrix.end == start and (count := matrix.add(block, upcoming, self._make_room)):
-                matrix.end = block.keys[count - 1] + b"\0"
-        return block.keys[-1] + b"\0"
+    def _cached_from(self, start: bytes, is_for_cache_only: bool = False) -> Iterator[Block]:
+        """Yield the vectors of the keys from `start` on, after adding each block to the matrix if it ends
+        there and has room. With `is_for_cache_only`, stop at the first block for which that fails.
+        """
+        position = self._tree.rank(start)
+        for block in _blocks_from(self._tree, self._space, position):
+            position += len(block.keys)
+            upcoming, count = len(self._tree) - position, 0
+            with self._locked_matrix() as matrix:
+                if matrix.end == start and (count := matrix.add(block, upcoming, self._make_room)):
+                    matrix.end = block.keys[count - 1] + b"\0"
+            if is_for_cache_only and count < len(block.keys):
+                return
+            start = block.keys[-1] + b"\0"
+            yield block
+        self._finish(start)
 
     def _finish(self, start: bytes) -> None:
         """Note that there is no key from `start` on."""

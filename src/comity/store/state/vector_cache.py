@@ -107,7 +107,7 @@ class VectorCache:
         self.has_searched = False
         """Whether NumPy is known to be imported."""
         self.missed_vectors = 0
-        """The number of vectors that searches on views have read from storage."""
+        """The number of vectors that searches on views have needed and not found cached."""
         self._entries: list[weakref.ref[CacheEntry]] = []
         """Least recently used first. The list is replaced, never changed, so any thread may read it."""
         self._uses = 0

@@ -316,11 +316,12 @@ def test_search_after_writes_reads_only_the_written_vectors() -> None:
 
 
 @pytest.mark.usefixtures("small_steps")
-def test_selective_search_uses_a_matrix_but_builds_none() -> None:
+def test_selective_searches_fill_the_cache_a_little_at_a_time() -> None:
     shard, allowed = Shard(PLAIN), {b"k1", b"k50", b"k99", b"absent"}
     shard.fill(range(100))
-    assert (shard.misses(allowed=allowed), shard.cache.used_bytes) == (3, 0)
-    assert (shard.misses(), shard.misses(allowed=allowed)) == (100, 0)
+    misses = [shard.misses(allowed=allowed) for _ in range(100 // distances.block_rows(PLAIN) + 2)]
+    assert (misses[0], misses[-1], shard.misses()) == (3, 0, 0)
+    assert misses[2] > 0
 
 
 @pytest.mark.usefixtures("small_steps")
