@@ -59,8 +59,8 @@ class Indexer(Relay):
         self._next_set: tuple[int, list[Definition]] | None = None
         """The version and the definitions that the current entry has brought."""
         self._has_copies = False
-        """Whether the current entry has a migration's copies. Indexing must not spend its budget: a refused
-        part makes the migration start its batch again, for ever. The bytes in flight bound the work instead.
+        """Whether the current entry has a migration's copies. Indexing must not spend its budget: a rejected
+        part makes the migration start its batch again, forever. The bytes in flight bound the work instead.
         """
         self._dirtied_bytes = 0
         self._adopt_indexes()

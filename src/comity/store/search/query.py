@@ -5,12 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal, NamedTuple
 
+Part = Literal["whole", "prefix", "suffix", "infix"]
+
 
 class Pattern(NamedTuple):
     """A tag or a word, or a part of one."""
 
     text: bytes
-    part: Literal["whole", "prefix", "suffix", "infix"] = "whole"
+    part: Part = "whole"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +79,9 @@ class Near:
 
 
 Condition = And | Or | Not | Term | Phrase | Range | Missing | Near
+
+EVERYTHING = And(())
+NOTHING = Or(())
 
 
 class Nearest(NamedTuple):

@@ -6,12 +6,11 @@ Dialects 3 and 4 have the syntax of dialect 2.
 from __future__ import annotations
 
 import re
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from comity.store.search.limits import MAX_QUERY_BYTES, MAX_QUERY_TOKENS
 from comity.store.search.options import over_limit
-
-Part = Literal["whole", "prefix", "suffix", "infix"]
+from comity.store.search.query import Part
 
 
 class Token(NamedTuple):

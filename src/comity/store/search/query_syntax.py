@@ -15,12 +15,10 @@ from typing import NamedTuple
 
 from comity.store.search.limits import MAX_QUERY_DEPTH, MAX_QUERY_NESTING
 from comity.store.search.options import NO_RANKING, NO_STEMMING, over_limit, unsupported
-from comity.store.search.query import And, Condition, Near, Nearest, Not, Or
+from comity.store.search.query import EVERYTHING, NOTHING, And, Condition, Near, Nearest, Not, Or
 from comity.store.search.query_reader import QueryReader
-from comity.store.search.query_terms import NOTHING, TermClauses
+from comity.store.search.query_terms import TermClauses
 from comity.store.search.query_vectors import VectorClauses
-
-EVERYTHING = And(())
 
 _RANKS_1 = {'"': 1, "-": 2, "other": 3, "field": 4, "scope": 4, "and": 5, "|": 6, "=>": 7}
 _RANKS_2 = {"|": 1, "-": 2, "other": 2, "and": 3, "=>": 4, "scope": 5}

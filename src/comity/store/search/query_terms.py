@@ -10,12 +10,11 @@ from math import inf, nextafter
 from comity.store.search.case_folding import fold
 from comity.store.search.limits import MAX_QUERY_TERMS
 from comity.store.search.options import NO_GEO, over_limit, unsupported
-from comity.store.search.query import Condition, Missing, Not, Or, Pattern, Phrase, Range, Term
-from comity.store.search.query_lexer import Part, Token, unescaped
+from comity.store.search.query import NOTHING, Condition, Missing, Not, Or, Part, Pattern, Phrase, Range, Term
+from comity.store.search.query_lexer import Token, unescaped
 from comity.store.search.query_reader import QueryReader
 from comity.store.search.tokens import SEPARATORS
 
-NOTHING = Or(())
 MIN_AFFIX_BYTES = 2
 """As in Redis, a shorter prefix, suffix or infix matches nothing."""
 

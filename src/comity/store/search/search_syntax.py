@@ -24,10 +24,10 @@ from comity.store.search.options import (
     shown,
     unsupported,
 )
-from comity.store.search.query import And, Condition, Returned, Search
+from comity.store.search.query import EVERYTHING, NOTHING, And, Condition, Returned, Search
 from comity.store.search.query_reader import QueryReader
-from comity.store.search.query_syntax import EVERYTHING, parse_query
-from comity.store.search.query_terms import NOTHING, between
+from comity.store.search.query_syntax import parse_query
+from comity.store.search.query_terms import between
 from comity.store.search.query_vectors import NO_PROXIMITY
 from comity.store.search.sources import SOURCES
 from comity.store.state.index_definition import Definition, FieldKind

@@ -24,7 +24,18 @@ from comity.store.search.key_sets import (
     without,
 )
 from comity.store.search.matching import fits, matches
-from comity.store.search.query import And, Condition, Missing, Near, Not, Or, Pattern, Phrase, Range, Term
+from comity.store.search.query import (
+    And,
+    Condition,
+    Missing,
+    Near,
+    Not,
+    Or,
+    Pattern,
+    Phrase,
+    Range,
+    Term,
+)
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.types.large_sort import large_sorted
@@ -40,8 +51,6 @@ RECORD_BYTES_PER_EFFORT = 32
 MAX_KEPT_RECORDS = 1024
 """A search remembers this many short records, because several steps need those of its candidates."""
 MAX_KEPT_RECORD_BYTES = 4096
-
-EVERYTHING = And(())
 
 
 class Selector:

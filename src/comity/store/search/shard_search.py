@@ -13,8 +13,9 @@ from comity.store.search.effort import Effort
 from comity.store.search.hits import ShardSearch
 from comity.store.search.key_sets import keys_in, positions_of, tails
 from comity.store.search.pages import Counts, Page, State, encode_reply
+from comity.store.search.query import EVERYTHING
 from comity.store.search.search_syntax import parse_search
-from comity.store.search.selection import EVERYTHING, Selector
+from comity.store.search.selection import Selector
 from comity.store.search.visibility import Visible
 from comity.store.state.context import CommandContext
 from comity.store.state.shard_index import ShardIndex

@@ -25,7 +25,7 @@ class Matrix:
     """The vectors of the keys before `end` at `version`, apart from the `missing` keys.
 
     Rows are in no order, and a changed vector frees its row for the next one. They lie in a few large
-    segments, so that growth copies nothing and a search needs few calls, each of which gives up the
+    segments, so that growth copies nothing and a search needs few calls, each of which releases the
     interpreter's lock and may have to wait for it.
     """
 

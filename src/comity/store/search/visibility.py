@@ -24,8 +24,8 @@ from comity.store.search.key_sets import (
     without,
 )
 from comity.store.search.matching import matches
-from comity.store.search.query import And, Condition, Missing, Near, Nearest, Not, Or
-from comity.store.search.selection import EVERYTHING, Selector, simplified, size_of
+from comity.store.search.query import EVERYTHING, And, Condition, Missing, Near, Nearest, Not, Or
+from comity.store.search.selection import Selector, simplified, size_of
 from comity.store.types.large_sort import large_sorted
 from comity.store.values.field_ttl import has_expired
 from comity.store.values.value import Value

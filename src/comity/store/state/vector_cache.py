@@ -56,7 +56,7 @@ class CacheEntry:
     def __init__(self) -> None:
         self.matrix: Cached | None = None
         self.max_position = MIN_JOURNAL_BYTES
-        """The journal gives up the entry beyond this `Version.position`. Each search moves it ahead."""
+        """The journal drops the entry beyond this `Version.position`. Each search moves it ahead."""
         self.last_use = self.previous_use = 0
 
     @property
