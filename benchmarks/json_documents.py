@@ -125,7 +125,7 @@ def main() -> int:
     parser.add_argument("--clients", type=int, default=32)
     parser.add_argument("--pipeline", type=int, default=1, help="the commands that a client sends at once")
     parser.add_argument("--rounds", type=int, default=6)
-    parser.add_argument("--seconds", type=float, default=1.5, help="the server's CPU time in a run")
+    parser.add_argument("--seconds", type=float, default=4.0, help="the CPU time of a run, with its flushes")
     parser.add_argument("--base-port", type=int, default=17000)
     options = parser.parse_args()
     if min(options.rounds, options.pipeline, options.clients) < 1:

@@ -255,8 +255,11 @@ def new_value(kind: Kind, rows: Rows) -> Value:
 def new_sequence_of_one(kind: Kind, rows: Rows, entry: bytes) -> Value:
     """Create a sequence with a single entry, which is always inline. `Value.fill` is far slower."""
     rows.format = max(rows.format, kind.min_format)
-    held, epoch = ValueRows(rows, 0, 0, len(entry)), rows.epoch
-    return Value(kind, held, (Tree(held, Node([], [entry], None, epoch, len(entry))),), None, epoch)
+    size, epoch = len(entry), rows.epoch
+    held = ValueRows(rows, 0, 0, size)
+    value = Value(kind, held, (Tree(held, Node([], [entry], None, epoch, size)),), None, epoch, is_empty=True)
+    value.size = value.weight = value.charged_weight = OVERHEAD_BYTES + ENTRY_BYTES + size
+    return value
 
 
 def decode_collection(number: int, record: bytes | memoryview, rows: Rows) -> Value:

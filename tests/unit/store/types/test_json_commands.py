@@ -5,6 +5,7 @@ from __future__ import annotations
 import decimal
 import json
 import random
+from operator import attrgetter
 
 import jsonpath_rfc9535
 import pytest
@@ -13,6 +14,7 @@ from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, ReplicatedLimits, StoreLimits
 from comity.store.types.json import DATA_TYPE, documents, stored
+from comity.store.values.value import Value, new_value
 
 DOCUMENT = b'{"n":1,"s":"\xc3\xa9","t":true,"a":[1,1.0,true,[2]],"o":{"n":2.5,"a":[],"s":null}}'
 NO_KEY = "ERR could not perform this operation on a key that doesn't exist"
@@ -324,6 +326,14 @@ def test_overlapping_matches_are_set_and_removed_as_in_a_model(path):
         _, count, text = run(replica, create, f"JSON.DEL k {path}", "JSON.GET k")
         rest, removed = replaced(document, places, None)
         assert (text and json.loads(text), count) == (rest or None, removed)
+
+
+def test_document_of_one_piece_is_built_like_any_sequence():
+    context = with_document().machine.context
+    direct = stored.from_text(context, DOCUMENT)
+    filled = new_value(direct.kind, context.rows).fill(([], [DOCUMENT]))
+    for part in (Value.record, len, attrgetter("weight", "charged_weight", "epoch")):
+        assert part(direct) == part(filled)
 
 
 def test_power_does_not_depend_on_the_decimal_context():

@@ -21,6 +21,7 @@ from comity.store.values.value import JSON_DOCUMENT, Value
 
 LEGACY_ROOT = b"."
 """The default path."""
+ROOT_PATHS = (b"$", LEGACY_ROOT)
 TEXT_BYTES_PER_VISIT = 64
 """Decoding or encoding this much text counts as visiting one element."""
 SHORT_TEXT_BYTES = 4 << 10

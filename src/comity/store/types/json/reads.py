@@ -22,6 +22,7 @@ from comity.store.types.json.access import (
     NO_KEY,
     NO_MATCH,
     NO_PATH,
+    ROOT_PATHS,
     WRONG_MATCH,
     Document,
     Work,
@@ -53,7 +54,7 @@ _DEBUG_HELP = (b"MEMORY <key> [path] - the size of a value as compact JSON text"
 
 def get(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.GET: return the values at some paths as JSON text."""
-    if len(args) == 2 or (len(args) == 3 and args[2] in (LEGACY_ROOT, b"$")):
+    if len(args) == 2 or (len(args) == 3 and args[2] in ROOT_PATHS):
         value = lookup(ctx, args[1])
         if value is None:
             return ctx.null

@@ -43,8 +43,8 @@ def new_document(ctx: CommandContext, document: Any) -> Value:
 
 def from_text(ctx: CommandContext, text: bytes) -> Value:
     """Return the value to store for text that `documents.render` has produced, or raise `LimitError`."""
-    documents.check_size(text)
     if len(text) <= PIECE_BYTES:
         return new_sequence_of_one(JSON_DOCUMENT, ctx.rows, text)
+    documents.check_size(text)
     pieces = [text[at : at + PIECE_BYTES] for at in range(0, len(text), PIECE_BYTES)]
     return new_value(JSON_DOCUMENT, ctx.rows).fill(([], pieces))

@@ -15,6 +15,8 @@ from comity.store.types.json import documents, stored
 from comity.store.types.json.access import (
     ADDS,
     REMOVES,
+    ROOT_PATHS,
+    WRONG_TYPE,
     Document,
     Work,
     json_argument,
@@ -26,6 +28,7 @@ from comity.store.types.json.access import (
     store,
 )
 from comity.store.types.json.paths import Match, Path
+from comity.store.values.value import JSON_DOCUMENT
 
 ONLY_NEW, ONLY_EXISTING = b"NX", b"XX"
 
@@ -38,7 +41,13 @@ NO_SUCH_INDEX = b"ERR array index out of range"
 
 def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.SET: create or replace a document, or values in it. The key keeps its TTL."""
-    condition = _parse_options(args[4:], (ONLY_NEW, ONLY_EXISTING)) if len(args) > 4 else b""
+    if len(args) == 4 and args[2] in ROOT_PATHS:
+        cell = ctx.cell(args[1])
+        if cell is not None and (cell[0].__class__ is bytes or cell[0].kind is not JSON_DOCUMENT):
+            raise CommandError(WRONG_TYPE)
+        ctx.put(args[1], stored.new_document(ctx, json_argument(ctx, args[3])), cell[2] if cell else 0)
+        return OK
+    condition = _parse_options(args[4:], (ONLY_NEW, ONLY_EXISTING))
     key, path = args[1], parse_path(ctx, args[2])
     value, new = lookup(ctx, key), json_argument(ctx, args[3])
     if condition == ONLY_EXISTING and value is None:
