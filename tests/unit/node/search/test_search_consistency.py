@@ -110,6 +110,7 @@ def test_search_waits_while_a_shard_is_indexing_and_then_reports_the_progress(mo
 CHANGES = {
     "split": (["KEYSPACE CREATE o"], "KEYSPACE ALTER o SHARDS 3"),
     "merge": (["KEYSPACE CREATE o SHARDS 3 REPLICAS 1"], "KEYSPACE ALTER o SHARDS 1"),
+    "range-split": (["KEYSPACE CREATE o PARTITION range"], "KEYSPACE ALTER o SHARDS 3"),
     "mode": (["KEYSPACE CREATE o"], "KEYSPACE ALTER o REPLICATION chain"),
     "default": ([], "KEYSPACE ALTER default SHARDS 2"),
     "create": ([], "KEYSPACE CREATE o SHARDS 2"),
