@@ -33,6 +33,15 @@ def test_events_of_change_feeds_fit_the_model() -> None:
     assert result.feeds["migrations"] > 0
 
 
+@pytest.mark.parametrize(("protocol", "seed"), [("chain", 24), ("primary-backup", 27)])
+def test_searches_fit_a_full_scan(protocol: str, seed: int) -> None:
+    """The tests of the search mutants run seeds of Raft, also without their bugs."""
+    result = run_case(Plan(protocol=protocol, generated="only", searches=True).case(seed))
+    assert result.violation is None, result.violation.detail
+    assert (result.rounds, result.undecided_rounds) == (16, 0)
+    assert 2 * result.searches["partial"] > result.searches["checked"] > 40
+
+
 def test_saved_generated_case_replays_with_the_same_trace() -> None:
     case = generated_case(4, duration_ms=2_000)
     assert run_case(decode_case(encode_case(case))) == run_case(case)

@@ -12,6 +12,8 @@ import msgspec
 
 from comity.simulator.generated.documents import HASH_FIELDS, packed
 
+Metric = Literal["L2", "IP"]
+
 DISTANCE = "d"
 """The name under which KNN returns the distance."""
 
@@ -24,7 +26,7 @@ class CreateIndex(msgspec.Struct, frozen=True, omit_defaults=True, tag="CreateIn
     prefixes: tuple[str, ...] = ("",)
     is_case_sensitive: bool = False
     """Whether the case of tags matters."""
-    metric: Literal["L2", "IP"] = "L2"
+    metric: Metric = "L2"
 
     def words(self) -> list[str]:
         """Return the command."""

@@ -13,6 +13,7 @@ from comity.simulator.generated.queries import (
     Between,
     CreateIndex,
     Lacks,
+    Metric,
     Not,
     Phrase,
     Query,
@@ -26,6 +27,7 @@ from comity.simulator.generated.values import SHORT_TTL_MS, Values
 
 INDEXES = ("first", "second")
 
+_METRICS: list[Metric] = ["L2", "L2", "IP"]
 _RENAMES = "RENAME key newkey; RENAME key newkey; COPY source destination REPLACE; DEL key"
 _CHANGES = {
     "hash": forms.parse(f"HSET key field value; HSET key field value; HDEL key field; {_RENAMES}"),
@@ -77,7 +79,8 @@ class Searches:
         """Return a step that creates an index if it is missing, replaces it, drops it or lists all."""
         name = self._random.pick(INDEXES)
         create, drop = self._index(name), command("FT.DROPINDEX", name)
-        return self._random.pick((*[create] * 6, *[Pipeline((drop, create))] * 2, drop, command("FT._LIST")))
+        choices: list[Step] = [*[create] * 6, *[Pipeline((drop, create))] * 2, drop, command("FT._LIST")]
+        return self._random.pick(choices)
 
     def search(self) -> Search:
         """Return a search."""
@@ -119,7 +122,7 @@ class Searches:
         prefixes = random.pick(
             (("",), starts, (*starts, keys[0]), tuple(random.shuffled(keys)[2:]) or starts)
         )
-        metric = random.pick(("L2", "L2", "IP"))
+        metric = random.pick(_METRICS)
         return CreateIndex(name, kind == "json", prefixes, random.chance(0.3), metric)
 
     def _query(self, depth: int) -> Query:
@@ -127,7 +130,8 @@ class Searches:
         if not depth or random.chance(0.55):
             return self._condition()
         first, second = self._query(depth - 1), self._query(depth - 1)
-        choices = AllOf((first, second)), AllOf((first, Not(second))), AnyOf((first, second)), Not(first)
+        both, either = AllOf((first, second)), AnyOf((first, second))
+        choices: list[Query] = [both, AllOf((first, Not(second))), either, Not(first)]
         return random.pick(choices)
 
     def _condition(self) -> Query:

@@ -145,7 +145,7 @@ def _with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action
         if not is_on_indexes(action.exchange.words):
             yield action
         elif search and action.reply and action.reply[:1] != b"-":
-            scan = FullScan(search, list(filter(None, indexes.possible(call.index, call))), action.reply)
+            scan = FullScan(search, list(filter(None, indexes.possible(call.index_key, call))), action.reply)
             shards: dict[Hashable, list[bytes]] = {}
             for name in filter(scan.covers, sorted(names)):
                 shards.setdefault(history.shard_of((action.request.database, name)), []).append(name)

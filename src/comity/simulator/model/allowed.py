@@ -60,6 +60,7 @@ REFUSALS = (
     Refusal(b"so the swap was cancelled", (FAULTS,)),
     Refusal(b"an earlier WATCH failed", (FAULTS, MIGRATION)),
     Refusal(b"kept conflicting", (FAULTS, CONTENTION)),
+    Refusal(b"is still being built", (FAULTS, CONTENTION)),
     Refusal(b"BUSY comity is busy", (KILLS, LONG_SCRIPTS)),
     Refusal(b"Script killed by user", (KILLS,)),
     Refusal(b"NOSCRIPT ", (RESTARTS,)),

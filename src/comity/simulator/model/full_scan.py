@@ -22,7 +22,7 @@ _Shown = bytes | str | float
 
 
 class _Hit(NamedTuple):
-    index: CreateIndex
+    definition: CreateIndex
     key: bytes
     distance: float
     sort_value: Any
@@ -69,14 +69,16 @@ class FullScan:
     def part_mismatch(self, reads: Sequence[Words], replies: bytes) -> str | None:
         """Say why one shard's documents cannot lead to the reply, whatever the other shards hold."""
         hits, keys = self._sets[self.add(0, reads, replies)], {key for _, key in reads}
-        if any(self._may_be_part([hit for hit in hits if hit.index == each], keys) for each in self._indexes):
+        if any(
+            self._may_be_part([hit for hit in hits if hit.definition == each], keys) for each in self._indexes
+        ):
             return None
         return self._describe(f"{sorted(keys)} give {sorted((hit.key, hit.content) for hit in hits)}")
 
     def mismatch(self, hits: int) -> str | None:
         """Say how the reply differs from the one for the hits of all shards."""
         for index in self._indexes:
-            total, page = self._merged([hit for hit in self._sets[hits] if hit.index == index])
+            total, page = self._merged([hit for hit in self._sets[hits] if hit.definition == index])
             if (total, [hit.key for hit in page]) == (self.total, [key for key, _ in self._results]) and all(
                 _shows(content, hit) for hit, (_, content) in zip(page, self._results, strict=True)
             ):
@@ -185,12 +187,17 @@ def _shows(content: dict[bytes, Reply], hit: _Hit) -> bool:
     return content.keys() == wanted.keys() and all(_is(content[name], wanted[name]) for name in wanted)
 
 
+def _plain(text: bytes) -> str:
+    """Return one spelling of a JSON text. As in Redis, a search returns 1.0 as 1."""
+    return json.dumps(json.loads(text, parse_int=float))
+
+
 def _is(got: Reply, wanted: _Shown) -> bool:
     if isinstance(wanted, bytes):
         return (got.kind, got.text) == ("$", wanted)
     try:
         if isinstance(wanted, float):
             return math.isclose(float(got.text), wanted, rel_tol=1e-11)
-        return json.dumps(json.loads(got.text) if got.kind == "$" else None) == wanted
+        return _plain(got.text if got.kind == "$" else b"null") == _plain(wanted.encode())
     except ValueError:
         return False

@@ -38,7 +38,7 @@ class Call(NamedTuple):
     """None if the outcome is unknown."""
 
     @property
-    def index(self) -> Key:
+    def index_key(self) -> Key:
         """The database and the name of the command's index."""
         return self.request.database, self.exchange.words[1]
 
@@ -54,7 +54,7 @@ class Call(NamedTuple):
 
 class _Change(NamedTuple):
     call: Call
-    index: CreateIndex | None
+    definition: CreateIndex | None
     is_certain: bool
 
 
@@ -66,7 +66,7 @@ class Indexes:
         self._history = history
         self._has_keyspaces = has_keyspaces
         self._calls = [call for call in calls if is_on_indexes(call.exchange.words)]
-        named = {call.index for call in self._calls if len(call.exchange.words) > 1}
+        named = {call.index_key for call in self._calls if len(call.exchange.words) > 1}
         self._changes = {
             key: [change for call in calls if (change := self._change(call, key))]
             for key in sorted({*history.before, *history.after, *named})
@@ -76,7 +76,7 @@ class Indexes:
         words, has_succeeded = call.exchange.words, call.reply == resp.OK
         if call.reply and call.reply[:1] == b"-" and not has_flag(words, "script"):
             return None
-        if words[0] in (b"FT.CREATE", b"FT.DROPINDEX") and call.index == key:
+        if words[0] in (b"FT.CREATE", b"FT.DROPINDEX") and call.index_key == key:
             return _Change(call, self._history.indexes.get(tuple(words)), has_succeeded)
         if words[0].upper() in FLUSHES:
             is_covered = words[0].upper() == b"FLUSHALL" or call.request.database == key[0]
@@ -91,7 +91,7 @@ class Indexes:
         changes = [each for each in self._changes[key] if each.call is not call]
         begun = [each for each in changes if call is None or not call.precedes(each.call)]
         done = [each.call for each in begun if each.is_certain and (call is None or each.call.precedes(call))]
-        found = [each.index for each in begun if not any(map(each.call.precedes, done))]
+        found = [each.definition for each in begun if not any(map(each.call.precedes, done))]
         return list(dict.fromkeys(found if done else [self._history.before.get(key), *found]))
 
     def mismatch(self) -> str | None:
@@ -113,10 +113,10 @@ class Indexes:
             is_plausible = reply[:1] != b"-" and listed <= keys
             return is_plausible and all(self._may_find(key, call, key in listed) for key in keys)
         if reply[:1] != b"-":
-            return self._may_find(call.index, call, name != b"FT.CREATE")
+            return self._may_find(call.index_key, call, name != b"FT.CREATE")
         if name == b"FT.CREATE":
-            return INDEX_EXISTS in reply and self._may_find(call.index, call, True)
-        return _UNKNOWN_INDEX in reply and self._may_find(call.index, call, False)
+            return INDEX_EXISTS in reply and self._may_find(call.index_key, call, True)
+        return _UNKNOWN_INDEX in reply and self._may_find(call.index_key, call, False)
 
     def _may_find(self, key: Key, call: Call, exists: bool) -> bool:
         return any((index is not None) == exists for index in self.possible(key, call))

@@ -3,8 +3,8 @@
 A guarantee counts as verified when thousands of seeds pass and every mutant is caught. A mutant declares its
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
-cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity` and
-`change_feed`.
+cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
+`change_feed` and `search`.
 """
 
 from comity.simulator.mutants import (
@@ -25,6 +25,7 @@ from comity.simulator.mutants import (
     raft,
     repairs,
     scrub,
+    search,
     shared_rules,
     transactions,
     values,
@@ -47,6 +48,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *transactions.MUTANTS,
     *atomicity.MUTANTS,
     *change_feed.MUTANTS,
+    *search.MUTANTS,
     *paxos.MUTANTS,
     *quorum.MUTANTS,
     *chain.MUTANTS,

@@ -73,13 +73,14 @@ def generated_case(
     limits_memory = stream.chance(0.3) and not (has_proxies or settings.earlier)
     if limits_memory:
         faults = tuple(fault for fault in faults if not fault.kind.startswith(("crash", "restart")))
+    if searches:
+        settings = replace(settings, records_destructive=True)  # Only then does a flush drop indexes.
+        keyspaces.append(Searches(stream, features).setup())
     if feeds:
         features = replace(features, swaps=False, expiring=stream.chance(0.5))  # SWAPDB ends all cursors.
         # An event has no value if the string is stored in pages.
         thresholds = {name: value for name, value in thresholds.items() if "WHOLE_BYTES" not in name}
         keyspaces += _feed_settings(stream, features, has_keyspace=prefixes != ("",))
-    if searches:
-        keyspaces.append(Searches(stream, features).setup())
     planner = _RoundPlanner(
         stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, is_focused
     )

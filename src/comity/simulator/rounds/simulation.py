@@ -13,6 +13,7 @@ from collections.abc import Callable, Hashable, Sequence
 import msgspec
 
 from comity.keyspaces.feeds import switched_on
+from comity.node.dispatch.destructive import RETRY_NS
 from comity.replica import NEVER, SeededRng
 from comity.simulator.errors import Violation, ViolationFound
 from comity.simulator.generated import programs
@@ -24,7 +25,7 @@ from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.search import Undecided, find_fault
-from comity.simulator.model.server import NULLS, Model, Request, Rules
+from comity.simulator.model.server import FLUSHES, NULLS, Model, Request, Rules
 from comity.simulator.rounds.client import GeneratedClient
 from comity.simulator.rounds.consumer import Consumer
 from comity.simulator.rounds.feed_audit import FeedAudit
@@ -140,7 +141,9 @@ class RoundsSimulation(Simulation):
             audit.begin_round()
         if faults:
             self._outlast(faults)
-        self._finish(clients, FAULTY_REST_NS if faults else POLL_NS)
+        # A node that has failed to drop the indexes of a flush tries again later.
+        retry_ns = RETRY_NS if catalogue.indexes and _may_flush(plan) else 0
+        self._finish(clients, FAULTY_REST_NS + retry_ns if faults else POLL_NS)
         times_ms += observer.times_ms()
         causes |= self._layout_causes() | self._causes_in(plan)
         if faults or self._is_lossy or self.cluster.oracle.election_count != elections:
@@ -322,6 +325,11 @@ class RoundsSimulation(Simulation):
             rounds=rounds,
             undecided_rounds=undecided,
         )
+
+
+def _may_flush(plan: Round) -> bool:
+    commands = (words for each in plan.sessions for step in each.steps for words in wire(step))
+    return any(word.upper() in FLUSHES for words in commands for word in words)
 
 
 def _check_probe(session: Session, reply: bytes | None, causes: frozenset[str]) -> None:
