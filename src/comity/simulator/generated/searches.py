@@ -46,12 +46,12 @@ class Searches:
         self._values = Values(random, features)
         self._kinds = [kind for kind in features.types if kind in INDEXED_TYPES]
 
-    def setup(self) -> Step:
-        """Return a step that writes most documents and creates the indexes, in each database."""
+    def setup(self, share: float) -> Step:
+        """Return a step that writes a share of the documents and creates the indexes, in each database."""
         random, steps = self._random, list[Step]()
         for database in reversed(range(self._features.databases)):
             keys = [(kind, key) for kind in self._kinds for key in self._features.keys(kind)]
-            writes = [self._whole(kind, key) for kind, key in keys if random.chance(0.9)]
+            writes = [self._whole(kind, key) for kind, key in keys if random.chance(share)]
             steps += [command("SELECT", database), *writes, *map(self._index, INDEXES)]
         return Pipeline(tuple(steps))
 

@@ -75,7 +75,8 @@ def generated_case(
         faults = tuple(fault for fault in faults if not fault.kind.startswith(("crash", "restart")))
     if searches:
         settings = replace(settings, records_destructive=True)  # Only then does a flush drop indexes.
-        keyspaces.append(Searches(stream, features).setup())
+        # The audit of a feed has to start without keys.
+        keyspaces.append(Searches(stream, features).setup(share=0 if feeds else 0.9))
     if feeds:
         features = replace(features, swaps=False, expiring=stream.chance(0.5))  # SWAPDB ends all cursors.
         # An event has no value if the string is stored in pages.
