@@ -44,6 +44,7 @@ class FakeHost:
         self.context = SimpleNamespace(
             now_ns=0, on_fast_path=False, allow_long_turns=lambda *_: None, note_corruption=lambda _: None
         )
+        self.factory = SimpleNamespace(vector_cache=SimpleNamespace(allow_threads=lambda _: None))
         self.fast_path = self
         self.fatal: str | None = None
         self.stopped = False

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator, Sequence
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol, cast
 
 from comity.formats import resp
 from comity.node.dispatch.local import printable
@@ -37,7 +37,7 @@ class Round(NamedTuple):
     writes: bool = False
 
 
-Steps = Generator[Round, list[Any], bytes]
+Steps = Generator[Round, list[Answer], bytes]
 
 
 def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
@@ -54,7 +54,7 @@ def search(args: list[bytes], protocol: int, scope: Scope) -> Steps:
 
 def _pages(
     scope: Scope, args: list[bytes], windows: Sequence[range | None]
-) -> Generator[Round, list[Any], list[Page]]:
+) -> Generator[Round, list[Answer], list[Page]]:
     window_of = {shard.number: window for shard, window in zip(scope.shards, windows, strict=True)}
 
     def command(shard: Shard, version: int) -> list[bytes]:
@@ -63,17 +63,17 @@ def _pages(
             number, args, shard.skipped_prefixes, window_of[shard.number], version, shard.ignores_locks
         )
 
-    pages: list[Page] = yield Round(scope.shards, command, decode_page)
+    pages = cast("list[Page]", (yield Round(scope.shards, command, decode_page)))
     if any(page.state is not State.READY for page in pages):
-        raise _still_indexing(scope, (yield _counting(scope, awaits_indexing=False)))
+        raise _still_indexing(scope, (yield from _counts(scope, awaits_indexing=False)))
     return pages
 
 
-def _counting(scope: Scope, awaits_indexing: bool) -> Round:
+def _counts(scope: Scope, awaits_indexing: bool) -> Generator[Round, list[Answer], list[Counts]]:
     def command(shard: Shard, version: int) -> list[bytes]:
         return info_command(scope.definition.number, shard.skipped_prefixes, version, shard.ignores_locks)
 
-    return Round(scope.shards, command, decode_counts, awaits_indexing)
+    return cast("list[Counts]", (yield Round(scope.shards, command, decode_counts, awaits_indexing)))
 
 
 def _still_indexing(scope: Scope, counts: list[Counts]) -> Rejected:
@@ -88,7 +88,7 @@ def _still_indexing(scope: Scope, counts: list[Counts]) -> Rejected:
 
 def info(protocol: int, scope: Scope) -> Steps:
     """Execute FT.INFO."""
-    counts = yield _counting(scope, awaits_indexing=False)
+    counts = yield from _counts(scope, awaits_indexing=False)
     return results.info_reply(scope.definition, counts, protocol)
 
 
@@ -96,13 +96,14 @@ def delete_documents(scope: Scope) -> Steps:
     """Delete the documents of an index in one pass over each shard, which therefore ends even while clients
     add more. Nothing is deleted until every shard is known to be available, and to know its documents.
     """
-    counts: list[Counts] = yield _counting(scope, awaits_indexing=True)
+    counts = yield from _counts(scope, awaits_indexing=True)
     if any(each.state is not State.READY for each in counts):
         raise _still_indexing(scope, counts)
     next_keys = dict.fromkeys(scope.shards, b"")
     while next_keys:
         shards, command = list(next_keys), partial(_deletion, scope.definition.number, next_keys)
-        steps: list[deletion.Step] = yield Round(shards, command, deletion.decode_step, writes=True)
+        answers = yield Round(shards, command, deletion.decode_step, writes=True)
+        steps = cast("list[deletion.Step]", answers)
         if any(step.state is not State.READY for step in steps):
             raise _still_indexing(scope, counts)
         pairs = zip(shards, steps, strict=True)

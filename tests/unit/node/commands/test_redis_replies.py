@@ -95,7 +95,7 @@ def test_wait_role_and_module_list_reply_like_a_redis_master() -> None:
     assert cluster.call(2, ("WAIT", 1, -1)) == b"-ERR timeout is negative\r\n"
     assert cluster.call(2, ("WAITAOF", 1, 1, 100)) == b"*2\r\n:1\r\n:1\r\n"
     assert cluster.call(2, ("ROLE",)).startswith(b"*3\r\n$6\r\nmaster\r\n:")
-    assert cluster.call(2, ("MODULE", "LIST")) == b"*0\r\n"
+    assert cluster.call(2, ("MODULE", "LIST")).startswith(b"*3\r\n*8\r\n$4\r\nname\r\n$2\r\nbf\r\n")
 
 
 def test_client_kill_closes_a_blocked_client() -> None:

@@ -50,7 +50,8 @@ def test_every_redis_node_command_is_queued_unless_it_is_no_multi(cluster):
             reply = cluster.call(2, ("MULTI",), tuple(words))
             if "skips_multi" not in entry.flags and reply != b"+OK\r\n+QUEUED\r\n":
                 rejected.add(entry.title)
-    assert rejected == {"SAVE", "SYNC", "PSYNC", "CLIENT REPLY", "SWAPDB"}
+    search = {"FT.CREATE", "FT.SEARCH", "FT.INFO", "FT._LIST", "FT.DROPINDEX"}
+    assert rejected == {"SAVE", "SYNC", "PSYNC", "CLIENT REPLY", "SWAPDB", *search}
 
 
 @pytest.mark.parametrize(
