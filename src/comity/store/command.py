@@ -18,6 +18,7 @@ from comity.store.state.context import CommandContext
 
 Apply = Callable[[CommandContext, list[bytes]], bytes]
 """A command handler: it takes the context and the arguments, name first, and returns the encoded reply."""
+Normalize = Callable[[list[bytes]], bytes | None]
 Notify = Callable[[KeyChange], list[str]]
 """Returns the names of all keyspace notifications for a change, usually from `KeyChange.events`."""
 
@@ -130,6 +131,10 @@ class Command:
     timeout_at: int = 0
     """The position of a blocking command's timeout in seconds, or 0 if it has none."""
     script: ScriptForm = NO_FORM
+    normalize: Normalize | None = None
+    """Runs at the client's node. It returns a last argument with the same effect, which the handler receives
+    as `Normalized` and need not check, or None to log the command as it is.
+    """
 
     def may_add(self, args: list[bytes]) -> bool:
         """Return whether a call may add data, so that `maxmemory` rejects it."""
@@ -163,6 +168,7 @@ def command(
     numkeys_at: int = 0,
     timeout_at: int = 0,
     script: ScriptForm = NO_FORM,
+    normalize: Normalize | None = None,
 ) -> Command:
     """Build a table entry from a `usage` string, which is the name followed by the syntax.
 
@@ -204,6 +210,7 @@ def command(
         numkeys_at=numkeys_at,
         timeout_at=timeout_at,
         script=script,
+        normalize=normalize,
     )
 
 

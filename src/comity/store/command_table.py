@@ -107,6 +107,19 @@ def find(name: bytes) -> Command | None:
     return _COMMAND_BY_SPELLING.get(name) or TABLE.get(name.upper())
 
 
+NORMALIZERS = {name: entry.normalize for name, entry in _COMMAND_BY_SPELLING.items() if entry.normalize}
+
+
+def with_normalized_arguments(commands: list[list[bytes]]) -> tuple[list[list[bytes]], list[int]]:
+    """Return the commands as they are to be logged, and the positions of those that were normalized."""
+    logged, positions = list(commands), []
+    for at, args in enumerate(commands):
+        if (normalize := NORMALIZERS.get(args[0])) and (last := normalize(args)) is not None:
+            logged[at] = [*args[:-1], last]
+            positions.append(at)
+    return logged, positions
+
+
 def names_with_flag(flag: str) -> frozenset[bytes]:
     """Return the upper-case names of the commands that have a flag. Raise `ValueError` if none has it."""
     names = frozenset(name for name, entry in TABLE.items() if flag in entry.flags)

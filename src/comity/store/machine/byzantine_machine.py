@@ -94,6 +94,8 @@ class ByzantineStateMachine(StateMachine):
             _FORBIDDEN_COMMAND_PLACEHOLDER if args and args[0].upper() in _FORBIDDEN_COMMANDS else args
             for args in batch.commands
         ]
+        for at in batch.normalized:  # The origin is not trusted.
+            batch.commands[at] = list(map(bytes, batch.commands[at]))
         if batch.origin < FIRST_SESSION_ORIGIN:
             self.answers_for, self._answer_bytes = self._own_origin, self._replicated_limits.answer_bytes
             return super()._apply_batch(context, batch, index)

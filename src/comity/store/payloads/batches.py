@@ -53,6 +53,14 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     the origin knew. Batches sent behind such a batch carry a stale count and are rejected, which preserves
     each client's order.
     """
+    normalized: tuple[Natural, ...] = ()
+    """The positions of the commands whose last argument comes from `Command.normalize`. Since format 10."""
+
+
+class Normalized(bytes):
+    """An argument that its origin has validated and normalized, so that no replica needs to."""
+
+    __slots__ = ()
 
 
 class Proposal(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
@@ -121,6 +129,12 @@ def decode_batch(data: bytes | memoryview) -> Batch:
     batch = _decode_batch(data)
     if len(batch.keys) != len(batch.values):
         raise msgspec.ValidationError("as many values as keys were expected")
+    if batch.normalized:
+        try:
+            for at in batch.normalized:
+                batch.commands[at][-1] = Normalized(batch.commands[at][-1])
+        except IndexError:
+            raise msgspec.ValidationError("a normalized argument does not exist") from None
     return batch
 
 
@@ -155,10 +169,14 @@ def encode_batch(
     commands: Sequence[Sequence[bytes]],
     version: int = 0,
     refusals: int = 0,
+    normalized: Sequence[int] = (),
 ) -> bytes:
     """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
     plain SETs.
     """
+    if normalized:
+        head = (origin, incarnation, sequence, after, version, protocol)
+        return _encode((*head, commands, (), (), refusals, normalized))
     if len(commands) < MIN_COMPACT_COMMANDS and not refusals:
         return _encode((origin, incarnation, sequence, after, version, protocol, commands))
     head = (origin, incarnation, sequence, after, version, protocol)

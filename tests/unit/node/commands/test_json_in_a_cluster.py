@@ -10,7 +10,7 @@ from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_JSON, Formats
-from comity.store.types.json import DATA_TYPE, stored
+from comity.store.types.json import DATA_TYPE, documents, stored
 
 WORKING = ("raft", "chain", "primary-backup", "paxos")
 LARGE = '{"n":0,"text":"' + "x" * 20_000 + '"}'
@@ -208,3 +208,16 @@ def test_documents_wait_for_the_upgrade_to_be_finalized():
     assert client("COMITY.FINALIZE") == SUPPORTED.newest
     cluster.run(1500)
     assert [client(text) for text in texts] == [OK] * 3
+
+
+def test_only_the_clients_node_parses_a_whole_document(client, monkeypatch):
+    parsed, parse = [], documents.parse
+    monkeypatch.setattr(documents, "parse", lambda text: parsed.append(text) or parse(text))
+    spaced, growing = '{"a": 1, "b": [2.50], "a": "\\u00e9"}', "[1e9]"
+    commands = [["JSON.SET", f"raft:p{at}", "$", text] for at, text in enumerate((spaced, growing, "{"))]
+    assert client.pipeline(*commands)[:2] == [OK, OK]
+    client.cluster.run(200)
+    assert (parsed.count(spaced.encode()), parsed.count(growing.encode())) == (1, 4)
+    for node in (1, 2, 3):
+        texts = Client(client.cluster, node=node)("JSON.MGET raft:p0 raft:p1 raft:p2 .")
+        assert texts == ['{"a":"é","b":[2.5]}'.encode(), b"[1000000000.0]", None]

@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from operator import attrgetter, countOf, itemgetter
 
 import msgspec
@@ -21,6 +22,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.store.command_table import NORMALIZERS, with_normalized_arguments
 from comity.store.commands.two_phase import DECIDE
 from comity.store.payloads.batches import FROZEN, encode_batch
 from comity.units import MILLISECOND_NS
@@ -36,6 +38,9 @@ _name_of = itemgetter(0)
 def awaited_count(commands: list[list[bytes]]) -> int:
     """Return how many commands a client waits for: all but the decisions of two-phase commit."""
     return len(commands) - countOf(map(_name_of, commands), DECIDE)
+
+
+_NORMALIZED_NAMES = frozenset(NORMALIZERS)
 
 
 class WritePipeline:
@@ -231,15 +236,20 @@ class WritePipeline:
         )
 
     def _encode(self, sequence: int, after: int, builder: BatchBuilder) -> bytes:
+        commands = builder.commands
+        normalized: Sequence[int] = ()
+        if not _NORMALIZED_NAMES.isdisjoint(map(_name_of, commands)):
+            commands, normalized = with_normalized_arguments(commands)
         return encode_batch(
             self.context.node,
             self.context.incarnation,
             sequence,
             after,
             builder.protocol,
-            builder.commands,
+            commands,
             builder.catalogue_version,
             builder.refusals,
+            normalized,
         )
 
     def _postpone_resend(self) -> None:

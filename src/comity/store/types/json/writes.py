@@ -9,6 +9,7 @@ from comity.store.command import UPDATE_ACCESS
 from comity.store.compat.arguments import arity_error, syntax_error
 from comity.store.compat.replies import ONE, ZERO
 from comity.store.errors import CommandError
+from comity.store.payloads.batches import Normalized
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
 from comity.store.types.json import documents, stored
@@ -16,6 +17,7 @@ from comity.store.types.json.access import (
     ADDS,
     REMOVES,
     ROOT_PATHS,
+    SHORT_TEXT_BYTES,
     WRONG_TYPE,
     Document,
     Work,
@@ -45,7 +47,9 @@ def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
         cell = ctx.cell(args[1])
         if cell is not None and (cell[0].__class__ is bytes or cell[0].kind is not JSON_DOCUMENT):
             raise CommandError(WRONG_TYPE)
-        ctx.put(args[1], stored.new_document(ctx, json_argument(ctx, args[3])), cell[2] if cell else 0)
+        text = args[3]
+        text = bytes(text) if text.__class__ is Normalized else documents.render(json_argument(ctx, text))
+        ctx.put(args[1], stored.from_text(ctx, text), cell[2] if cell else 0)
         return OK
     condition = _parse_options(args[4:], (ONLY_NEW, ONLY_EXISTING))
     key, path = args[1], parse_path(ctx, args[2])
@@ -64,6 +68,17 @@ def set_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return ctx.null
     document.save(key)
     return OK
+
+
+def _normalize_document(args: list[bytes]) -> bytes | None:
+    """Return the text that JSON.SET stores, if it is a whole document, valid and short."""
+    if len(args) != 4 or args[2] not in ROOT_PATHS or len(args[3]) > SHORT_TEXT_BYTES:
+        return None
+    try:
+        text = documents.render(documents.parse(args[3]))
+    except CommandError:
+        return None
+    return text if len(text) <= len(args[3]) else None  # The batch must not outgrow its limit.
 
 
 def _parse_options(options: list[bytes], conditions: tuple[bytes, ...]) -> bytes:
@@ -251,7 +266,7 @@ _DELETE_ACCESS = ("RW delete",)
 COMMANDS = (
     json_command(
         "JSON.SET key path json [NX|XX]", -4, ADDS, set_, summary="Set a JSON document, or values in it",
-        access=UPDATE_ACCESS,
+        access=UPDATE_ACCESS, normalize=_normalize_document,
     ),
     json_command(
         "JSON.MSET {key path json}...", -4, ADDS, mset, since="2.6.0",
