@@ -234,7 +234,7 @@ def test_acl_rules_may_name_every_command_of_the_source(program):
         names = raw_client(port=port).execute_command("COMMAND", "LIST")
     for name in names:
         users.serialize(users.read(b"+%b -%b" % (name, name)))
-    assert users.read(b"+@all -module|load -@json") == users.read(b"+@all")
+    assert users.read(b"+@all -module|load -@timeseries") == users.read(b"+@all")
     assert not DROPPED_FROM_RULES & ALL_ACL_NAMES.union(f"@{name}" for name in CATEGORIES)
     with pytest.raises(users.RuleError):
         users.read(b"-module|laod")

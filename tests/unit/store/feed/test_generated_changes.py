@@ -10,16 +10,22 @@ from comity.store.engines import layout
 from comity.store.feed.records import FLUSH, NO_TYPE, OLDEST, FeedSettings, configure_command
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.state.change_feed import ChangeFeed
+from comity.store.types.json import stored
+from comity.store.values.value import JSON_DOCUMENT
 
 REPLICATED = ReplicatedLimits(reclaimed_per_entry=1, node_entries=4)
 
 
+def text_of(value):
+    return stored.text_of(value) if value.kind is JSON_DOCUMENT else None
+
+
 def contents(replica):
-    """Return each stored key's (type, expiry time, string, elements), also if it awaits reclaiming."""
+    """Return each stored key's (type, expiry time, text, elements), also if it awaits reclaiming."""
     return {
         place[layout.HASH_BYTES :]: (b"string", expires_ms, value, b"")
         if value.__class__ is bytes
-        else (value.kind.name, expires_ms, None, msgspec.msgpack.encode(list(value.content())))
+        else (value.kind.name, expires_ms, text_of(value), msgspec.msgpack.encode(list(value.content())))
         for place, (value, _, expires_ms) in replica.machine.context.walk()
     }
 
