@@ -199,8 +199,7 @@ class LocalCluster:
             if 2 * len(lost) >= len(self.children):
                 return False
             if not checked_members and (not waiting or time.monotonic() > slow_start_s):
-                checked_members = True
-                self._warn_missing_members()
+                checked_members = self._warn_missing_members()
             if not waiting:
                 return True
             if time.monotonic() > deadline_s:
@@ -231,8 +230,10 @@ class LocalCluster:
         """Return the IDs of the cluster's members, or an empty set if no node responds."""
         return _members_in(self._status())
 
-    def _warn_missing_members(self) -> None:
-        """Warn about members that are unreachable and have no data directory here."""
+    def _warn_missing_members(self) -> bool:
+        """Warn about members that are unreachable and have no data directory here. Return False if no node
+        can name the members yet.
+        """
         status = self._status(serving=False)
         known = {*self.node_ids, *self.node_ids.values()}
         for node in sorted(_members_in(status) - known):
@@ -242,6 +243,7 @@ class LocalCluster:
                     f"restore the directory or run `comity rebuild {node} --data {self.data}`; if a "
                     "majority of nodes is lost, run `comity recover`"
                 )
+        return bool(_members_in(status))
 
     def _update_addresses(self) -> None:
         """Update the cluster's record of each node whose addresses have changed.
