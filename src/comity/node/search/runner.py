@@ -160,7 +160,7 @@ class Runner(Commands):
         self._continue(run)
 
     def _continue(self, run: Run) -> None:
-        """Ask more shards. Once all have replied, go on to the next round or try the missing ones again."""
+        """Ask more shards. Once all have replied, start the next round or try the missing ones again."""
         assert run.round is not None
         assert run.steps is not None
         while run.unasked and len(run.sessions) < MAX_CONCURRENT_PARTS:

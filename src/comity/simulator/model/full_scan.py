@@ -188,8 +188,12 @@ def _shows(content: dict[bytes, Reply], hit: _Hit) -> bool:
 
 
 def _plain(text: bytes) -> str:
-    """Return one spelling of a JSON text. As in Redis, a search returns 1.0 as 1."""
-    return json.dumps(json.loads(text, parse_int=float))
+    """Return one spelling of a JSON text. As in Redis, a search returns 1.0 as 1, and -0.0 as 0."""
+    return json.dumps(json.loads(text, parse_int=_number, parse_float=_number))
+
+
+def _number(digits: str) -> float:
+    return float(digits) or 0.0
 
 
 def _is(got: Reply, wanted: _Shown) -> bool:

@@ -37,7 +37,7 @@ WORN_OUT_ROW = LAST_ROW - (1 << 28)
 
 
 class Indexer(Relay):
-    """Updates the indexes of `context` for the changes that it is told of, and passes these on to `local`."""
+    """Updates the indexes of `context` for the changes that it receives, and forwards these to `local`."""
 
     __slots__ = (
         "_before_by_key",

@@ -121,7 +121,7 @@ class TermClauses:
         while reader.accept("|"):
             terms += self._tag(field)
         reader.expect("}")
-        # In dialect 1, the list goes on after its closing brace.
+        # In dialect 1, the list continues after its closing brace.
         while reader.dialect == 1 and reader.is_at("|") and reader.peek(1).kind in {"word", "number"}:
             reader.next()
             terms += self._tag(field)

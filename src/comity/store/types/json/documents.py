@@ -140,7 +140,7 @@ def are_equal(
     one: Any, other: Any, charge: Callable[[int], None] | None = None, *, mixes_numbers: bool = False
 ) -> bool:
     """Whether two values are equal, whatever the order of members. `true` never equals 1, and 1 equals 1.0
-    only with `mixes_numbers`. `charge` is told of the work beyond one comparison of short scalars.
+    only with `mixes_numbers`. `charge` receives the work beyond one comparison of short scalars.
     """
     pairs = [(one, other)]
     while pairs:

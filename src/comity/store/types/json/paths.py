@@ -21,7 +21,7 @@ PATH_TOO_LONG = b"ERR a JSON path can have at most %d bytes" % MAX_PATH_BYTES
 _CACHED_PATH_BYTES = 256
 
 Charge = Callable[[int], None]
-"""Is told in steps how many values are visited, also if a limit was reached. It may raise."""
+"""Receives the number of visited values in steps, also if a limit was reached. It may raise."""
 
 
 class Path:
