@@ -8,7 +8,7 @@ the actions in the order of their replies, and reorders only those that share a 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import islice
@@ -25,6 +25,8 @@ from comity.simulator.model.final_data import FinalData
 from comity.simulator.model.history import RoundHistory
 from comity.simulator.model.server import NULLS, Model, Outcome, Request
 
+KEPT_RUNS = 64
+"""How many outcomes of an action are cached. Each state searches them all."""
 MAX_STATES = 30_000
 """The most states that the search of one round visits before it gives up without a verdict."""
 
@@ -138,7 +140,7 @@ class _Search:
                         self._earlier[number] |= bit
                 elif other.reply is not None and other.exchange.replied_ns <= action.exchange.sent_ns:
                     self._earlier[number] |= bit
-        self._runs: list[list[_Run]] = [[] for _ in actions]
+        self._runs: list[deque[_Run]] = [deque(maxlen=KEPT_RUNS) for _ in actions]
         self.obstacle = ""
         self._best_depth = -1
 
@@ -266,7 +268,7 @@ class _Search:
         if run is None:
             outcomes = list(self._model.outcomes(action.request, data, self._history.rules))
             run = _Run(data, outcomes, [each for each in outcomes if self._mismatch(action, each) is None])
-            self._runs[number].append(run)
+            self._runs[number].appendleft(run)
         _, outcomes, fitting = run
         if not fitting and (state.done & self._known).bit_count() > self._best_depth:
             self._note_obstacle(
