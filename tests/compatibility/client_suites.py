@@ -54,7 +54,7 @@ class Suite(NamedTuple):
     has_reference: bool = True
     """False if the reference lacks the commands, so that every test must pass."""
     modules: tuple[str, ...] = ()
-    """The modules that redis-py's tests are told the server has."""
+    """The modules whose tests run regardless of the version that the server reports."""
 
 
 SUITES = {

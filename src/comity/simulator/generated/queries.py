@@ -109,7 +109,7 @@ class Search(msgspec.Struct, frozen=True, omit_defaults=True, tag="Search"):
     index: str
     query: Query = AllOf()
     nearest: int = 0
-    """If not 0, only so many matches count: those nearest to `vector`."""
+    """The number of matches nearest to `vector` that are kept, or 0 to keep all."""
     vector: tuple[float, ...] = ()
     sort_by: str = ""
     is_descending: bool = False

@@ -6,6 +6,7 @@ loop.
 
 from __future__ import annotations
 
+from abc import ABC, abstractmethod
 from collections.abc import Container, Iterable, Iterator
 from itertools import chain, filterfalse, islice
 from typing import Protocol, TypeVar
@@ -87,11 +88,12 @@ class Listed:
         return lowest(self, count)
 
 
-class _Ordered:
+class _Ordered(ABC):
     """A set whose chunks are in key order."""
 
+    @abstractmethod
     def chunks(self) -> Iterator[list[bytes]]:
-        raise NotImplementedError
+        """Yield the keys in ascending order."""
 
     def first(self, count: int) -> list[bytes]:
         """Return the `count` lowest keys, in order."""

@@ -26,7 +26,7 @@ SCHEMAS = {
     "JSON": "ON JSON SCHEMA " + " ".join(f"$.{name} AS {name} {kind}" for name, kind in FIELDS.items()),
 }
 LIMITS = StoreLimits(replicated=SMALL.replicated)
-"""Deep trees, and so few keys reclaimed in each entry that many expired ones remain."""
+"""Deep trees and slow reclaiming, so that many expired keys remain."""
 KEY_COUNT = 300
 WORDS = ["tea", "team", "steam", "pot", "spot", "cup"]
 PARAMS = [b"PARAMS", b"2", b"origin", struct.pack("<2f", 0, 0)]

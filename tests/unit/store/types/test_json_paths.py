@@ -31,7 +31,7 @@ SCALARS = [None, True, False, -1, 2, 2.0, 2.5, 3, "", "a", "b", "é"]
 
 
 class Generator:
-    """Makes documents, and paths that are valid by RFC 9535, from so few names that they often match."""
+    """Makes documents and valid RFC 9535 paths. They share a few names, so they often match."""
 
     def __init__(self, source):
         self.random, self.pick = source, source.choice
