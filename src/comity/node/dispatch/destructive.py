@@ -8,11 +8,14 @@
 3. It adds the event to the catalogue. That entry is the metadata group's place in the event.
 4. The command is dispatched again, and now runs as usual. Its reply decides the event's outcome.
 5. A flush that has succeeded also drops the search indexes that it has emptied, before it is answered.
+
+A retry in CLIENT ONCE takes the same steps, because the first attempt may have ended before the last one. It
+must spare newer indexes, so the first attempt begins by storing which ones it would drop.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -20,7 +23,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from comity.formats import resp
-from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS
+from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS, WITH_SEARCH
 from comity.keyspaces import databases, destructive_events, indexes
 from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
 from comity.keyspaces.creation import Edit
@@ -31,10 +34,12 @@ from comity.node.dispatch.admission import is_client_once
 from comity.node.dispatch.catalogue_lease import OnCaughtUp
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
+from comity.node.groups.idempotency import UNKNOWN_CLIENT_REPLY
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
+from comity.store.commands.first_attempts import remember_command, remembered
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.scripts.effects import encode_effects
 from comity.units import SECOND_NS
@@ -120,13 +125,14 @@ class DestructiveRecorder(Commands):
 
     def record_and_retry(self, request: ClientRequest, targets: Iterable[Target]) -> None:
         """Record a command that has left its connection's queue, and then dispatch it again."""
-        connection = request.connection
+        connection, args = request.connection, request.commands[0]
+        once = args[2:4] if args[0].upper() == b"CLIENT" else ()
 
         def retry() -> None:
             connection.exec_must_catch_up = False
             self.clients.requeue([request])
 
-        self.databases.catch_up(request, retry, partial(self.record, connection, targets, ()))
+        self.databases.catch_up(request, retry, partial(self.record, connection, targets, (), once=once))
 
     def record_node_command(self, connection: Connection, args: list[bytes], *targets: Target) -> None:
         """Call `record_and_retry` for a command that the node answers itself."""
@@ -140,11 +146,13 @@ class DestructiveRecorder(Commands):
         targets: Iterable[Target],
         script_targets: Iterable[Target],
         done: OnCaughtUp,
+        once: Sequence[bytes] = (),
     ) -> None:
         """Catch up with the metadata group, and record the connection's current command. Unlike `targets`,
-        the `script_targets` come from a trial run, and the final run may leave them alone.
+        the `script_targets` come from a trial run, and the final run may leave them alone. `once` is the
+        client ID and the sequence number of CLIENT ONCE.
         """
-        recording = _Recording(self, connection, set(targets), set(script_targets), done)
+        recording = _Recording(self, connection, set(targets), set(script_targets), done, once)
         if isinstance(earlier := connection.recording, _Recording):  # A script has turned out to flush more.
             recording.targets |= earlier.targets
             recording.script_targets |= earlier.script_targets
@@ -251,6 +259,7 @@ class _Recording:
         targets: set[Target],
         script_targets: set[Target],
         done: OnCaughtUp,
+        once: Sequence[bytes],
     ) -> None:
         self.recorder, self.connection, self.done = recorder, connection, done
         self.targets, self.script_targets = targets, script_targets
@@ -258,6 +267,9 @@ class _Recording:
         self.script_flushes: Collection[Target] = ()
         self._catalogue = recorder.metadata.catalogue
         """The catalogue just before the command. A flush spares the indexes that are created later."""
+        self._once = once
+        self._first_indexes: set[int] | None = None
+        """In CLIENT ONCE, the numbers of the indexes that the first attempt was going to drop."""
         self._at_ms = recorder.context.wall_ms
         self._scope: dict[str, tuple[int, ...]] = {}
         self._event: DestructiveEvent | None = None
@@ -275,6 +287,9 @@ class _Recording:
         migrations = [catalogue.migrations[name] for name in self._scope if name in catalogue.migrations]
         if error or any(migration.stage == FROZEN for migration in migrations):
             self.done(error or HELD)
+            return
+        if self._once and self._first_indexes is None and recorder.context.format >= WITH_SEARCH:
+            self._find_first_indexes()
             return
         if self._scope:
             self._event = self._describe(catalogue)
@@ -300,6 +315,23 @@ class _Recording:
             submit_or_fail(group, [marker], partial(self._on_marked, group.number, proceed))
         if not logs:
             proceed()
+
+    def _find_first_indexes(self) -> None:
+        def on_replies(replies: list[bytes]) -> None:
+            if (reply := replies[0])[:1] == b"-":
+                self.done(reply if reply in (HELD, UNKNOWN_CLIENT_REPLY) else NOT_RECORDED)
+            else:
+                self._first_indexes = remembered(reply)
+                self.on_caught_up(None)
+
+        # A client may count its requests to each database separately.
+        flushed = sorted(database for name, database, _ in self.targets if name == "FLUSHDB")
+        command = remember_command([self._once, flushed], self._indexes_in(self._scope))
+        submit_or_fail(self.recorder.router.default, [command], on_replies)
+
+    def _indexes_in(self, keyspaces: Collection[str]) -> set[int]:
+        named = [name.decode(errors="surrogateescape") for name in self.recorder.router.tables[0].owners]
+        return indexes.emptied_indexes(self._catalogue, keyspaces, named)
 
     def _scope_in(self, catalogue: Catalogue) -> dict[str, tuple[int, ...]]:
         return self.recorder.scope_of(catalogue, self.targets | self.script_targets)
@@ -414,7 +446,8 @@ class _Recording:
         before, now = (
             recorder.scope_of(each, flushes) for each in (self._catalogue, recorder.metadata.catalogue)
         )
-        flushed = before.keys() & now.keys()
-        named = [name.decode(errors="surrogateescape") for name in recorder.router.tables[0].owners]
-        if numbers := indexes.emptied_indexes(self._catalogue, flushed, named):
+        numbers = self._indexes_in(before.keys() & now.keys())
+        if self._first_indexes is not None:
+            numbers &= self._first_indexes
+        if numbers:
             recorder.drop_indexes(self.connection, numbers, reply)

@@ -13,6 +13,7 @@ from comity.backup.image import apply_commands
 from comity.backup.restore_online import index_commands
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import KeyspaceError
+from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.store.search import deletion
 
 WITHOUT_INDEXES = indexes.without_indexes
@@ -101,6 +102,45 @@ def test_flush_is_indeterminate_until_its_indexes_are_dropped(monkeypatch):
         assert client("FT._LIST") == [b"i"]
         indexes.without_indexes.side_effect = WITHOUT_INDEXES
     run_until(cluster, lambda: client("FT._LIST") == [])
+
+
+@pytest.mark.parametrize(
+    ("name", "shards"), [("FLUSHDB", 1), pytest.param("FLUSHALL", 2, marks=pytest.mark.slow)]
+)
+def test_retried_flush_spares_the_indexes_that_were_created_since(name, shards):
+    cluster, client = cluster_with_index(*["KEYSPACE ALTER default SHARDS 2"] * (shards > 1), documents=2)
+    finish_migrations(cluster)
+    flush = f"CLIENT ONCE c 1 {name}"
+    assert client.pipeline(flush, "DBSIZE", CREATE, "HSET o:5 n 5") == [OK, 0, OK, 1]
+    assert Client(cluster, 2)(flush) == OK
+    assert found(client) == ["o:5"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "flush",
+    [
+        ["CLIENT ONCE c 1 FLUSHDB"],
+        ["CLIENT ONCE c 1 FLUSHALL"],
+        ["MULTI", "SELECT 1", "SET k 1", "SELECT 0", "FLUSHDB", "CLIENT ONCE c 1 EXEC"],
+    ],
+)
+def test_retried_flush_drops_the_indexes_that_its_first_attempt_left(flush, monkeypatch):
+    cluster, client = cluster_with_index(documents=2)
+    with monkeypatch.context() as patch:  # As if the node had crashed at this point.
+        patch.setattr(DestructiveRecorder, "drop_indexes", Mock())
+        replies = client.pipeline(*flush)
+    assert client.pipeline("FT.CREATE new SCHEMA n NUMERIC", "FT._LIST") == [OK, [b"i", b"new"]]
+    assert Client(cluster, 2).pipeline(*flush, "FT._LIST") == [*replies, [b"new"]]
+
+
+@pytest.mark.slow
+def test_retried_flush_spares_the_indexes_of_another_database():
+    cluster, client = cluster_with_index(nodes=1, documents=1)
+    other, flush = Client(cluster, database=1), "CLIENT ONCE c 1 FLUSHDB"
+    assert other.pipeline(flush, "SWAPDB 0 1", flush) == [OK] * 3
+    assert found(other) == ["o:0"]
+    assert client.pipeline(CREATE, "CLIENT ONCE c 2 FLUSHDB", "FT._LIST") == [OK, OK, []]
 
 
 def test_flush_that_does_not_run_keeps_the_indexes():
