@@ -32,14 +32,12 @@ DIFFERENCES = (
         r"::test_search_resp3_bytes_keys\[default",
         "One test expects redis-py's default result classes, which `--protocol=3` turns off",
     ),
-    (r"::test_search_query_with_timeout$", "Searches ignore `TIMEOUT`, and never return partial results"),
-    (
-        r"::test_(search_query_with_timeout_fail_policy|aggregations_collect_|info_exposes_search_info)",
-        "`CONFIG` has no `search-*` settings, and `INFO` no `search` section",
-    ),
 )
 
-_REJECTION = r"(?:ResponseError: (?:.*caused error: )?|assert 'Syntax error' in ')(.*? is not supported)"
+_REJECTION = (
+    r"(?:ResponseError: (?:.*caused error: |CONFIG SET failed .*? - )?|assert 'Syntax error' in ')"
+    r"(.*? is not supported)"
+)
 
 
 def difference_of(test: str, failure: str) -> str:

@@ -439,6 +439,7 @@ class Components:
                 memory,
                 process,
                 saves,
+                searches,
             ),
             statistics,
             memory,

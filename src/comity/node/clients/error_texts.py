@@ -186,6 +186,7 @@ ERROR_TEXTS = (
     "ERR This Redis command is not allowed from script",
     "ERR This instance has cluster support disabled",
     "ERR This instance is not configured to use an ACL file: ACL SETUSER stores users in the cluster, on all nodes",
+    "ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT",
     "ERR UBOUND is not a valid float",
     "ERR Unbalanced '…' list of streams: for each stream key an ID or … must be specified.",
     "ERR Unexpected engine in script shebang: …",

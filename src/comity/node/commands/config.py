@@ -47,6 +47,7 @@ from comity.node.runtime.dynamic_config import (
 )
 from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.export_messages import FILE_NAME
+from comity.node.search.settings import SEARCH_SETTINGS
 from comity.security.redaction import redact_url_list, restore_url_list
 from comity.store.compat.arguments import integer
 from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, MAX_ENCODING_LIMIT
@@ -126,6 +127,7 @@ class ConfigCommands(Commands):
             "dir": self.export_dir,
             "maxclients": str(bounds.connections),
             "requirepass": "",  # Never revealed.
+            **SEARCH_SETTINGS,
         }
         for name in SETTINGS:
             found[name] = found[name.replace("listpack", "ziplist")] = settings.text(name)
@@ -214,6 +216,10 @@ class ConfigCommands(Commands):
             try:
                 text = None if value is None else value.decode()
                 name = word.decode().lower()
+                if (only := SEARCH_SETTINGS.get(name)) is not None:
+                    if text is not None and text.lower() != only:
+                        raise SettingError(f"a {name} other than {only} is not supported")
+                    continue
                 if text and len(text) <= 2 * MAX_VALUE_LENGTH and name in URL_SETTINGS:
                     # A client may write back the redacted form of the value that it is replacing.
                     current = effective_settings(self.updates.control.catalogue, node)

@@ -23,6 +23,8 @@ from comity.node.feed.readers import FeedReaders
 from comity.node.groups.peers import Peers
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.process_info import ProcessInfo
+from comity.node.search.runner import Runner
+from comity.node.search.settings import search_fields
 from comity.node.status.key_counts import keyspace_fields
 from comity.node.storage.health import DiskHealth
 from comity.replica import NEVER
@@ -30,6 +32,8 @@ from comity.units import MILLISECOND_NS, SECOND_NS
 
 NON_DEFAULT_SECTIONS = {"commandstats", "latencystats"}
 """The sections that INFO omits by default."""
+MODULE_SECTIONS = {"search"}
+"""As in Redis, `modules` and `everything` include these sections, but `all` does not."""
 
 Fields = dict[str, object]
 
@@ -59,6 +63,7 @@ class InfoCommand(Commands):
     memory: MemoryCommands
     process: ProcessInfo | None
     saves: SaveCommands
+    searches: Runner
 
     def __post_init__(self) -> None:
         self.declare(
@@ -80,6 +85,7 @@ class InfoCommand(Commands):
             "errorstats": self.statistics.errorstats,
             "cluster": lambda: {"cluster_enabled": 0},
             "keyspace": self._keyspace,
+            "search": lambda: search_fields(self.searches),
             "comity": self._comity,
         }
 
@@ -87,9 +93,11 @@ class InfoCommand(Commands):
         requested = {section.lower().decode("latin-1") for section in args[1:]} or {"default"}
         wanted = requested & self.sections.keys()
         if requested & {"all", "everything"}:
-            wanted = set(self.sections)
+            wanted |= self.sections.keys() - MODULE_SECTIONS
         elif "default" in requested:
-            wanted |= self.sections.keys() - NON_DEFAULT_SECTIONS
+            wanted |= self.sections.keys() - NON_DEFAULT_SECTIONS - MODULE_SECTIONS
+        if requested & {"modules", "everything"}:
+            wanted |= MODULE_SECTIONS
         different = CLUSTER_PORT_FIELDS if connection.on_cluster_port else self.roles.info_fields(connection)
         different = {**different, "memory": self.memory.limit_fields(connection.database)}
         parts = [

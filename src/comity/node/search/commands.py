@@ -22,6 +22,7 @@ from comity.node.search.runner import Run, Runner
 from comity.node.search.scope import Rejected, Scope, error_of
 from comity.store.compat.arguments import syntax_error
 from comity.store.search.create_syntax import parse_definition
+from comity.store.search.search_syntax import timeout_ms_of
 from comity.store.state.index_definition import Definition
 
 FLAGS = "noscript no_multi"
@@ -63,7 +64,8 @@ class SearchCommands(Commands):
     # -- reads
 
     def _search(self, connection: Connection, args: list[bytes]) -> None:
-        self.runner.run(connection, args, partial(steps.search, args, connection.protocol))
+        start = partial(steps.search, args, connection.protocol)
+        self.runner.run(connection, args, start, timeout_ms=timeout_ms_of(args))
 
     def _info(self, connection: Connection, args: list[bytes]) -> None:
         self.runner.run(connection, args, partial(steps.info, connection.protocol))

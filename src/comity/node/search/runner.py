@@ -32,6 +32,7 @@ from comity.replica import EVENTUAL, LINEARIZABLE, NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
 from comity.store.search.pages import Counts, Page, State
+from comity.store.search.search_syntax import NO_TIMEOUT
 from comity.store.state.txn_table import TxnId
 from comity.units import MILLISECOND_NS
 
@@ -40,6 +41,9 @@ MIN_PAUSE_NS, MAX_PAUSE_NS = MILLISECOND_NS, 32 * MILLISECOND_NS
 MAX_LOCK_GENERATIONS = 2
 """A read waits this many times for all the transactions that a shard has prepared."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
+TIMED_OUT = (
+    b"-ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT\r\n"
+)
 
 
 @dataclass(eq=False, slots=True)
@@ -52,6 +56,8 @@ class Run:
     """Receives the reply."""
     level: str
     """The client's consistency level. Under COMITY.AT, the connection has it only while the handler runs."""
+    cancel_ns: int = NEVER
+    """The time at which the client's TIMEOUT ends the command, whatever it is waiting for."""
     give_up_ns: int = 0
     """The time from which the current round is no longer retried."""
     wake_ns: int = NEVER
@@ -87,12 +93,18 @@ class Runner(Commands):
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.SEARCHES, self._on_timer)
 
+    @property
+    def search_count(self) -> int:
+        """The number of FT.SEARCH commands in progress."""
+        return sum(run.request.info.name == "ft.search" for run in self._runs.values())
+
     def run(
         self,
         connection: Connection,
         args: list[bytes],
         start: Callable[[Scope], Steps],
         on_end: Callable[[Run, bytes], None] | None = None,
+        timeout_ms: int = NO_TIMEOUT,
     ) -> None:
         """Execute the steps for the index that a command names. Their reply or error goes to `on_end`, or
         else to the client.
@@ -100,6 +112,9 @@ class Runner(Commands):
         request = self.clients.reply_later(connection, args)
         run = Run(request, start, on_end or self.deliver, connection.level)
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
+        if timeout_ms != NO_TIMEOUT:
+            run.cancel_ns = min(self.context.now_ns + timeout_ms * MILLISECOND_NS, NEVER)
+            self._timer.advance(run.cancel_ns)
         self._runs[connection.number] = run
         connection.settle_retired_replica()
         connection.close_callbacks.add(self._on_close)
@@ -135,6 +150,9 @@ class Runner(Commands):
     def _guarded(self, run: Run, step: Callable[..., None], *arguments: object) -> None:
         """Take a step of a command that has not ended yet, and turn an exception into a retry or a reply."""
         if self._runs.get(run.request.connection.number) is not run:
+            return
+        if self.context.now_ns >= run.cancel_ns:
+            self._end(run, TIMED_OUT)
             return
         try:
             step(*arguments)
@@ -195,10 +213,10 @@ class Runner(Commands):
     def _on_timer(self) -> None:
         self._timer.set(NEVER)
         for run in list(self._runs.values()):
-            if run.wake_ns <= self.context.now_ns:
-                self._attempt(run)
-            else:
-                self._timer.advance(run.wake_ns)
+            if min(run.wake_ns, run.cancel_ns) <= self.context.now_ns:
+                self._guarded(run, self._attempt, run)
+        for run in self._runs.values():
+            self._timer.advance(min(run.wake_ns, run.cancel_ns))
 
     def _end(self, run: Run, reply: bytes) -> None:
         del self._runs[run.request.connection.number]

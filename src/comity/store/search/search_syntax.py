@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
+from typing import NamedTuple
 
 from comity.store.compat.arguments import arity_error
 from comity.store.errors import CommandError
@@ -32,6 +34,9 @@ from comity.store.search.query_vectors import NO_PROXIMITY
 from comity.store.search.sources import SOURCES
 from comity.store.state.index_definition import Definition, FieldKind
 
+DEFAULT_DIALECT = 1
+NO_TIMEOUT = 0
+
 _UNSUPPORTED = {
     **dict.fromkeys((b"WITHSCORES", b"ADDSCORES", b"SCORER", b"EXPLAINSCORE", b"PAYLOAD"), NO_RANKING),
     **dict.fromkeys((b"LANGUAGE", b"EXPANDER"), NO_STEMMING),
@@ -44,23 +49,38 @@ _WITHOUT_EFFECT = frozenset({b"VERBATIM", b"WITHCOUNT", b"WITHOUTCOUNT"})
 """Words are never stemmed, and the count is always exact."""
 
 
+class _Filter(NamedTuple):
+    """The range that FILTER gives for a field."""
+
+    name: bytes
+    low: float
+    excludes_low: bool
+    high: float
+    excludes_high: bool
+
+    def condition(self, definition: Definition) -> Condition:
+        position = _position(definition, self.name, "NUMERIC")
+        found = between(position, self.low, self.excludes_low, self.high, self.excludes_high)
+        return found if definition.fields[position].is_searchable else NOTHING
+
+
 @dataclass
 class _Request:
-    """The options of FT.SEARCH. Some of them decide how the query is parsed."""
+    """The options of FT.SEARCH, as far as they can be read without knowing the index."""
 
-    definition: Definition
     offset: int = 0
     count: int = 10
     sort_by: bytes | None = None
     is_descending: bool = False
     returned: tuple[Returned, ...] | None = None
     has_content: bool = True
-    dialect: int = 1
+    dialect: int = DEFAULT_DIALECT
+    timeout_ms: int = NO_TIMEOUT
     only_keys: frozenset[bytes] | None = None
-    only_fields: frozenset[int] = frozenset()
+    only_fields: Sequence[bytes] = ()
     ignores_stop_words: bool = True
     parameters: dict[bytes, bytes] = field(default_factory=dict)
-    filters: list[Condition] = field(default_factory=list)
+    filters: list[_Filter] = field(default_factory=list)
 
     def read(self, options: Options) -> None:
         match name := options.value(b"FT.SEARCH").upper():
@@ -87,15 +107,13 @@ class _Request:
             case b"INKEYS":
                 self.only_keys = frozenset(options.values(name, MAX_OFFSET))
             case b"INFIELDS":
-                self.only_fields = frozenset(
-                    self._field(each, "TEXT") for each in set(options.values(name, MAX_FIELDS))
-                )
+                self.only_fields = options.values(name, MAX_FIELDS)
             case b"NOSTOPWORDS":
                 self.ignores_stop_words = False
             case b"FILTER":
                 self._read_filter(options)
             case b"TIMEOUT":
-                options.count(name)  # A search never returns partial results.
+                self.timeout_ms = options.count(name)
             case b"FORMAT":
                 if not options.accept(b"STRING"):
                     raise unsupported(b"FORMAT " + options.value(name), b"use FORMAT STRING")
@@ -104,21 +122,11 @@ class _Request:
             case _ if name not in _WITHOUT_EFFECT:
                 raise options.unknown()
 
-    def _field(self, name: bytes, kind: FieldKind) -> int:
-        for position, each in enumerate(self.definition.fields):
-            if each.name == name and each.kind == kind:
-                return position
-        raise CommandError(
-            b"ERR Unknown field: the index has no %b field `%b`" % (kind.encode(), shown(name))
-        )
-
     def _read_returned(self, items: Options) -> None:
         returned: dict[bytes, Returned] = {}
         while items:
             source = items.value(b"RETURN")
             name = items.value(b"RETURN") if items.accept(b"AS") else source
-            if source.startswith(b"$"):
-                SOURCES[self.definition.on].is_single(source)  # Rejects a malformed path.
             returned.setdefault(name, Returned(source, name))
         if len(returned) > MAX_RETURNED:
             raise over_limit(b"RETURN", MAX_RETURNED)
@@ -134,11 +142,16 @@ class _Request:
             raise CommandError(b"ERR Duplicate parameter in PARAMS")
 
     def _read_filter(self, options: Options) -> None:
-        position = self._field(options.value(b"FILTER"), "NUMERIC")
-        first, second = options.value(b"FILTER"), options.value(b"FILTER")
+        name, first, second = (options.value(b"FILTER") for _ in range(3))
         low, high = (Options([each.removeprefix(b"(")]).number(b"FILTER") for each in (first, second))
-        found = between(position, low, first.startswith(b"("), high, second.startswith(b"("))
-        self.filters.append(found if self.definition.fields[position].is_searchable else NOTHING)
+        self.filters.append(_Filter(name, low, first.startswith(b"("), high, second.startswith(b"(")))
+
+
+def _position(definition: Definition, name: bytes, kind: FieldKind) -> int:
+    for position, each in enumerate(definition.fields):
+        if each.name == name and each.kind == kind:
+            return position
+    raise CommandError(b"ERR Unknown field: the index has no %b field `%b`" % (kind.encode(), shown(name)))
 
 
 def _sort_name(definition: Definition, name: bytes, distance_names: frozenset[bytes]) -> bytes:
@@ -150,29 +163,45 @@ def _sort_name(definition: Definition, name: bytes, distance_names: frozenset[by
     return name
 
 
-def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
-    """Parse all words of FT.SEARCH, or raise `CommandError`."""
+def _read_request(args: Sequence[bytes]) -> _Request:
     if len(args) < 3:
         raise arity_error(args[0])
-    options, request = Options(args, 3), _Request(definition)
+    options, request = Options(args, 3), _Request()
     for _ in range(MAX_OPTIONS):
         if not options:
             break
         request.read(options)
     if options:
         raise over_limit(b"the number of options", MAX_OPTIONS)
+    return request
+
+
+def timeout_ms_of(args: Sequence[bytes]) -> int:
+    """Return the TIMEOUT of FT.SEARCH. Malformed options have none, and `parse_search` reports them."""
+    if b"TIMEOUT" in map(bytes.upper, args[3:]):
+        with suppress(CommandError):
+            return _read_request(args).timeout_ms
+    return NO_TIMEOUT
+
+
+def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
+    """Parse all words of FT.SEARCH, or raise `CommandError`."""
+    request = _read_request(args)
+    for source, _ in request.returned or ():
+        if source.startswith(b"$"):
+            SOURCES[definition.on].is_single(source)  # Rejects a malformed path.
+    filters = [each.condition(definition) for each in request.filters]
+    only_fields = {_position(definition, name, "TEXT") for name in dict.fromkeys(request.only_fields)}
     scope = [
         position
         for position, each in enumerate(definition.fields)
-        if each.kind == "TEXT"
-        and each.is_searchable
-        and (not request.only_fields or position in request.only_fields)
+        if each.kind == "TEXT" and each.is_searchable and (not only_fields or position in only_fields)
     ]
     stop_words = frozenset(definition.stop_words if request.ignores_stop_words else ())
     reader = QueryReader(definition, args[2], request.dialect, request.parameters)
     condition, nearest, distance_names = parse_query(reader, scope, stop_words)
-    if request.filters:
-        condition = And((*request.filters, *(() if condition == EVERYTHING else (condition,))))
+    if filters:
+        condition = And((*filters, *(() if condition == EVERYTHING else (condition,))))
     return Search(
         condition,
         nearest,

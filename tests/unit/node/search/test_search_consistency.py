@@ -1,5 +1,7 @@
 """A search is as current and as complete as a read, during failures and migrations."""
 
+from unittest.mock import patch
+
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
 from tests.support.memory_client import OK, Client, parse_all
@@ -19,6 +21,7 @@ from comity.node import NodeLimits
 from comity.node.control.index_activation import IndexActivation
 from comity.node.groups.internal_requests import submit
 from comity.store.machine.state_machine import StateMachine
+from comity.store.search import shard_search
 from comity.store.search.activation import CONFIGURE, configure_command
 from comity.store.state.shard_index import ShardIndex
 
@@ -105,6 +108,52 @@ def test_search_waits_while_a_shard_is_indexing_and_then_reports_the_progress(mo
         assert float(info[info.index(b"percent_indexed") + 1]) == 0.25
         assert client.pipeline("FT.SEARCH i * LIMIT 0 0", within_ms=200) == []
     assert client.receive() == [[3]]
+
+
+@pytest.mark.parametrize("obstacle", ["indexing", "locks", "lease", "shard"])
+def test_timeout_ends_every_wait(obstacle, monkeypatch):
+    cluster, _ = cluster_with_index("KEYSPACE CREATE o REPLICAS 1", documents=3)
+    (holder,) = nodes_of(cluster)
+    node = next(each for each in cluster.hosts if each not in (holder, cluster.elect()))
+    if obstacle == "indexing":
+        monkeypatch.setattr(ShardIndex, "is_complete", False)
+        monkeypatch.setattr(StateMachine, "is_indexing", False)
+    elif obstacle == "locks":
+        monkeypatch.setattr("comity.store.search.shard_search._locking", lambda *_: [(1, 1, 1)])
+    elif obstacle == "lease":
+        isolate(cluster, node)
+    else:
+        monkeypatch.setattr("comity.node.search.runner.submit", lambda *_: b"")
+    cluster.run(50)
+    clients = [Client(cluster, node) for _ in range(4)]
+    for client, timeout_ms in zip(clients, (100, 200, 0, 2**63 - 1), strict=True):
+        client.send(f"FT.SEARCH i * LIMIT 0 0 TIMEOUT {timeout_ms}")
+    for client in clients[:2]:
+        assert client.receive(within_ms=80) == []
+        assert client.receive(within_ms=30)[0].startswith("ERR Timeout limit was reached")
+    assert b"search_total_active_queries:2\r\n" in clients[0]("INFO search")
+    monkeypatch.undo()
+    if obstacle in ("indexing", "locks"):
+        assert [client.receive() for client in clients[2:]] == [[[3]]] * 2
+        assert clients[0]("FT.SEARCH i * LIMIT 0 0 TIMEOUT 100") == [3]
+
+
+def test_timeout_cancels_a_long_search():
+    cluster, client = cluster_with_index(nodes=1, documents=3000)
+    tasks = []
+
+    def hold_tasks(_, turn):
+        tasks.extend(turn.tasks)
+        turn.tasks = ()
+
+    cluster.turned = hold_tasks
+    assert client("FT.SEARCH i -@t:{x} SORTBY t LIMIT 0 3000 TIMEOUT 20").startswith("ERR Timeout limit")
+    ((number, work),) = tasks
+    with patch.object(shard_search, "encode_reply") as encode_reply:
+        work()
+    encode_reply.assert_not_called()
+    cluster.hosts[1].on_task_done(number)
+    assert client("PING") == b"PONG"
 
 
 CHANGES = {

@@ -23,7 +23,7 @@ def found(shards, query, *more):
 
 @pytest.mark.parametrize("form", ["@prefix:%s", '@prefix:("%s")'])
 def test_escaped_namespace_finds_only_itself(form):
-    """LangGraph's store deletes what such a query finds."""
+    """LangGraph's store deletes what such a query finds, so words must not be stemmed or split."""
     names = [
         "users.u-1",
         "users.u-10",
@@ -32,6 +32,7 @@ def test_escaped_namespace_finds_only_itself(form):
         "u-1.users",
         "users.u 1",
         "users",
+        "user",
         "a\\.b",
         "a.b",
     ]

@@ -27,7 +27,7 @@ from comity.store.search.query import (
     Term,
 )
 from comity.store.search.query_lexer import tokens_of
-from comity.store.search.search_syntax import parse_search
+from comity.store.search.search_syntax import parse_search, timeout_ms_of
 from comity.store.state.index_definition import Definition, Field, VectorSpace
 
 SCHEMA = (
@@ -169,6 +169,14 @@ def test_options_are_read():
     assert search.returned == (Returned(b"t", b"t"), Returned(b"g", b"h"))
     assert (search.offset, search.count, search.only_keys) == (20, 10_000, {b"k"})
     assert not parsed("*", "RETURN 0").has_content
+
+
+@pytest.mark.parametrize(
+    ("options", "timeout_ms"),
+    [("", 0), ("LIMIT 0 1 timeout 7", 7), ("PARAMS 2 TIMEOUT 5", 0), ("TIMEOUT -1", 0), ("TIMEOUT", 0)],
+)
+def test_timeout_is_found_without_the_index(options, timeout_ms):
+    assert timeout_ms_of([b"FT.SEARCH", b"i", b"TIMEOUT", *options.encode().split()]) == timeout_ms
 
 
 @pytest.mark.parametrize(
