@@ -76,6 +76,8 @@ class Recording(Protocol):
     """The reply of the scripts' latest run, if that run has flushed."""
     script_flushes: Collection[tuple[str, int, str]]
     """The flushes of that run."""
+    first_databases: set[int] | None
+    """In CLIENT ONCE, the `number_in_name` of each keyspace that the first attempt was going to empty."""
 
     def on_reply(self, reply: bytes) -> None:
         """Complete the record with the command's reply."""

@@ -10,7 +10,7 @@
 5. A flush that has succeeded also drops the search indexes that it has emptied, before it is answered.
 
 A retry in CLIENT ONCE takes the same steps, because the first attempt may have ended before the last one. It
-must spare newer indexes, so the first attempt begins by storing which ones it would drop.
+must spare newer indexes and databases, so the first attempt begins by storing which ones it would affect.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from typing import NamedTuple, Protocol
 from msgspec.structs import replace
 
 from comity.formats import resp
+from comity.formats.keyspace_names import number_in_name
 from comity.formats.versions import WITH_DESTRUCTIVE_EVENTS, WITH_SEARCH
 from comity.keyspaces import databases, destructive_events, indexes
 from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
@@ -265,6 +266,7 @@ class _Recording:
         self.targets, self.script_targets = targets, script_targets
         self.script_reply: bytes | None = None
         self.script_flushes: Collection[Target] = ()
+        self.first_databases: set[int] | None = None
         self._catalogue = recorder.metadata.catalogue
         """The catalogue just before the command. A flush spares the indexes that are created later."""
         self._once = once
@@ -289,7 +291,7 @@ class _Recording:
             self.done(error or HELD)
             return
         if self._once and self._first_indexes is None and recorder.context.format >= WITH_SEARCH:
-            self._find_first_indexes()
+            self._agree_with_first_attempt()
             return
         if self._scope:
             self._event = self._describe(catalogue)
@@ -316,18 +318,19 @@ class _Recording:
         if not logs:
             proceed()
 
-    def _find_first_indexes(self) -> None:
+    def _agree_with_first_attempt(self) -> None:
         def on_replies(replies: list[bytes]) -> None:
-            if (reply := replies[0])[:1] == b"-":
-                self.done(reply if reply in (HELD, UNKNOWN_CLIENT_REPLY) else NOT_RECORDED)
+            if error := next((reply for reply in replies if reply[:1] == b"-"), None):
+                self.done(error if error in (HELD, UNKNOWN_CLIENT_REPLY) else NOT_RECORDED)
             else:
-                self._first_indexes = remembered(reply)
+                self._first_indexes, self.first_databases = map(remembered, replies)
                 self.on_caught_up(None)
 
         # A client may count its requests to each database separately.
         flushed = sorted(database for name, database, _ in self.targets if name == "FLUSHDB")
-        command = remember_command([self._once, flushed], self._indexes_in(self._scope))
-        submit_or_fail(self.recorder.router.default, [command], on_replies)
+        seen = {"indexes": self._indexes_in(self._scope), "databases": set(map(number_in_name, self._scope))}
+        commands = [remember_command([kind, self._once, flushed], numbers) for kind, numbers in seen.items()]
+        submit_or_fail(self.recorder.router.default, commands, on_replies)
 
     def _indexes_in(self, keyspaces: Collection[str]) -> set[int]:
         named = [name.decode(errors="surrogateescape") for name in self.recorder.router.tables[0].owners]

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+from comity.formats.keyspace_names import number_in_name
 from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import GroupHandle
@@ -21,6 +22,18 @@ def remaining_groups(router: KeyRouter, request: ClientRequest) -> list[GroupHan
     table, emptied = router.tables[request.connection.database], _emptied_before(request)
     covered = table.groups_covered(request.info, request.commands[0])
     return [group for group in covered if group.number not in emptied]
+
+
+def spare_newer_databases(router: KeyRouter, request: ClientRequest) -> None:
+    """Make a FLUSHALL in CLIENT ONCE skip the databases that were created after its first attempt. Their
+    groups have no stored reply, and would take a retry for a new request.
+    """
+    connection = request.connection
+    if connection.recording is not None and (first := connection.recording.first_databases) is not None:
+        newer = [
+            each.number for each in router.flushed_groups() if number_in_name(each.keyspace_name) not in first
+        ]
+        connection.partial_flush = request.commands[0], _emptied_before(request).union(newer)
 
 
 def retry_flush(

@@ -17,7 +17,7 @@ from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import DestructiveRecorder, Target, client_flush_target
-from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
+from comity.node.dispatch.flush_retries import remaining_groups, retry_flush, spare_newer_databases
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.sub_requests import parse_scan_page
@@ -86,6 +86,7 @@ class Flushes(Commands):
                 names = group.keyspace_name.encode(), group.protocol.name.encode()
                 self.clients.deliver([request], [FLUSHALL_UNSUPPORTED % names])
                 return
+        spare_newer_databases(self.router, request)
         request.connection.withdraw_outstanding()  # Submitting counts the command as outstanding again.
         request.info = self.admission.command_index.by_name[b"FLUSHALL"]
         self.scatter_gather.submit(request)

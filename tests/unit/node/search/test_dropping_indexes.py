@@ -143,6 +143,15 @@ def test_retried_flush_spares_the_indexes_of_another_database():
     assert client.pipeline(CREATE, "CLIENT ONCE c 2 FLUSHDB", "FT._LIST") == [OK, OK, []]
 
 
+def test_retried_flushall_spares_a_database_that_was_created_since():
+    cluster, client = cluster_with_index(nodes=1)
+    newer, flush = Client(cluster, database=6), "CLIENT ONCE c 1 FLUSHALL"
+    assert client(flush) == OK
+    assert newer.pipeline(CREATE, "HSET o:5 n 5", flush) == [OK, 1, OK]
+    assert found(newer) == ["o:5"]
+    assert newer.pipeline("CLIENT ONCE c 2 FLUSHALL", "DBSIZE", "FT._LIST") == [OK, 0, []]
+
+
 def test_flush_that_does_not_run_keeps_the_indexes():
     cluster, client = cluster_with_index(nodes=1, documents=1)
     assert client.pipeline("WATCH k", "SET k 1", "MULTI", "FLUSHDB", "EXEC")[-1] is None
