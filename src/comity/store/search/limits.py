@@ -36,6 +36,8 @@ MAX_QUERY_NESTING = 1024
 MAX_VECTOR_RANGES = 16
 MAX_OPTIONS = 128
 MAX_RETURNED = 1024
+MAX_RETURNED_PATH_BYTES = 32 << 10
+"""The total length of the JSON paths in RETURN, which a node parses on its event loop."""
 MAX_RESULTS = 10_000
 """The results in one reply, and the neighbors that KNN keeps."""
 MAX_OFFSET = 100_000

@@ -16,6 +16,7 @@ from comity.store.search.limits import (
     MAX_QUERY_TERMS,
     MAX_RESULTS,
     MAX_RETURNED,
+    MAX_RETURNED_PATH_BYTES,
 )
 from comity.store.search.options import (
     NO_GEO,
@@ -187,9 +188,11 @@ def timeout_ms_of(args: Sequence[bytes]) -> int:
 def parse_search(definition: Definition, args: Sequence[bytes]) -> Search:
     """Parse all words of FT.SEARCH, or raise `CommandError`."""
     request = _read_request(args)
-    for source, _ in request.returned or ():
-        if source.startswith(b"$"):
-            SOURCES[definition.on].is_single(source)  # Rejects a malformed path.
+    paths = [source for source, _ in request.returned or () if source.startswith(b"$")]
+    if sum(map(len, paths)) > MAX_RETURNED_PATH_BYTES:
+        raise over_limit(b"the length of the paths of RETURN in bytes", MAX_RETURNED_PATH_BYTES)
+    for path in paths:
+        SOURCES[definition.on].is_single(path)  # Rejects a malformed path.
     filters = [each.condition(definition) for each in request.filters]
     only_fields = {_position(definition, name, "TEXT") for name in dict.fromkeys(request.only_fields)}
     scope = [

@@ -6,13 +6,16 @@ import pytest
 from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import START_MS, Log, Replica, words
 
+from comity.store.errors import CommandError
 from comity.store.limits import ELEMENTS_SETTING, ReplicatedLimits, StoreLimits
 from comity.store.machine import indexer
 from comity.store.machine.access_tracker import used_keys
 from comity.store.search.activation import configure_command
+from comity.store.search.limits import MAX_RETURNED_PATH_BYTES
 from comity.store.search.pages import State, decode_counts, decode_page
 from comity.store.search.shard_search import info_command, search_command
 from comity.store.state.txn_table import WHOLE_GROUP, PreparedTxn
+from comity.store.types.json import path_syntax, paths
 from comity.store.values.rows import Rows
 
 SCHEMA = (
@@ -187,3 +190,39 @@ def test_costly_paths_on_a_small_document_leave_the_event_loop():
     for path, is_long in ("$[0]", False), ("$..*..*..*", True):
         shards.machine.read([search_command(1, search_words("*", f"RETURN 1 {path}"))], 2, stops_at_long=True)
         assert shards.machine.stopped_at_long_read is is_long
+
+
+@pytest.fixture
+def parsed_paths(monkeypatch):
+    """The texts that reach the parser of paths, starting with an empty cache."""
+    texts, parse = [], path_syntax.parse_segments
+    monkeypatch.setattr(paths, "_cache", paths._Cache())
+    monkeypatch.setattr(path_syntax, "parse_segments", lambda text: texts.append(text) or parse(text))
+    return texts
+
+
+def long_paths(name, count):
+    return [f"$.{name}{number}".ljust(1024, "x") for number in range(count)]
+
+
+def test_paths_of_a_large_index_and_a_large_search_are_parsed_once(parsed_paths):
+    indexed, returned = long_paths("i", 120), long_paths("r", MAX_RETURNED_PATH_BYTES // 1024)
+    shards = Shards("ON JSON SCHEMA " + " ".join(f"{path} AS f{at} TAG" for at, path in enumerate(indexed)))
+    for count in (1, 2, 3):
+        shards.write([words(f"JSON.SET k{count} $ {{}}")])
+        assert shards.search(search_words("*", f"RETURN {len(returned)} {' '.join(returned)}"))[0] == count
+    assert sorted(parsed_paths) == sorted(map(str.encode, indexed + returned))
+
+
+def test_too_many_returned_paths_are_rejected_before_any_is_parsed(parsed_paths):
+    shards, returned = Shards("ON JSON SCHEMA $.n TAG"), long_paths("r", MAX_RETURNED_PATH_BYTES // 1024 + 1)
+    with pytest.raises(CommandError, match="paths of RETURN in bytes exceeds the maximum"):
+        shards.search(search_words("*", f"RETURN {len(returned)} {' '.join(returned)}"))
+    assert parsed_paths == [b"$.n"]
+
+
+def test_cache_of_paths_is_bounded(parsed_paths):
+    texts = [path.encode() for path in long_paths("p", paths.CACHE_BYTES // 1024 + 1)]
+    for text in (*texts, texts[-1], texts[0]):
+        paths.parse(text)
+    assert parsed_paths == [*texts, texts[0]]

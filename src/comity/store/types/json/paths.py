@@ -7,7 +7,6 @@ replayed. `path_syntax` parses a path into the parts that `selectors` evaluates.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import lru_cache
 from typing import Any
 
 from comity.store.errors import LimitError
@@ -18,7 +17,10 @@ __all__ = ["MAX_PATH_BYTES", "Match", "Path", "parse"]
 
 MAX_PATH_BYTES = 16 << 10
 PATH_TOO_LONG = b"ERR a JSON path can have at most %d bytes" % MAX_PATH_BYTES
-_CACHED_PATH_BYTES = 256
+CACHE_BYTES, CACHE_ENTRY_BYTES = 256 << 10, 32
+"""The text of the cached paths, with a surcharge for each. An index or a search applies its paths to one
+document after another, so the cache has room for those of the largest index and the largest search together.
+"""
 
 Charge = Callable[[int], None]
 """Receives the number of visited values in steps, also if a limit was reached. It may raise."""
@@ -27,7 +29,7 @@ Charge = Callable[[int], None]
 class Path:
     """A parsed path. It never changes, so threads can share it."""
 
-    __slots__ = ("is_definite", "is_legacy", "is_root", "segments")
+    __slots__ = ("_may_overlap", "is_definite", "is_legacy", "is_root", "segments")
 
     def __init__(self, segments: tuple[Segment, ...], is_legacy: bool) -> None:
         self.segments = segments
@@ -36,6 +38,7 @@ class Path:
         self.is_root = not segments
         self.is_definite = all(segment.only_step is not None for segment in segments)
         """Whether it consists of single names and indexes, and so has at most one match."""
+        self._may_overlap = any(segment.descends or len(segment.selectors) > 1 for segment in segments)
 
     def find(self, document: Any, charge: Charge) -> list[Match]:
         """Return the matches in the order of RFC 9535, or raise `LimitError`."""
@@ -46,7 +49,7 @@ class Path:
         than `rendering.MAX_RESULT_BYTES` together.
         """
         values = self._select(document, charge)[2]
-        if any(segment.descends or len(segment.selectors) > 1 for segment in self.segments):
+        if self._may_overlap:
             size = 0
             for value in values:
                 if (size := size + len(rendering.compact(value))) > rendering.MAX_RESULT_BYTES:
@@ -66,15 +69,29 @@ class Path:
         return (Path(self.segments[:-1], self.is_legacy), name) if isinstance(name, str) else None
 
 
+class _Cache:
+    """Parsed paths, which are all forgotten when it is full. Racing threads can only miscount its size."""
+
+    def __init__(self) -> None:
+        self.paths: dict[bytes, Path] = {}
+        self._size_bytes = 0
+
+    def add(self, text: bytes, path: Path) -> None:
+        size_bytes = len(text) + CACHE_ENTRY_BYTES
+        if self._size_bytes + size_bytes > CACHE_BYTES:
+            self.paths, self._size_bytes = {}, 0
+        self._size_bytes += size_bytes
+        self.paths[text] = path
+
+
+_cache = _Cache()
+
+
 def parse(text: bytes) -> Path:
     """Return a path. Raise `CommandError` with the position of an error, or `LimitError`."""
-    return _parse_cached(text) if len(text) <= _CACHED_PATH_BYTES else _parse(text)
-
-
-def _parse(text: bytes) -> Path:
     if len(text) > MAX_PATH_BYTES:
         raise LimitError(PATH_TOO_LONG)
-    return Path(path_syntax.parse_segments(text), path_syntax.is_legacy(text))
-
-
-_parse_cached = lru_cache(maxsize=1024)(_parse)
+    if (path := _cache.paths.get(text)) is None:
+        path = Path(path_syntax.parse_segments(text), path_syntax.is_legacy(text))
+        _cache.add(text, path)
+    return path
