@@ -72,7 +72,7 @@ from comity.node.dispatch.client_input import ClientInput
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.dispatch.dispatcher import Dispatcher, Executors
-from comity.node.dispatch.first_format import FirstFormatGate
+from comity.node.dispatch.first_format import FirstFormatGate, is_stored_member
 from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.local import Commands, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
@@ -474,7 +474,8 @@ class Components:
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True
         starts_empty = has_gate and self.context.format == FIRST
-        gate = FirstFormatGate(self.admission, self.router, is_negotiated, starts_empty)
+        is_joining = has_gate and self.config.joining and not is_stored_member(self.router.default)
+        gate = FirstFormatGate(self.admission, self.router, is_negotiated, starts_empty, is_joining)
         dispatcher = Dispatcher(self.admission, self.router, executors, gate)
         blocked = self.blocked_clients.waiters, self.feed_readers.readers
         self.client_input = ClientInput(

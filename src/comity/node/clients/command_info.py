@@ -174,13 +174,17 @@ class CommandIndex:
             name: CommandInfo(command) for name, command in TABLE.items() if "internal" not in command.flags
         }
         self._once_by_inner: dict[CommandInfo, OnceInfo] = {}
-        self.set_format(FIRST)
+        self.enable_commands(FIRST)
         self.format = 0
         """The format that the dispatcher has adopted, or 0 until it has one. See `FirstFormatGate`."""
 
     def set_format(self, number: int) -> None:
-        """Enable exactly the commands that cluster format version `number` supports."""
+        """Adopt a cluster format version."""
         self.format = number
+        self.enable_commands(number)
+
+    def enable_commands(self, number: int) -> None:
+        """Enable exactly the commands that cluster format version `number` supports."""
         self.by_name = {
             name: info for name, info in self._all_commands.items() if info.command.min_format <= number
         }

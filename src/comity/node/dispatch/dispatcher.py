@@ -94,13 +94,12 @@ class Dispatcher:
         if connection.covered_reads:
             return None if connection.outstanding else self._dequeue_covered_reads(connection)
         queue = connection.queue
-        if self.command_index.format != self.context.format:
-            if self.gate.is_open(connection):
-                self.command_index.set_format(self.context.format)
-            elif self.gate.holds(connection):
-                return None
         table, databases = self.router.tables[connection.database], self.executors.databases
         while queue:
+            if self.command_index.format != self.context.format and (
+                self.gate.holds(connection) or not queue
+            ):
+                return None
             args = queue[0]
             info = self.command_index.by_spelling.get(args[0]) or self.command_index.find(args[0])
             error: bytes | None

@@ -15,12 +15,20 @@ from comity.formats.versions import FIRST, WITH_WRITE_STATE
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.admission import Admission, is_exec_once
 from comity.node.dispatch.catalogue_lease import NEEDS_LEASE
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import LOADING, NOT_NEGOTIATED
+from comity.replica.members import decode_members
 from comity.security.names import name_of
 
 _DEPENDENT_NODE_COMMANDS = frozenset({"select", "watch", "exec", "keyspace", *NEEDS_LEASE})
 """The node commands that format 1 has, but whose effect depends on the format."""
+
+
+def is_stored_member(replica: LogReplica) -> bool:
+    """Return whether the entries that a replica has applied make its node a member of the group."""
+    members = replica.machine.members
+    return bool(members) and replica.context.node in decode_members(members).everyone()
 
 
 @dataclass(eq=False)
@@ -31,19 +39,23 @@ class FirstFormatGate:
     router: KeyRouter
     is_negotiated: Callable[[], bool]
     starts_empty: bool
-
-    def is_open(self, connection: Connection) -> bool:
-        """Return whether commands run in the node's current format."""
-        number = self.admission.context.format
-        if number >= WITH_WRITE_STATE and self.starts_empty and connection.number > 0:
-            return self.router.ready
-        return number > FIRST or self.is_negotiated()
+    is_joining: bool
+    """Whether the node has started without having stored its own addition to the cluster. Any other node
+    has stored every write block: those before that addition, and the later ones before it confirmed them.
+    """
 
     def holds(self, connection: Connection) -> bool:
-        """Return whether a connection's next command must wait for the format. Reject the commands that have
-        waited for the request deadline, or that the node could not serve anyway.
+        """Return whether a connection's next command must wait for the format or the catalogue. Reject the
+        commands that have waited for the request deadline, or that the node could not serve anyway.
         """
-        context, clients = self.admission.context, self.admission.clients
+        context, clients, index = self.admission.context, self.admission.clients, self.admission.command_index
+        has_format = context.format > FIRST or self.is_negotiated()
+        may_miss_block = self.is_joining or (self.starts_empty and context.format >= WITH_WRITE_STATE)
+        if has_format and (self.router.ready or not may_miss_block):
+            index.set_format(context.format)
+            return False
+        if has_format and connection.number <= 0:  # Another node has checked a proxied command.
+            index.enable_commands(context.format)
         while connection.number > 0 and connection.queue and self._needs_format(connection.queue[0]):
             if connection.outstanding:
                 return True
@@ -57,7 +69,7 @@ class FirstFormatGate:
             if args[0].upper() == b"EXEC" or is_exec_once(args):
                 connection.discard_transaction()
             connection.multi_failed = connection.multi_commands is not None
-            error = error or (NOT_NEGOTIATED if context.format == FIRST else LOADING)
+            error = error or (LOADING if has_format else NOT_NEGOTIATED)
             clients.answer(connection, error, None, args)
         return False
 
@@ -66,5 +78,8 @@ class FirstFormatGate:
         if (info := index.find(args[0])) is None:
             return bool(index.unsupported_reason(args[0]))
         if info.accesses_data(args):
-            return not self.router.byzantine_replicas  # These work without the metadata group.
+            # Byzantine replicas work without the metadata group, once their node has joined.
+            return self.is_joining or not self.router.byzantine_replicas
+        if info.name == "comity.signed":
+            return self.is_joining
         return not _DEPENDENT_NODE_COMMANDS.isdisjoint((info.name, name_of(info.command, args)))

@@ -6,15 +6,18 @@ import json
 import random
 
 import pytest
+from tests.conformance.deployment import GrowingCluster
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, parse_all, started
 
 from comity.backup.bootstrap import restored_catalogue
-from comity.formats.versions import Formats
+from comity.formats.versions import SUPPORTED, Formats
 from comity.keyspaces import write_state
 from comity.keyspaces.write_state import OPEN, state_of
 from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
+from comity.node.groups.internal_requests import new_session
+from comity.replica import AddMember, Member
 from comity.store.engines.memory import MemoryEngine
 
 BLOCK, LIFT = "COMITY.WRITES BLOCK", "COMITY.WRITES LIFT"
@@ -193,6 +196,58 @@ def test_new_node_passes_on_no_write_before_it_has_learned_of_a_block(knows_form
     del group.apply
     group.context.dirty_groups[group.key] = None
     assert writer.receive(within_ms=300) == [BLOCKED]
+
+
+def start_behind(cluster, node, last_index):
+    """Start a node that applies the metadata group's log only up to an index. Return its replica."""
+    cluster.cut = {pair for other in cluster.hosts for pair in ((other, node), (node, other))}
+    cluster.start(node)
+    group = cluster.hosts[node].router.default
+
+    def apply(*_):
+        while group.committed_entries and group.machine.applied < last_index:
+            group.apply_entries(0)
+        return False
+
+    group.apply = apply
+    cluster.cut.clear()
+    return group
+
+
+@pytest.mark.parametrize("history", ["restart", "older format", "unknown command", "proxied command"])
+def test_joining_node_that_has_applied_part_of_the_log_passes_on_no_write(history):
+    cluster = GrowingCluster(1, formats=Formats(1, 9) if history == "older format" else SUPPORTED)
+    cluster.elect()
+    assert Client(cluster)("SET early 1") == OK
+    last_index = cluster.hosts[1].router.default.machine.applied
+    if history == "older format":
+        cluster.formats = SUPPORTED
+        cluster.kill(1)
+        cluster.start(1)
+        cluster.elect()
+        assert Client(cluster)("COMITY.FINALIZE") == SUPPORTED.newest
+    admin = Client(cluster)
+    assert admin(BLOCK) == OK
+    cluster.members += (Member(2, "host2:1"),)
+    cluster.segments[2], cluster.engines[2] = {}, MemoryEngine()
+    group = start_behind(cluster, 2, last_index)
+    assert cluster._administer(AddMember(cluster.members[-1]))
+    if history == "restart":
+        cluster.kill(2)
+        group = start_behind(cluster, 2, last_index)
+        cluster.run(200)
+    assert (group.machine.applied, group.leader) == (last_index, 1)
+    if history == "proxied command":
+        session = new_session(group.context)
+        session.queue.append([b"GET", b"early"])
+        cluster.hosts[2].client_input.dispatcher.next_request(session)
+    writer, commands = Client(cluster, 2), ["NONSENSE"] * (history == "unknown command") + ["SET k 1"]
+    writer.send(*commands)
+    cluster.run(100)
+    assert admin("GET k") is None
+    del group.apply
+    group.context.dirty_groups[group.key] = None
+    assert writer.receive(len(commands), within_ms=300)[-1] == BLOCKED
 
 
 @pytest.mark.slow
