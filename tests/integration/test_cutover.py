@@ -129,6 +129,20 @@ def test_source_without_psync_and_config_needs_its_writers_stopped(tmp_path, cap
         assert new.keys() == [b"kept"]
 
 
+def test_cutover_with_a_rejected_key_leaves_the_source_writable_unless_it_is_forced(capsys):
+    settings = "repl-diskless-sync-delay 0"
+    with source_server(REDIS, settings) as old_port, source_server(REDIS, "databases 1") as new_port:
+        old = raw_client(port=old_port)
+        raw_client(port=old_port, db=3).set("homeless", 1)
+        urls = f"redis://127.0.0.1:{old_port}", "--url", f"redis://127.0.0.1:{new_port}"
+        with follower("import", *urls, "--follow") as process:
+            code, _, errors = run_cli(capsys, "cutover")
+            assert (code, "homeless (database 3)" in errors, "has not blocked" in errors) == (1, True, True)
+            assert old.set("later", 1)
+            assert (run_cli(capsys, "cutover", "--force")[0], process.wait(10)) == (1, 1)
+        assert raw_client(port=new_port).get("later") == b"1"
+
+
 def test_rejected_login_names_its_side(capsys):
     with source_server(REDIS) as open_port, source_server(REDIS) as closed_port:
         raw_client(port=closed_port).config_set("requirepass", "secret")

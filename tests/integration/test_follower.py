@@ -367,6 +367,32 @@ def test_requests_that_fail_or_are_withdrawn_leave_the_follower_running(source, 
     ]
 
 
+@pytest.mark.parametrize("remedy", ["repair", "force"])
+@pytest.mark.parametrize("lost", ["key", "definition"])
+def test_cutover_blocks_nothing_while_a_loss_is_known(source, socket_path, destination, lost, remedy):
+    source.write("SET", "k", 1)
+    duties, losses = Duties(), {b"definition": "not copied"} if lost == "definition" else {}
+    duties.losses = losses.copy
+    if lost == "key":
+        destination.execute_command("ACL", "SETUSER", "default", "-set", "-restore")
+    first, seen = Ending(), []
+
+    def after_each_turn(_):
+        if first.error and not seen:
+            seen.append((first.error, first.stage, source.is_blocked))
+            if remedy == "repair":
+                losses.clear()
+                destination.execute_command("ACL", "SETUSER", "default", "+@all")
+            follower.submit(Ending(is_forced=remedy == "force"))
+
+    duties.report = after_each_turn
+    with following(source, socket_path, duties) as (follower, target):
+        follower.submit(first)
+        follower.run(lambda: "" if target.report.is_complete else "incomplete")
+        assert seen == [("incomplete", "waiting", False)]
+        assert (source.is_blocked, target.report.is_complete) == (True, remedy == "repair")
+
+
 def test_writes_are_not_blocked_while_the_lag_is_large(source, socket_path):
     source.lag_ms, lags = 60_000, []
     source.before_block = lambda: lags.append(source.lag_ms)

@@ -47,6 +47,7 @@ def cutover(
     writers_stopped: Annotated[
         bool, typer.Option("--writers-stopped", help="Block nothing, because you have stopped the writers.")
     ] = False,
+    force: Annotated[bool, typer.Option("--force", help="Cut over despite rejected keys.")] = False,
     lift: Annotated[str, typer.Option(metavar="URL", help="Only lift this server's write block.")] = "",
     master: Annotated[str, typer.Option(help="With --lift, the sentinel's master.")] = "",
     max_lag: Annotated[
@@ -77,7 +78,7 @@ def cutover(
             for path, marker in _followers(url, pid).items():
                 _print_status(path, marker, as_json)
         else:
-            request = {"are_writers_stopped": writers_stopped, "max_lag_s": max_lag}
+            request = {"are_writers_stopped": writers_stopped, "max_lag_s": max_lag, "is_forced": force}
             _finish("cutover", _followers(url, pid), request, as_json)
 
 

@@ -12,6 +12,7 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, closing, contextmanager
+from functools import partial
 from itertools import islice
 
 import redis
@@ -32,6 +33,7 @@ from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.follow.standby import StandbyError
 from comity.ops.importer.destination import open_target
 from comity.ops.importer.identity import require_other_data
+from comity.ops.importer.report import ImportReport
 from comity.ops.importer.servers import SourceServers, options_by_address, parse_address
 from comity.ops.importer.target import Target
 from comity.security.redaction import redact_url
@@ -84,7 +86,7 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         _tell(f"{'resuming; ' * claim.is_resuming}to finish, run `comity cutover` on this machine")
         try:
             with _showing(follower.status, as_json):
-                ending, finished = follower.run()
+                ending, finished = follower.run(partial(_objection, target.report, options.database))
         except (KeyboardInterrupt, SystemExit):
             _tell("stopped before a cutover; repeat the command to resume")
             raise
@@ -108,6 +110,17 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         for line in problem_lines(report):
             typer.echo(line, err=True)
         return is_complete
+
+
+def _objection(report: ImportReport, database: int | None) -> str:
+    """Return why a cutover would end with exit code 1, or ""."""
+    if has_all_arrived(report, database):
+        return ""
+    lines = list(islice(problem_lines(report), MAX_FORWARDED_PROBLEMS))
+    if report.rejected_count > len(lines):
+        lines.append(f"and {report.rejected_count - len(lines):,} more; `comity import --dry-run` lists keys")
+    advice = "Fix that first, or pass --force to cut over without it."
+    return "\n".join(["not everything would arrive", *lines, advice])
 
 
 def _tell(text: str) -> None:

@@ -13,7 +13,6 @@ from comity.ops.follow.mirror import OWN_USER_STAYS, mirror_keyspaces
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.standby import Standby
 from comity.ops.importer.indexes import IndexCopier, Indexes
-from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.target import Target
 
 KEYSPACES_EVERY_S = 5.0
@@ -73,16 +72,16 @@ class ClusterDuties(Duties):
         return [problem for problem in self._problems if problem not in known]
 
     def finish(self, as_of_ms: int) -> None:
-        """Compare the search indexes once more, and add what was not copied to the import's report."""
+        """Compare the search indexes once more."""
         self._copier.forget()
         self._copier.copy(self._indexes or {})
         self._open(as_of_ms)
-        report = self._target.report
-        if self._source.warning:
-            report.reject(NO_DATABASE, b"recovery point", self._source.warning)
-        for number, problem in enumerate(self._problems, 1):
-            if not problem.endswith(OWN_USER_STAYS):
-                report.reject(NO_DATABASE, b"definition %d" % number, problem)
+
+    def losses(self) -> dict[bytes, str]:
+        """Return the definitions that were not copied, and what the recovery point may lack."""
+        problems = [problem for problem in self._problems if not problem.endswith(OWN_USER_STAYS)]
+        found = {b"definition %d" % number: problem for number, problem in enumerate(problems, 1)}
+        return found | ({b"recovery point": self._source.warning} if self._source.warning else {})
 
     def _open(self, as_of_ms: int) -> None:
         """Open the destination to other writers, if it has rejected them."""
@@ -108,7 +107,9 @@ class StandbyDuties(ClusterDuties):
         self._standby.claim(source_promoted_ms)
 
     def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:
-        return self._standby.mirror(catalogue)
+        new = self._standby.mirror(catalogue)
+        self._problems = self._standby.problems
+        return new
 
     def report(self, as_of_ms: int) -> None:
         """Tell the standby up to which time it has the data."""

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
+from collections.abc import Callable
 from itertools import islice
 
 from comity.ops.follow.reconcile import Reconciliation
@@ -48,6 +49,10 @@ class Duties:
         """Return whether the local copy would have a key if the source had it."""
         return True
 
+    def losses(self) -> dict[bytes, str]:
+        """Return the name and reason of everything but keys that the destination would lack at present."""
+        return {}
+
     def report(self, as_of_ms: int) -> None:
         """Learn up to which time the destination has the data."""
 
@@ -83,6 +88,8 @@ class Follower:
         self._copies: dict[int, Reconciliation] = {}
         """The databases that are being reconciled."""
         self._copied_keys = self._changes = self._rejected = 0
+        self._losses: dict[bytes, str] = {}
+        """The losses of the duties that are in the target's report."""
         self._waiting = "", 0.0
         """The latest reason to wait for the destination, and when it was given."""
         self._check_at_s, self._retry_at_s = 0.0, time.monotonic() + RETRY_EVERY_S
@@ -124,15 +131,18 @@ class Follower:
         """Show that the target is waiting for the destination."""
         self._waiting = reason, time.monotonic()
 
-    def run(self) -> tuple[Ending, Finished]:
-        """Follow until a request to finish succeeds, and return it with its result."""
+    def run(self, objection: Callable[[], str] = str) -> tuple[Ending, Finished]:
+        """Follow until a request to finish succeeds, and return it with its result.
+
+        Before a cutover blocks anything, `objection` may return why the target's report forbids it.
+        """
         while True:
             self.turn(IDLE_WAIT_S)
             ending = self._ending
             if ending is None or ending.error or ending.is_withdrawn or not self._is_ready_for(ending):
                 continue
             try:
-                if finished := self._finish(ending):
+                if finished := self._finish(ending, objection):
                     return ending, finished
             except WritesNotBlockedError as error:
                 ending.error = str(error)
@@ -216,8 +226,16 @@ class Follower:
 
     def _check_destination(self) -> None:
         self._must_reconcile |= self._target.has_lost_writes()
+        self._report_losses()
         self._rejected = self._target.report.rejected_count
         self._check_at_s = time.monotonic() + CHECK_EVERY_S
+
+    def _report_losses(self) -> None:
+        before, self._losses = self._losses, self._duties.losses()
+        for name in before.keys() - self._losses.keys():
+            self._target.report.withdraw_rejection(NO_DATABASE, name)
+        for name, reason in self._losses.items():
+            self._target.report.reject(NO_DATABASE, name, reason)
 
     def _is_ready_for(self, ending: Ending) -> bool:
         """Return whether the drain can start. Writers are blocked only if it will be short."""
@@ -229,15 +247,22 @@ class Follower:
         is_close = bool(position.final_scan_s) or self._lag_s() <= (ending.max_lag_s or self._max_lag_s)
         return is_close and not position.problem
 
-    def _finish(self, ending: Ending) -> Finished | None:
-        """Block, drain and verify. Return None if it is too early after all, or the request is withdrawn."""
+    def _finish(self, ending: Ending, objection: Callable[[], str]) -> Finished | None:
+        """Block, drain and verify. Return None if it is too early, or the request fails or is withdrawn."""
         if self._target.report.rejected_count and not ending.has_retried:
             ending.has_retried = True
             self._retry_rejections()
             return None
         self._check_destination()
+        if not self._is_complete:
+            return None
+        if not (ending.is_promotion or ending.is_forced):
+            self._target.report_evictions()
+            if error := objection():
+                ending.error = error
+                return None
         # A promotion cannot be withdrawn, because the source stops for good.
-        if not self._is_complete or not ending.enter("finishing" if ending.is_promotion else "draining"):
+        if not ending.enter("finishing" if ending.is_promotion else "draining"):
             return None
         began_s = time.monotonic()
         if ending.blocks_writes:
@@ -264,6 +289,7 @@ class Follower:
         as_of_ms = max(self._sent_as_of_ms, self._source.position().as_of_ms)
         self._target.report.keys = self._target.key_count()
         self._duties.finish(as_of_ms)
+        self._report_losses()
         return Finished(time.monotonic() - began_s, as_of_ms)
 
     def _is_drained(self) -> bool:

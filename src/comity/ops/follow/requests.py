@@ -47,6 +47,8 @@ class Ending:
     is_promotion: bool = False
     are_writers_stopped: bool = False
     max_lag_s: float | None = None
+    is_forced: bool = False
+    """Whether a cutover goes ahead although something is known not to arrive."""
     stage: Stage = "waiting"
     error: str = ""
     """Why the request failed. The follower then keeps running."""

@@ -40,7 +40,8 @@ class Standby:
         self._token = secrets.token_hex(16).encode()
         self.handshake = (WRITES, b"FOLLOW", self._token)
         self._catalogue: Catalogue | None = None
-        self._problems: list[str] = []
+        self.problems: list[str] = []
+        """The definitions that the latest comparison could not copy."""
         self._next_check_s = self._next_report_s = float("-inf")
 
     def claim(self, source_promoted_ms: int = 0) -> None:
@@ -82,14 +83,14 @@ class Standby:
         if is_same and self._clock() < self._next_check_s:
             return []
         # `databases` must be raised before a keyspace is created, and that before it gets settings.
-        known, self._problems = self._problems, [
+        known, self.problems = self.problems, [
             *mirror_settings(self._call, catalogue, lambda name: ":" not in name and not _is_limiting(name)),
             *mirror_keyspaces(self._call, catalogue, exactly=True),
             *mirror_settings(self._call, catalogue, lambda name: ":" in name and not _is_limiting(name)),
             *mirror_users(self._call, catalogue),
         ]  # fmt: skip
-        self._next_check_s = self._clock() + (RETRY_S if self._problems else RECHECK_S)
-        return [problem for problem in self._problems if problem not in known]
+        self._next_check_s = self._clock() + (RETRY_S if self.problems else RECHECK_S)
+        return [problem for problem in self.problems if problem not in known]
 
     def report(self, as_of_ms: int) -> None:
         """Tell the nodes that they have every write that the source acknowledged before a Unix time."""
@@ -101,7 +102,7 @@ class Standby:
 
     def promote(self, as_of_ms: int) -> list[str]:
         """Open the standby to all writers but this follower. Return the definitions that were not copied."""
-        problems = self._problems
+        problems = self.problems
         if self._catalogue is not None:
             problems = [*problems, *mirror_settings(self._call, self._catalogue, _is_limiting)]
         _require(self._call(WRITES, b"PROMOTE", self._token, b"%d" % as_of_ms))

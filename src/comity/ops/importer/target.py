@@ -324,9 +324,7 @@ class Target:
                 self.report.reject(NO_DATABASE, b"keyspace " + keyspace, reason)
         if self.dry_run:
             return
-        if (evicted := self.limits.evicted_keys() - self._evicted_before) > 0:
-            reason = f"the destination evicted {evicted:,} keys during the import"
-            self.report.reject(NO_DATABASE, b"maxmemory", reason)
+        self.report_evictions()
         if not self._is_following and self.has_lost_writes():
             reason = "it restarted or changed its masters, and may have lost keys; import again"
             self.report.reject(NO_DATABASE, b"destination", reason)
@@ -338,6 +336,13 @@ class Target:
                     continue
                 if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
                     self.report.add_difference(database, key)
+
+    def report_evictions(self) -> None:
+        """Report whether the destination has evicted keys since the import began."""
+        self.flush()
+        if (evicted := self.limits.evicted_keys() - self._evicted_before) > 0:
+            reason = f"the destination evicted {evicted:,} keys during the import"
+            self.report.reject(NO_DATABASE, b"maxmemory", reason)
 
     def close(self) -> None:
         """Close the connections and the report."""
