@@ -5,6 +5,8 @@ The state is part of the catalogue. It belongs to one cluster, so no restore or 
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from msgspec.structs import replace
 
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError, WriteState
@@ -32,7 +34,12 @@ def blocked(state: WriteState) -> WriteState:
     return replace(state, is_blocked=True)
 
 
-def claimed(state: WriteState, follower: str, source: str, wall_ms: int) -> WriteState:
+def has_source(state: WriteState, url: str, ids: Collection[str]) -> bool:
+    """Return whether a cluster is or was the standby of a source. The URL counts only if an ID is unknown."""
+    return state.source_id in ids if state.source_id and any(ids) else state.source == url
+
+
+def claimed(state: WriteState, follower: str, source: str, source_id: str, wall_ms: int) -> WriteState:
     """Return the state of a standby of `source`. A new follower of the same source keeps the progress.
 
     Raises `KeyspaceError` for a promoted cluster, whose writes a restarted follower would otherwise undo.
@@ -41,9 +48,11 @@ def claimed(state: WriteState, follower: str, source: str, wall_ms: int) -> Writ
         raise KeyspaceError(
             "this cluster was promoted; to discard its newer writes, first run COMITY.WRITES BLOCK"
         )
-    if state.follower and state.source == source:
-        return replace(state, follower=follower, is_blocked=False)
-    return WriteState(since=state.since, follower=follower, source=source, claimed_ms=wall_ms)
+    if state.follower and has_source(state, source, [source_id]):
+        source_id = source_id or state.source_id
+    else:
+        state = WriteState(since=state.since, claimed_ms=wall_ms)
+    return replace(state, follower=follower, source=source, source_id=source_id, is_blocked=False)
 
 
 def advanced(state: WriteState, follower: str, as_of_ms: int) -> WriteState:

@@ -476,6 +476,7 @@ ERROR_TEXTS = (
     "ERR wrong number of arguments for 'client|once' command",
     "ERR wrong number of arguments for 'comity.quorum' command",
     "ERR wrong number of arguments for 'comity.session' command",
+    "ERR wrong number of arguments for 'comity.writes|claim' command",
     "ERR wrong number of arguments for 'comity.writes|promote' command",
     "ERR wrong number of arguments for 'config|set' command",
     "ERR wrong number of arguments for 'config|seton' command",

@@ -63,8 +63,8 @@ class WriteCommands(Commands):
             subcommand("COMITY.WRITES BLOCK", 2, ADMIN_FLAGS, self._block, "7.0.0",
                 "Reject writes on all nodes, and wait until earlier writes have ended"),
             subcommand("COMITY.WRITES LIFT", 2, ADMIN_FLAGS, self._lift, "7.0.0", "End a write block"),
-            subcommand("COMITY.WRITES CLAIM token source-name", 4, ADMIN_FLAGS, self._claim, "7.0.0",
-                "Make the cluster a standby, to which only the follower with this token may write"),
+            subcommand("COMITY.WRITES CLAIM token source-name [source-id]", -4, ADMIN_FLAGS, self._claim,
+                "7.0.0", "Make the cluster a standby, to which only the follower with this token may write"),
             subcommand("COMITY.WRITES FOLLOW token", 3, _FOLLOWER_FLAGS, self._follow, "7.0.0",
                 "Mark this connection as a follower's"),
             subcommand("COMITY.WRITES REPORT token unix-time-milliseconds", 4, _FOLLOWER_FLAGS, self._report,
@@ -110,18 +110,16 @@ class WriteCommands(Commands):
         return self._change(connection, partial(replace, is_blocked=False))
 
     def _claim(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        follower, source, progress, wall_ms = (
-            _text(args[2]),
-            _text(args[3]),
-            self.gate.progress,
-            self.context.wall_ms,
-        )
-        return self._change(
-            connection,
-            lambda state: write_state.claimed(
-                write_state.advanced(state, *progress), follower, source, wall_ms
-            ),
-        )
+        if len(args) > 5:
+            return resp.error("ERR wrong number of arguments for 'comity.writes|claim' command")
+        follower, source, source_id = _text(args[2]), _text(args[3]), _text(args[4]) if args[4:] else ""
+        progress, wall_ms = self.gate.progress, self.context.wall_ms
+
+        def claim(state: WriteState) -> WriteState:
+            state = write_state.advanced(state, *progress)
+            return write_state.claimed(state, follower, source, source_id, wall_ms)
+
+        return self._change(connection, claim)
 
     def _follow(self, connection: Connection, args: list[bytes]) -> bytes:
         self.admission.access.set_follower(connection, _text(args[2]))

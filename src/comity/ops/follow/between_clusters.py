@@ -93,18 +93,12 @@ class StandbyDuties(ClusterDuties):
     can_promote = True
 
     def __init__(
-        self,
-        source: SegmentSource,
-        target: Target,
-        tell: Callable[[str], None],
-        name: str,
-        replaces: bool,
-        source_promoted_ms: int,
+        self, source: SegmentSource, target: Target, tell: Callable[[str], None], name: str, replaces: bool
     ) -> None:
         super().__init__(source, target, tell, mirrors=True)
         self._standby = Standby(self._call, name, replaces)
         target.greet(self._standby.handshake)
-        self._standby.claim(source_promoted_ms)
+        self._standby.claim()
 
     def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:
         new = self._standby.mirror(catalogue)

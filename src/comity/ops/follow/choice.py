@@ -14,7 +14,6 @@ from comity.ops.follow.scans import ScanSource
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.follow.segments.opening import from_backup, from_cluster
 from comity.ops.follow.source import Source
-from comity.ops.follow.standby import promotion_ms
 from comity.ops.importer.comity_source import create_keyspaces
 from comity.ops.importer.indexes import IndexCopier
 from comity.ops.importer.servers import SourceServers, reachable_options, source_options
@@ -71,9 +70,7 @@ def open_follower(
         mirrors = target.limits.is_comity and options.selects_all
         duties = ClusterDuties(segments, target, tell, mirrors)
         if options.standby:
-            promoted_ms = promotion_ms(servers.connection(servers.masters[0]).call) if servers else 0
-            name = redact_url(options.source)
-            duties = StandbyDuties(segments, target, tell, name, options.replace_all, promoted_ms)
+            duties = StandbyDuties(segments, target, tell, redact_url(options.source), options.replace_all)
         elif servers is not None and not mirrors:
             create_keyspaces(servers.connection(servers.masters[0]), target)
         max_lag_s = BACKUP_LAG_S if servers is None else MAX_LAG_S

@@ -12,6 +12,7 @@ from collections.abc import Callable
 from typing import Any
 
 from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.write_state import has_source, state_of
 from comity.ops.follow.comity_block import WRITES, Call, block, write_state
 from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_keyspaces, mirror_settings, mirror_users
 from comity.ops.follow.source import WritesNotBlockedError
@@ -44,8 +45,11 @@ class Standby:
         """The definitions that the latest comparison could not copy."""
         self._next_check_s = self._next_report_s = float("-inf")
 
-    def claim(self, source_promoted_ms: int = 0) -> None:
+    def claim(self, source: Catalogue | None = None) -> None:
         """Make the destination reject all other writers, including an earlier follower.
+
+        Only the catalogue of the `source` identifies it. Without that, a destination that has had a source
+        is left as it is: it rejects writes already, and `mirror` claims it later.
 
         A promoted cluster follows its old source again only if that was promoted later. `replace` is no
         consent to that, because a service that restarts the old follower passes it every time.
@@ -54,28 +58,39 @@ class Standby:
             raise StandbyError(
                 f"the destination cannot be a standby, which needs comity in format 10: {reply}"
             )
-        state = write_state(self._call)
-        if state.source == self._source_name and state.promoted_ms > source_promoted_ms:
+        state, ids = write_state(self._call), [*source.directories.values()] if source else []
+        is_same = has_source(state, self._source_name, ids)
+        is_outdated = source is not None and is_same and state.promoted_ms > state_of(source).promoted_ms
+        if is_outdated or (state.promoted_ms and not state.is_blocked):
             raise StandbyError(
-                "the destination was promoted from this source, and following it again would undo the later "
-                "writes; if you want that, send the destination COMITY.WRITES BLOCK, then "
+                "the destination was promoted, and following this source would undo its later writes; "
+                "if you want that, send the destination COMITY.WRITES BLOCK, then "
                 f"COMITY.WRITES CLAIM operator {shlex.quote(self._source_name)}, and repeat this command"
             )
         if state.is_blocked and not self._replace:
             raise StandbyError(
                 "the destination's writes are blocked; --replace-all makes it a standby anyway"
             )
-        if state.follower and state.source != self._source_name and not self._replace:
-            raise StandbyError(f"the destination is a standby of {state.source}; --replace-all takes it over")
         if not (state.follower or state.promoted_ms):
             try:  # Every member confirms a block. One that missed only the claim would still accept writes.
                 block(self._call)
             except WritesNotBlockedError as error:
                 raise StandbyError(f"the destination cannot become a standby: {error}") from None
-        _require(self._call(WRITES, b"CLAIM", self._token, self._source_name.encode()))
+        elif source is None:
+            return
+        elif not (is_same or self._replace):
+            raise StandbyError(
+                f"the destination is a standby of another cluster, which it followed at {state.source}; "
+                "--replace-all takes it over"
+            )
+        source_id = [state.source_id] if state.source_id in ids else ids[:1]
+        words = map(str.encode, (self._source_name, *source_id))
+        _require(self._call(WRITES, b"CLAIM", self._token, *words))
 
     def mirror(self, catalogue: Catalogue) -> list[str]:
         """Copy the source's keyspaces, users and settings if they have changed. Return the new problems."""
+        if self._catalogue is None:
+            self.claim(catalogue)
         before, self._catalogue = self._catalogue, catalogue
         is_same = before is catalogue or (
             before is not None and _definitions(before) == _definitions(catalogue)
@@ -116,11 +131,6 @@ def promote(call: Call) -> int:
     """
     _require(call(WRITES, b"PROMOTE"))
     return write_state(call).as_of_ms
-
-
-def promotion_ms(call: Call) -> int:
-    """Return the Unix time at which a cluster was promoted, or 0 if it was not, or does not tell."""
-    return 0 if is_error(call(WRITES, b"STATUS")) else write_state(call).promoted_ms
 
 
 def _require(reply: Any) -> None:

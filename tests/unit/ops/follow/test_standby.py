@@ -8,11 +8,12 @@ import pytest
 import redis
 from tests.support.memory_client import OK, Client, started
 
+from comity.keyspaces.catalogue import Catalogue, WriteState
 from comity.node.auth.write_gate import STANDBY
 from comity.ops.follow import comity_block
 from comity.ops.follow.mirror import mirror_keyspaces
 from comity.ops.follow.source import WritesNotBlockedError
-from comity.ops.follow.standby import RECHECK_S, Standby, StandbyError, promote, promotion_ms
+from comity.ops.follow.standby import RECHECK_S, Standby, StandbyError, promote
 
 
 def caller(client):
@@ -33,11 +34,13 @@ def catalogue(client):
     return client.cluster.hosts[client.node].metadata_group.catalogue
 
 
-def claimed(admin, source="east", replace=False, login=(), source_promoted_ms=0):
+def claimed(admin, source="east", replace=False, login=(), source_promoted_ms=0, directories=()):
     client = Client(admin.cluster, admin.node)
     standby = Standby(caller(client), source, replace, lambda: admin.cluster.now_ns / 1e9)
     assert set(client.pipeline(*login, standby.handshake)) == {OK}
-    standby.claim(source_promoted_ms)
+    standby.claim()
+    writes = WriteState(promoted_ms=source_promoted_ms)
+    standby.claim(Catalogue(writes=writes, directories=dict(enumerate(directories, 1))))
     return standby
 
 
@@ -156,7 +159,7 @@ def test_promoted_cluster_rejects_a_restarted_follower_even_while_it_is_blocked(
     admin = admin_of()
     standby = claimed(admin)
     standby.report(7)
-    with pytest.raises(StandbyError, match="standby of east"):
+    with pytest.raises(StandbyError, match="followed at east"):
         claimed(admin, "west")
     assert promote(caller(admin)) == 7
     admin.cluster.run(600)
@@ -178,14 +181,40 @@ def test_promoted_cluster_rejects_a_restarted_follower_even_while_it_is_blocked(
 
 def test_promoted_cluster_follows_its_old_source_again_after_a_cutover_back():
     admin = admin_of()
-    assert promotion_ms(caller(admin)) == 0
     claimed(admin).promote(7)
     comity_block.block(caller(admin))
-    promoted_ms = promotion_ms(caller(admin))
+    promoted_ms = comity_block.write_state(caller(admin)).promoted_ms
     with pytest.raises(StandbyError, match="promoted"):
         claimed(admin, replace=True, source_promoted_ms=promoted_ms - 1)
     claimed(admin, replace=True, source_promoted_ms=promoted_ms + 1)
     assert admin("SET k 1") == STANDBY
+
+
+def test_source_is_recognized_by_its_data_and_not_by_its_address():
+    admin = admin_of()
+    call = caller(admin)
+    claimed(admin, directories=["b"]).report(7)
+    with pytest.raises(StandbyError, match="another cluster"):
+        claimed(admin, directories=["new"])
+    standby = claimed(admin, "backup of east", directories=["a", "b"])
+    assert comity_block.write_state(call).as_of_ms == 7
+    standby.promote(8)
+    comity_block.block(call)
+    with pytest.raises(StandbyError, match="promoted"):
+        claimed(admin, "alias of east", replace=True, directories=["a", "b", "c"])
+    claimed(admin, "backup of east", replace=True, directories=["new"])
+    assert (admin("SET k 1"), comity_block.write_state(call).as_of_ms) == (STANDBY, 0)
+
+
+def test_restarted_follower_takes_over_only_once_it_knows_its_source():
+    source, admin = admin_of(), admin_of()
+    first, second = claimed(admin), Standby(caller(admin), "east", False)
+    second.claim()
+    first.report(7)
+    second.mirror(catalogue(source))
+    admin.cluster.run(600)
+    with pytest.raises(StandbyError, match="another follower"):
+        first.report(8)
 
 
 @pytest.mark.slow
