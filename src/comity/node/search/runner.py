@@ -40,6 +40,8 @@ MIN_PAUSE_NS, MAX_PAUSE_NS = MILLISECOND_NS, 32 * MILLISECOND_NS
 """The pause between two attempts doubles within this range."""
 MAX_LOCK_GENERATIONS = 2
 """A read waits this many times for all the transactions that a shard has prepared."""
+LONG_QUERY_BYTES = 2 << 10
+"""Only one longer query is parsed between two runs of the timer, so that heartbeats go out in between."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
 TIMED_OUT = (
     b"-ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT\r\n"
@@ -89,6 +91,7 @@ class Runner(Commands):
     _runs: dict[int, Run] = field(default_factory=dict)
     """By connection number."""
     _buffered_bytes: int = 0
+    _has_parsed_long_query: bool = False
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.SEARCHES, self._on_timer)
@@ -170,12 +173,23 @@ class Runner(Commands):
     def _ask_all(self, run: Run) -> None:
         scope = self.scopes.find(run.request.connection, run.request.commands[0])
         if scope != run.scope or run.round is None:
+            if not self._may_parse(run):
+                self._schedule(run, self.context.now_ns + MIN_PAUSE_NS)
+                return
             run.scope, run.steps = scope, run.start(scope)
             self._discard_answers(run)
             run.round = next(run.steps)
         run.version = self.context.catalogue_version
         run.unasked = [shard for shard in reversed(run.round.shards) if shard.number not in run.answers]
         self._continue(run)
+
+    def _may_parse(self, run: Run) -> bool:
+        """Return whether a command's steps may start now. If they parse a long query, the next must wait."""
+        args = run.request.commands[0]
+        if len(args) < 3 or len(args[2]) <= LONG_QUERY_BYTES:
+            return True
+        is_first, self._has_parsed_long_query = not self._has_parsed_long_query, True
+        return is_first
 
     def _continue(self, run: Run) -> None:
         """Ask more shards. Once all have replied, start the next round or try the missing ones again."""
@@ -212,6 +226,7 @@ class Runner(Commands):
 
     def _on_timer(self) -> None:
         self._timer.set(NEVER)
+        self._has_parsed_long_query = False
         for run in list(self._runs.values()):
             if min(run.wake_ns, run.cancel_ns) <= self.context.now_ns:
                 self._guarded(run, self._attempt, run)

@@ -15,6 +15,8 @@ from tests.support.searching import (
 
 from comity.formats.versions import SUPPORTED, WITH_SEARCH, Formats
 from comity.keyspaces import indexes
+from comity.node.search import steps
+from comity.node.search.runner import LONG_QUERY_BYTES
 from comity.store.search.unsupported import UNSUPPORTED_COMMANDS
 
 
@@ -205,3 +207,21 @@ def test_client_pause_for_writes_holds_changes_of_indexes_but_not_searches():
     assert client("CLIENT PAUSE 5000 WRITE") == OK
     assert dropper.pipeline("FT.DROPINDEX i DD", within_ms=50) == []
     assert (found(client), client("CLIENT UNPAUSE"), dropper.receive()) == (["o:0"], OK, [OK])
+
+
+def test_long_queries_of_several_clients_are_parsed_in_separate_turns(monkeypatch):
+    cluster, _ = cluster_with_index(nodes=1, documents=2)
+    times_ns, parse = [], steps.parse_search
+
+    def timed_parse(*arguments):
+        times_ns.append(cluster.hosts[1].context.now_ns)
+        return parse(*arguments)
+
+    monkeypatch.setattr(steps, "parse_search", timed_parse)
+    clients = [Client(cluster) for _ in range(4)]
+    for length, turns in (LONG_QUERY_BYTES, 1), (LONG_QUERY_BYTES + 1, len(clients)):
+        times_ns.clear()
+        for client in clients:
+            client.send(["FT.SEARCH", "i", "@t:{t1}".ljust(length), "NOCONTENT"])
+        assert [client.receive() for client in clients] == [[[1, b"o:1"]]] * len(clients)
+        assert (len(times_ns), len(set(times_ns))) == (len(clients), turns)
