@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from comity.store.errors import CommandError
 from comity.store.search.case_folding import fold
 from comity.store.search.limits import MAX_FIELD_VALUES, MAX_INDEXED_BYTES
-from comity.store.search.sources import SOURCES, source_of
+from comity.store.search.sources import SOURCES, Source, source_of
 from comity.store.search.tokens import number_of, tags_of, words_of
 from comity.store.state.index_definition import Definition, Field
 from comity.store.values.value import Value
@@ -106,8 +106,8 @@ def _vector(field: Field, selected: list[Any]) -> FieldValue:
         raise _UnsuitableError from None
 
 
-def _extract(definition: Definition, value: Value, now_ms: int) -> Extracted:
-    select, remaining_bytes = source_of(definition, value, now_ms).select, MAX_INDEXED_BYTES
+def _extract(definition: Definition, source: Source) -> Extracted:
+    select, remaining_bytes = source.select, MAX_INDEXED_BYTES
     stop_words = frozenset(definition.stop_words)
     values: Values = []
     sort_values: list[SortValue] = []
@@ -146,8 +146,13 @@ def _extract(definition: Definition, value: Value, now_ms: int) -> Extracted:
 
 def extract(definition: Definition, value: Value, now_ms: int) -> Extracted | None:
     """Read a value that an index covers. Return None if it cannot be indexed."""
+    return extract_from(definition, source_of(definition, value, now_ms))
+
+
+def extract_from(definition: Definition, source: Source) -> Extracted | None:
+    """Like `extract`, for a caller that needs the work which the source has counted."""
     try:
-        return _extract(definition, value, now_ms)
+        return _extract(definition, source)
     except (_UnsuitableError, CommandError):
         return None
 

@@ -22,6 +22,8 @@ class Source(Protocol):
     kind: ClassVar[Kind | None]
     visits: int
     """The number of values that paths have visited so far."""
+    selected_bytes: int
+    """The length of the hash fields that have been selected so far."""
 
     def __init__(self, value: Value, now_ms: int, /) -> None: ...
 
@@ -45,7 +47,7 @@ class _Hash:
     def __init__(self, value: Value, now_ms: int, /) -> None:
         self._value = value
         self._now_ms = now_ms
-        self.visits = 0
+        self.visits = self.selected_bytes = 0
 
     @staticmethod
     def is_single(_identifier: bytes, /) -> bool:
@@ -53,7 +55,10 @@ class _Hash:
 
     def select(self, identifier: bytes) -> list[Any]:
         found = field_value(self._value, identifier, self._now_ms)
-        return [] if found is None else [found]
+        if found is None:
+            return []
+        self.selected_bytes += len(found)
+        return [found]
 
     def returned(self, identifier: bytes, dialect: int) -> list[bytes | None]:
         return self.select(identifier)
@@ -68,7 +73,7 @@ class _Json:
     def __init__(self, value: Value, _now_ms: int, /) -> None:
         self._value = value
         self._decoded: Any = None
-        self.visits = 0
+        self.visits = self.selected_bytes = 0
 
     @staticmethod
     def is_single(identifier: bytes, /) -> bool:

@@ -14,14 +14,14 @@ from collections.abc import Callable
 import msgspec
 
 from comity.store.engines.layout import Cell
-from comity.store.search.extraction import Extracted, covers, extract
+from comity.store.search.extraction import Extracted, covers, extract_from
 from comity.store.search.limits import (
     MAX_DOCUMENT_KEY_BYTES,
     MAX_DOCUMENT_TERMS,
     MAX_INDEXED_BYTES,
     MAX_TERM_BYTES,
 )
-from comity.store.search.sources import source_of
+from comity.store.search.sources import Source, source_of
 from comity.store.search.terms import prefixes_of, split_text
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.values.rows import encode
@@ -34,6 +34,7 @@ MAX_STORED_SORT_BYTES = 128
 DOCUMENT_VISITS = 16
 TERM_VISITS = 4
 BYTES_PER_VISIT = 32
+PATH_VISITS_PER_VISIT = 8
 
 MAX_PENDING_TERMS = 20_000
 """More changed entries than this are written before the end of the log entry, to bound their memory."""
@@ -85,7 +86,8 @@ class Upkeep:
         read_bytes = value.rows.content_bytes if definition.on == "JSON" else 0
         indexed = Indexed(expires_ms, (value.kind.has_field_ttls and value.metadata) or 0, [], [])
         vectors: dict[int, bytes | None] = dict.fromkeys(index.vectors)
-        if (found := self._extract(value)) is not None:
+        source = source_of(definition, value, 0)
+        if (found := self._extract(value, source)) is not None:
             indexed.values = found.values
             indexed.sort_values = [
                 True if isinstance(each, bytes) and len(each) > MAX_STORED_SORT_BYTES else each
@@ -96,7 +98,11 @@ class Upkeep:
                     vectors[field], indexed.values[field] = vector, b""
                     read_bytes += len(vector)
         record = encode(indexed)
-        work = DOCUMENT_VISITS + (read_bytes + len(record)) // BYTES_PER_VISIT
+        # The record usually reflects what was read, but not if the document has failed or yields little.
+        work = DOCUMENT_VISITS + max(
+            (read_bytes + len(record)) // BYTES_PER_VISIT,
+            source.selected_bytes // BYTES_PER_VISIT + source.visits // PATH_VISITS_PER_VISIT,
+        )
         if record != old_record:
             prefixes = prefixes_of(definition, indexed)
             if (
@@ -115,14 +121,14 @@ class Upkeep:
             self._set_vector(field, key, vector)
         return work
 
-    def _extract(self, value: Value) -> Extracted | None:
+    def _extract(self, value: Value, source: Source) -> Extracted | None:
         definition, size = self.index.definition, value.rows.content_bytes
         if size > LARGE_VALUE_BYTES and definition.on == "HASH":
             select = source_of(definition, value, 0).select
             size = sum([len(data) for field in definition.fields for data in select(field.identifier)])
         self._announce(size)
         try:
-            return extract(definition, value, 0)
+            return extract_from(definition, source)
         except msgspec.DecodeError:
             return None  # A migration or a transaction stores a large document in parts.
         except Exception as error:  # noqa: BLE001 - a document that stopped one replica would stop all

@@ -178,7 +178,7 @@ def test_an_exception_in_reading_a_document_is_a_failure_unless_it_is_local(monk
 
     replica, error = indexed(), ZeroDivisionError()
     replica.run(*documents(2))
-    monkeypatch.setattr(upkeep, "extract", fail)
+    monkeypatch.setattr(upkeep, "extract_from", fail)
     assert replica.run(words("HSET doc:1 n 5")) == [b":0\r\n"]
     assert [len(tree) for tree in index_of(replica).trees] == [2, 1, 1, 0]
     assert replica.machine.command_exception_count == 1
@@ -213,3 +213,21 @@ def test_listeners_and_the_feed_see_the_same_as_without_an_index(epoch):
         return seen, replica.machine.feed.read(records.OLDEST, b"", 100)
 
     assert observed(1) == observed()
+
+
+@pytest.mark.parametrize(
+    ("on", "fields", "write"),
+    [
+        ("HASH", FIELDS, [b"HSET", b"text", b"word " * 20_000, b"n", b"no number"]),
+        ("JSON", (Field(b"$..*..*..x", b"x", "TAG"),), [b"JSON.SET", b"$", b"[" * 40 + b"]" * 40]),
+    ],
+)
+def test_reading_a_document_counts_even_if_nothing_of_it_is_indexed(on, fields, write):
+    replica, count = Replica(Log()), 8
+    replica.run(*[[write[0], b"doc:%d" % number, *write[1:]] for number in range(count)])
+    replica.run(configure_command(1, [Definition(1, b"i", on, (b"doc:",), fields)]))
+    index = index_of(replica)
+    assert 0 < len(index.documents) + len(index.failed) < count
+    for _ in range(count):
+        tick(replica)
+    assert (index.is_complete, len(index.documents) + len(index.failed)) == (True, count)
