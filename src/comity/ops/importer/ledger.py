@@ -1,10 +1,15 @@
-"""Remembers what a live import has copied. It uses a temporary file, so that memory does not grow."""
+"""Remembers what a live import has copied. It uses a temporary file, so that memory does not grow.
+
+SQLite creates that file with mode 0600 and removes its name at once. The keys in it are encrypted.
+"""
 
 from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
+
+from comity.ops.importer.spool import temporary_cipher
 
 PAGE_KEYS = 500
 """The number of entries that `missed_by` reads per query."""
@@ -27,6 +32,7 @@ class CopyLedger:
     """A table from database and key to `Copied`."""
 
     def __init__(self) -> None:
+        self._cipher = temporary_cipher()
         self._table = sqlite3.connect("", isolation_level=None)
         self._table.execute("PRAGMA journal_mode = OFF")
         self._table.execute(
@@ -36,24 +42,27 @@ class CopyLedger:
 
     def look_up(self, database: int, keys: Sequence[bytes]) -> dict[bytes, Copied]:
         """Return the entries of those keys that have one."""
-        places = ",".join("?" * len(keys))
+        names = {self._cipher.encrypt_name(key): key for key in keys}
+        places = ",".join("?" * len(names))
         query = f"SELECT * FROM copied WHERE db = ? AND key IN ({places})"  # noqa: S608
-        return {row[1]: Copied(*row[2:]) for row in self._table.execute(query, (database, *keys))}
+        return {names[row[1]]: Copied(*row[2:]) for row in self._table.execute(query, (database, *names))}
 
     def record(self, database: int, key: bytes, copied: Copied) -> None:
         """Add or replace an entry."""
-        self._table.execute("REPLACE INTO copied VALUES (?, ?, ?, ?, ?)", (database, key, *copied))
+        row = database, self._cipher.encrypt_name(key), *copied
+        self._table.execute("REPLACE INTO copied VALUES (?, ?, ?, ?, ?)", row)
 
     def remove(self, database: int, key: bytes) -> None:
         """Remove an entry."""
-        self._table.execute("DELETE FROM copied WHERE db = ? AND key = ?", (database, key))
+        name = database, self._cipher.encrypt_name(key)
+        self._table.execute("DELETE FROM copied WHERE db = ? AND key = ?", name)
 
     def missed_by(self, scan: int) -> Iterator[tuple[int, bytes]]:
         """Yield the database and key of each entry that a scan missed. The table may change meanwhile."""
         query = "SELECT db, key FROM copied WHERE (db, key) > (?, ?) AND scan < ? ORDER BY db, key LIMIT ?"
         last = -1, b""
         while page := self._table.execute(query, (*last, scan, PAGE_KEYS)).fetchall():
-            yield from page
+            yield from ((database, self._cipher.decrypt_name(name)) for database, name in page)
             last = page[-1]
 
     def count_without(self, names: Iterable[tuple[int, bytes]]) -> int:
