@@ -105,6 +105,7 @@ class LocalStatus:
         return {
             "node": config.node,
             "cluster": config.cluster,
+            "identity": min(self.reconciler.metadata.catalogue.directories.values(), default=""),
             "version": config.version,
             "incarnation": context.incarnation,
             "uptime_s": (context.now_ns - context.started_ns) // 1_000_000_000,

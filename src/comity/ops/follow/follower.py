@@ -214,7 +214,7 @@ class Follower:
     def _retry_rejections(self) -> None:
         """Send rejected keys and libraries again, because the cause may have passed."""
         began_s, report = time.monotonic(), self._target.report
-        self._target.flush()
+        self._must_reconcile |= self._target.can_list_more()
         rejected = [each[:2] for each in islice(report.rejections(), MAX_CHANGED_KEYS)]
         for database, key in rejected:
             if database != NO_DATABASE:

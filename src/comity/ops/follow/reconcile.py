@@ -65,11 +65,11 @@ class Reconciliation:
         """Delete the destination's keys that the copy lacks, and return whether any are left."""
         has_keys = False
         for keys in self._target.keys(self._database):
-            for key in keys:
-                if self._source.find(self._database, key) is None:
-                    self._sender.replace(self._database, key, None)
-                else:
-                    has_keys = True
+            others = [key for key in keys if self._source.find(self._database, key) is None]
+            has_keys |= len(others) < len(keys)
+            self._target.delete_from_replicas(self._database, others)
+            for key in others:
+                self._sender.replace(self._database, key, None)
         return has_keys
 
 

@@ -14,6 +14,7 @@ import redis
 from comity.formats.errors import FormatError
 from comity.formats.resp import as_mapping
 from comity.ops.importer.connection import Command, is_error
+from comity.ops.importer.gossip_replicas import SCAN_KEYS, GossipReplicas
 from comity.ops.importer.payloads import (
     canonical_value,
     is_portable,
@@ -37,7 +38,6 @@ ZERO_CHECKSUM = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
 CLOCK_MARGIN_MS = 5000
 """A key that expires this soon is not read back, because the destination's clock may be ahead."""
-SCAN_KEYS = 1000
 REPEATABLE_COMMANDS = frozenset(
     {b"DEL", b"SET", b"SADD", b"HSET", b"ZADD", b"JSON.SET", b"PEXPIREAT", b"HPEXPIREAT"}
 )
@@ -77,6 +77,7 @@ class Target:
         )
         self.limits = TargetLimits(self._links)
         self._writer = PipelinedWriter(self._links, self.limits)
+        self._replicas = GossipReplicas(self._links, self.limits, self.report)
         self._is_following = waiting is not None
         self._history = self.limits.history()
         self._evicted_before = self.limits.evicted_keys()
@@ -236,9 +237,9 @@ class Target:
         return self._links.call(self.database_for(database) or 0, args)
 
     def key_databases(self) -> list[int]:
-        """Return the selected databases that have keys in the destination."""
+        """Return the selected databases that may have keys in the destination."""
         self.flush()
-        numbers = self._links.databases()
+        numbers = sorted({*self._links.databases(), *self.limits.gossip_keyspaces()})
         if self._databases is None:
             return numbers
         return [database for database, number in self._databases.items() if number in numbers]
@@ -250,7 +251,7 @@ class Target:
         return sum(size for size in sizes if not is_error(size))
 
     def keys(self, database: int) -> Iterator[list[bytes]]:
-        """Yield the selected keys of all masters, in batches. A key may come more than once."""
+        """Yield the selected keys of all masters and gossip replicas, in batches, some more than once."""
         if self._database_error(database):
             return
         links, number = self._links, self._number(database)
@@ -271,6 +272,19 @@ class Target:
                 del cursors[master]
             if batch := [key for key in reply[1] if not is_probe_key(key)]:
                 yield batch
+        self.flush()
+        for keys in self._replicas.keys(number, self.match):
+            if batch := [key for key in keys if self.wants(database, key)]:
+                yield batch
+
+    def delete_from_replicas(self, database: int, keys: Sequence[bytes]) -> None:
+        """Delete keys that `keys` has listed where `delete` may not reach them: on other gossip replicas."""
+        self._replicas.delete(self._number(database), keys)
+
+    def can_list_more(self) -> bool:
+        """Return whether `keys` would now reach a gossip replica that it has reported as missed."""
+        self.flush()
+        return self._replicas.have_returned()
 
     def holds(self, database: int, values: Sequence[tuple[bytes, int, bytes]]) -> list[bool]:
         """Return for each key, expiry time and DUMP payload whether the destination is known to have them.

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from typing import Any
 
+from comity.formats.keyspace_names import number_in_name
 from comity.formats.resp import as_mapping
 from comity.ops.importer.connection import Command, is_error, is_unknown_command
 from comity.ops.importer.older_streams import older_stream
@@ -83,6 +84,13 @@ class TargetLimits:
         name, colon, _ = key.partition(b":")
         return name if colon and name in self._modes else b"default"
 
+    def gossip_keyspaces(self) -> dict[int, list[bytes]]:
+        """Return the names of the gossip keyspaces, by database."""
+        found: dict[int, list[bytes]] = {}
+        for name in (name for name, mode in self._modes.items() if mode == "gossip"):
+            found.setdefault(number_in_name(name.decode()), []).append(name)
+        return found
+
     def supports_restore(self, keyspace: bytes) -> bool:
         """Return whether to try RESTORE. Redis and Valkey get commands, because each of their releases reads
         other encodings, and they do not check a payload for what would crash them later.
@@ -139,7 +147,9 @@ class TargetLimits:
         links = self._links
         if self.is_comity:
             names = [name for name, mode in self._modes.items() if mode == "primary-backup"]
-            return {name: found for name in names if (found := self._asynchronous_primaries(name))}
+            primaries = {name: found for name in names if (found := self._asynchronous_primaries(name))}
+            # A gossip replica cannot overwrite what only the import's earlier node has.
+            return {**primaries, **dict.fromkeys(self.gossip_keyspaces(), links.servers.layout)}
         links.rediscover()
         runs = [fields.get("run_id") for fields in links.info(b"server").values()]
         # A promotion sets this ID. The current one also changes when the first replica connects.

@@ -88,7 +88,8 @@ class TargetLinks:
         """The command that ends each open connection to Redis on the server's side, if there is one."""
         self._orphans: dict[Address, list[Command | None]] = {}
         """The `_kills` of the connections that were lost, and that the server may still be reading."""
-        self._greetings: list[Command] = []
+        self.greetings: list[Command] = []
+        """The commands with which every connection begins."""
         self._client_id, self._sequence = secrets.token_hex(8).encode(), count(1)
         self._is_stale = False
         """Whether the masters must be found again before the next command."""
@@ -118,7 +119,7 @@ class TargetLinks:
 
     def greet(self, command: Command) -> None:
         """Begin every connection with a command. An error reply to it is raised."""
-        self._greetings.append(command)
+        self.greetings.append(command)
         self._disconnect()
 
     def numbered(self, command: Command) -> Command:
@@ -302,7 +303,7 @@ class TargetLinks:
             return self._connections[address, database]
         connection = BulkConnection(self.servers.options_for(address, database))
         try:
-            for reply in filter(is_error, connection.pipeline([(b"PING",), *self._greetings])[1:]):
+            for reply in filter(is_error, connection.pipeline([(b"PING",), *self.greetings])[1:]):
                 is_passing = self.is_transient(reply) and FENCED_FOLLOWER not in str(reply)
                 raise redis.ConnectionError(reply) if is_passing else reply
             if not self.servers.is_comity:
