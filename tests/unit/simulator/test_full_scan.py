@@ -25,8 +25,12 @@ def found(*keys: str, total: int | None = None) -> bytes:
     return resp.array([resp.integer(total or len(keys)), *(resp.bulk(key.encode()) for key in keys)])
 
 
-def fits(*sent: Sent, shards: bool = False, indexes: tuple[bool, bool] = (True, True)) -> bool:
-    """Each step has its own connection. `indexes` says whether the index exists before and after."""
+def fits(
+    *sent: Sent, shards: bool = False, indexes: tuple[bool, bool] = (True, True), gone: str = ""
+) -> bool:
+    """Each step has its own connection. `indexes` says whether the index exists before and after, and `gone`
+    names the written keys that do not exist after.
+    """
     exchanges = [Exchange(wire(step)[0], start, reply, end) for step, reply, start, end in sent]
     writes = [each.words for each in exchanges if not each.words[0].startswith(b"FT.")]
     data = next(Model().outcomes(Request(writes, is_transaction=True), {}, RULES)).writes
@@ -35,7 +39,7 @@ def fits(*sent: Sent, shards: bool = False, indexes: tuple[bool, bool] = (True, 
         0,
         [ConnectionHistory(number, 1, [each]) for number, each in enumerate(exchanges)],
         {},
-        {key: stored for key, stored in data.items() if stored},
+        {key: stored for key, stored in data.items() if stored and key[1].decode() not in gone.split()},
         RULES,
         lambda key: key if shards else 0,
         searches=SearchHistory(
@@ -93,6 +97,15 @@ def test_key_that_a_read_has_seen_expire_is_not_found() -> None:
     gone = (command("DEL", "h0"), resp.integer(0), 4, 5)
     assert fits(*sent, gone, (SMALL, found(), 6, 7))
     assert not fits(*sent, gone, (SMALL, found("h0"), 6, 7))
+
+
+def test_dd_deletes_exactly_the_documents_but_may_miss_a_concurrent_write() -> None:
+    writes = [write("h0", 1, 0, 1), write("h1", 1, 3, 4), write("h2", "x", 0, 1), write("other", 1, 0, 1)]
+    drop = (command("FT.DROPINDEX", "first", "DD"), resp.OK, 2, 5)
+    outcomes = ["h0", "h0 h1", "", "h1", "h0 h2", "h0 other"]
+    assert [each for each in outcomes if fits(*writes, drop, indexes=(True, False), gone=each)] == outcomes[
+        :2
+    ]
 
 
 def test_index_exists_from_its_acknowledgement_until_a_flush() -> None:

@@ -12,7 +12,7 @@ import msgspec
 
 from comity.simulator.generated.documents import HASH_FIELDS, packed
 
-Metric = Literal["L2", "IP"]
+Metric = Literal["L2", "IP", "COSINE"]
 
 DISTANCE = "d"
 """The name under which KNN returns the distance."""

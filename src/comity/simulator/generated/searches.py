@@ -27,7 +27,7 @@ from comity.simulator.generated.values import SHORT_TTL_MS, Values
 
 INDEXES = ("first", "second")
 
-_METRICS: list[Metric] = ["L2", "L2", "IP"]
+_METRICS: list[Metric] = ["L2", "COSINE", "IP"]
 _RENAMES = "RENAME key newkey; RENAME key newkey; COPY source destination REPLACE; DEL key"
 _CHANGES = {
     "hash": forms.parse(f"HSET key field value; HSET key field value; HDEL key field; {_RENAMES}"),
@@ -81,6 +81,12 @@ class Searches:
         create, drop = self._index(name), command("FT.DROPINDEX", name)
         choices: list[Step] = [*[create] * 6, *[Pipeline((drop, create))] * 2, drop, command("FT._LIST")]
         return self._random.pick(choices)
+
+    def deletion(self) -> tuple[Step, ...]:
+        """Return steps that drop an index with its documents, and then write some and create it again."""
+        name = self._random.pick(INDEXES)
+        writes = Pipeline(tuple(self._change() for _ in range(6)))
+        return command("FT.DROPINDEX", name, "DD"), writes, self._index(name)
 
     def search(self) -> Search:
         """Return a search."""

@@ -133,7 +133,9 @@ def actions_of(history: RoundHistory) -> list[Action]:
 
 
 def _with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action]:
-    """Check the commands on indexes. Yield the other actions, and each search as a scan of each shard."""
+    """Check the commands on indexes. Yield the other actions, each search as a scan of each shard, and
+    FT.DROPINDEX DD as a step for each key.
+    """
     calls = [Call(each.connection, each.exchange, each.request, each.reply) for each in actions]
     indexes = Indexes(history.searches, calls, has_keyspaces=bool(history.rules.keyspaces))
     if found := indexes.mismatch():
@@ -152,6 +154,12 @@ def _with_scans(history: RoundHistory, actions: list[Action]) -> Iterator[Action
             for keys in list(shards.values()) or [[]]:
                 request = Request(scan.reads(keys), action.request.database, is_transaction=True)
                 yield replace(action, request=request, kind=Kind.SCAN, scan=scan)
+        elif action.exchange.words[::2] == [b"FT.DROPINDEX", b"DD"] and action.reply in (None, resp.OK):
+            dropped = tuple(filter(None, indexes.possible(call.index_key, call)))
+            for name in sorted(names):
+                if any(name.decode("latin-1").startswith(each.prefixes) for each in dropped):
+                    request = Request([[b"DEL", name]], action.request.database, dropped=dropped)
+                    yield replace(action, request=request)
 
 
 class _Session:

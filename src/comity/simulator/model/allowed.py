@@ -7,6 +7,7 @@ or "unknown". The manual's other differences are in the steps of the model that 
   pipeline's plain commands may overtake each other. Nor is FLUSHALL atomic across databases. See `actions`.
 - A search reads each shard at one instant, but not all at the same one. See `full_scan`.
 - A command that overlaps the creation or removal of an index may find it or not. See `indexes`.
+- FT.DROPINDEX DD is atomic only for each key, and ends early if the index is dropped. See `actions`.
 - EXEC may fail without a change if a watched key migrates or is swapped, or during an upgrade. With several
   groups, it may also notice a change of consumer groups. See `search`.
 - Flushes spare named keyspaces, and a transaction's listing may leave them out. See `server`.
@@ -83,4 +84,5 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     if reply is None or not reply.startswith(b"-INDETERMINATE "):
         return reply is None
     is_too_large_for_once = b"is no longer stored" in reply
-    return is_too_large_for_once or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})
+    has_lost_index = b"failed with: ERR Unknown index name" in reply
+    return is_too_large_for_once or has_lost_index or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})

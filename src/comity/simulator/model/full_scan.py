@@ -56,7 +56,7 @@ class FullScan:
 
     def reads(self, keys: Iterable[bytes]) -> list[Words]:
         """Return the commands that read the documents among some keys."""
-        names = sorted({_read_of(index) for index in self._indexes})
+        names = sorted({read_of(index) for index in self._indexes})
         return [[name, key] for key in keys for name in names]
 
     def add(self, hits: int, reads: Sequence[Words], replies: bytes) -> int:
@@ -113,25 +113,23 @@ class FullScan:
             hit
             for (name, key), reply in zip(reads, parse(replies).items, strict=True)
             for index in self._indexes
-            if name == _read_of(index) and key.decode("latin-1").startswith(index.prefixes)
-            if reply.kind == "$" or reply.items
+            if name == read_of(index)
             for hit in self._test(index, key, reply)
         )
 
     def _test(self, index: CreateIndex, key: bytes, stored: Reply) -> Iterator[_Hit]:
         """Yield a key's hit, if it is one."""
         search, distance = self._search, 0.0
+        if (document := document_of(index, key, stored)) is None:
+            return
         fields: dict[bytes, _Shown]
         if index.is_json:
-            root = json.loads(stored.text)
-            document, whole = predicate.from_json(root), {b"$": stored.text}
+            root, whole = json.loads(stored.text), {b"$": stored.text}
             members = root.items() if isinstance(root, dict) else ()
             fields = {name.encode(): _returned(value) for name, value in members}
         else:
             whole = {name: value.text for name, value in _pairs(stored).items()}
-            document, fields = predicate.from_hash(whole), dict(whole)
-        if document is None:
-            return
+            fields = dict(whole)
         if not predicate.holds(search.query, index, document):
             self.has_rejected = True
             return
@@ -155,8 +153,18 @@ class FullScan:
         )
 
 
-def _read_of(index: CreateIndex) -> bytes:
+def read_of(index: CreateIndex) -> bytes:
+    """Return the command that reads a document of an index."""
     return b"JSON.GET" if index.is_json else b"HGETALL"
+
+
+def document_of(index: CreateIndex, key: bytes, stored: Reply) -> predicate.Document | None:
+    """Return a key's document, given the reply to `read_of`, or None if the index does not hold the key."""
+    if not (key.decode("latin-1").startswith(index.prefixes) and (stored.kind == "$" or stored.items)):
+        return None
+    if index.is_json:
+        return predicate.from_json(json.loads(stored.text))
+    return predicate.from_hash({name: value.text for name, value in _pairs(stored).items()})
 
 
 def _returned(value: object) -> _Shown:

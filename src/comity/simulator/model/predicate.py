@@ -84,7 +84,11 @@ def distance(index: queries.CreateIndex, first: Sequence[float], second: Sequenc
     pairs = list(zip(first, second, strict=True))
     if index.metric == "L2":
         return _as_float32(sum((x - y) ** 2 for x, y in pairs))
-    return _as_float32(1 - sum(x * y for x, y in pairs))
+    product = sum(x * y for x, y in pairs)
+    if index.metric == "IP":
+        return _as_float32(1 - product)
+    lengths = math.sqrt(sum(x * x for x in first) * sum(y * y for y in second))
+    return _as_float32(min(max(1 - product / lengths, 0), 2)) if lengths else 1.0
 
 
 def holds(query: queries.Query, index: queries.CreateIndex, document: Document) -> bool:

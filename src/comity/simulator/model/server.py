@@ -13,10 +13,12 @@ from typing import NamedTuple
 from comity.formats import resp
 from comity.security.rights import Permissions
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
+from comity.simulator.generated.queries import CreateIndex
 from comity.simulator.generated.replies import parse
 from comity.simulator.generated.steps import Words
 from comity.simulator.model import allowed
 from comity.simulator.model.data import LIBRARIES, RECEIPTS, Change, Data, Key, Stored, freeze, thaw
+from comity.simulator.model.full_scan import document_of, read_of
 from comity.store.command_table import arity_fits, find
 from comity.store.engines.memory import MemoryEngine
 from comity.store.execution import execute, execute_nested
@@ -78,6 +80,8 @@ class Request(NamedTuple):
     """The client ID and sequence number of CLIENT ONCE."""
     flushed: frozenset[Key] | None = None
     """For a flush that is not atomic, the keys that this part of it covers."""
+    dropped: tuple[CreateIndex, ...] = ()
+    """For one key's part of FT.DROPINDEX DD, the definitions that the index may have. Its command is DEL."""
 
     @property
     def may_block(self) -> bool:
@@ -193,6 +197,8 @@ class _Execution:
         receipt = (RECEIPTS, b"%d %b" % (request.database, request.once))
         if request.once and (stored := self._record(receipt)):
             reply = stored.content
+        elif request.dropped:
+            reply = self._delete_document(request.commands[0])
         else:
             replies = [self._execute(words) for words in request.commands]
             reply = resp.array(replies) if request.is_transaction else replies[0]
@@ -378,6 +384,13 @@ class _Execution:
                 if not is_spared(key, self._rules) and (covered is None or key in covered):
                     self._put(key, None)
         self._reads_all = True
+        return resp.OK
+
+    def _delete_document(self, deletion: Words) -> bytes:
+        *others, last = self._request.dropped
+        index, key = next((each for each in others if self._choose()), last), deletion[1]
+        if document_of(index, key, parse(self._execute([read_of(index), key]))) is not None:
+            self._execute(deletion)
         return resp.OK
 
     def _swap(self, first: int, second: int) -> None:

@@ -86,6 +86,8 @@ def generated_case(
         stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, is_focused
     )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
+    if searches:
+        rounds = _with_removals(SeededRng(seed, "generated removals"), features, rounds, limits_memory, feeds)
     return Case(
         seed=seed,
         protocol=protocol,
@@ -117,6 +119,40 @@ def _with_documents(stream: SeededRng, features: Features, searches: bool) -> Fe
         searches=True,
         expiring=stream.chance(0.6),
     )
+
+
+def _with_removals(
+    stream: SeededRng, features: Features, rounds: tuple[Round, ...], limits_memory: bool, feeds: bool
+) -> tuple[Round, ...]:
+    """Add FT.DROPINDEX DD to some rounds, and evictions or SWAPDB before others.
+
+    The model has no eviction, and cannot order a swap among the changes of indexes. The searches that follow
+    them must still fit the data. A feed's audit would miss what happens between rounds.
+    """
+    searches, result = Searches(stream, features), [rounds[0]]
+    for each in rounds[1:]:
+        setup, sessions = list(each.setup), list(each.sessions)
+        # During a migration, DD starts again and may delete a key twice.
+        if all(session.is_checked for session in sessions) and stream.chance(0.15):
+            sessions.append(Session(node=stream.between(1, NODES), steps=searches.deletion()))
+        if not (limits_memory or feeds):
+            if stream.chance(0.1):
+                setup += _eviction(features, stream.pick((2000, 6000, 12_000)))
+            if features.databases > 1 and features.prefixes == ("",) and stream.chance(0.25):
+                setup.append(command("SWAPDB", 0, 1))
+        result.append(replace(each, setup=tuple(setup), sessions=tuple(sessions)))
+    return tuple(result)
+
+
+def _eviction(features: Features, limit_bytes: int) -> list[Step]:
+    """Return the commands that let each keyspace evict down to a limit, and then lift it."""
+    prefixes = dict.fromkeys(("", *features.prefixes))
+    settings = (("allkeys-random", limit_bytes), ("noeviction", 0))
+    return [
+        command("CONFIG", "SET", f"{prefix}maxmemory-policy", policy, f"{prefix}maxmemory", limit)
+        for prefix in prefixes
+        for policy, limit in settings
+    ]
 
 
 def _environment(stream: SeededRng, duration_ms: int, is_harsh: bool) -> tuple[Settings, tuple[Fault, ...]]:
