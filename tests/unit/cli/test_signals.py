@@ -1,0 +1,32 @@
+"""A command that is terminated can clean up."""
+
+import signal
+
+import pytest
+
+from comity.cli.signals import exit_on_termination
+
+
+@pytest.mark.parametrize(
+    ("first", "raised"),
+    [(signal.SIGHUP, SystemExit), (signal.SIGUSR2, SystemExit), (signal.SIGINT, KeyboardInterrupt)],
+)
+def test_second_signal_does_not_interrupt_the_clean_up(first, raised):
+    steps = []
+
+    def command():
+        with exit_on_termination():
+            try:
+                signal.raise_signal(first)
+            finally:
+                signal.raise_signal(signal.SIGINT)
+                signal.raise_signal(signal.SIGTERM)
+                steps.append("cleaned up")
+
+    before = signal.signal(first, signal.SIG_DFL)  # The tests may run under nohup.
+    try:
+        with pytest.raises(raised):
+            command()
+        assert (steps, signal.getsignal(first)) == (["cleaned up"], signal.SIG_DFL)
+    finally:
+        signal.signal(first, before)
