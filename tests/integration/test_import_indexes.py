@@ -4,17 +4,19 @@ from contextlib import closing
 
 import pytest
 import redis
+from tests.support.cli_output import run_cli
 from tests.support.import_sources import raw_client
 
 import comity
 from comity.formats.versions import REQUIRES_FINALIZE
+from comity.ops.diff import comparison
 from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.connection import BulkConnection
 from comity.ops.importer.index_info import create_arguments
-from comity.ops.importer.indexes import IndexCopier, _meaning, _read
+from comity.ops.importer.indexes import IndexCopier, _read, meaning
 from comity.ops.importer.live_source import LiveImport
 from comity.ops.importer.servers import SourceServers, source_options
 from comity.ops.importer.target import Target
@@ -62,6 +64,22 @@ def run_import(source, destination, **options):
         list(LiveImport(servers, target, lambda count: None).passes(5))
         assert not target.report.changing
         return {each.key: each.reason for each in target.report.rejections()}
+
+
+def test_diff_finds_indexes_that_are_missing_or_defined_otherwise(stores, capsys, monkeypatch):
+    monkeypatch.setattr(comparison, "RECHECK_PAUSE_S", 0)
+    source, destination = stores
+    source("FT.CREATE same SCHEMA color TAG")
+    destination("FT.CREATE same ON HASH SCHEMA color AS color TAG")
+    source("FT.CREATE other SCHEMA size TAG")
+    destination("FT.CREATE other SCHEMA size NUMERIC")
+    source("FT.CREATE missing SCHEMA size TAG", database=3)
+    code, out, _ = run_cli(capsys, "diff", f"unix://{source.path}", f"unix://{destination.path}")
+    assert code == 1
+    assert out.splitlines()[:-1] == [
+        "search index other in database 0: the definition differs",
+        "search index missing in database 3: only in A",
+    ]
 
 
 def test_live_import_creates_and_replaces_indexes_and_keeps_the_others(stores):
@@ -124,7 +142,7 @@ def test_definition_is_rebuilt_from_the_fields_that_redis_reports(stores):
     source(f"FT.CREATE books {BOOKS}")
     info = source("FT.INFO books")
     at = info.index(b"create_arguments")
-    assert _meaning(create_arguments(info[:at] + info[at + 2 :])) == _meaning(tuple(info[at + 1]))
+    assert meaning(create_arguments(info[:at] + info[at + 2 :])) == meaning(tuple(info[at + 1]))
 
 
 def test_definition_is_rebuilt_from_the_nested_fields_of_valkey():

@@ -39,8 +39,9 @@ def diff(
     """Compare two running Redis, Valkey or comity deployments by value. It writes nothing.
 
     Compares the keys of all databases, their values, TTLs and field TTLs, and consumer groups with their
-    pending entries, but not idle times, idle consumers or a stream's counters. Function libraries are
-    compared unless you select keys. A difference is reported only if it is the same a second later.
+    pending entries, but not idle times, idle consumers or a stream's counters. Function libraries and
+    search indexes are compared unless you select keys. A difference is reported only if it is the same a
+    second later.
 
     Exit code 0: equal. 1: different. 2: unknown, because a read failed or keys kept changing.
 
@@ -90,7 +91,7 @@ def diff(
         try:
             comparison.run(selected)
             if selected is None and match == "*":
-                comparison.compare_libraries()
+                comparison.compare_definitions()
         except (redis.RedisError, ValueError, OSError, sqlite3.Error) as error:
             fail("diff", f"the comparison is incomplete: {error}", 2)
 

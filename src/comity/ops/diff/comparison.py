@@ -17,6 +17,7 @@ from xxhash import xxh3_128_digest
 
 from comity.ops.diff.side import Reading, Side
 from comity.ops.importer.connection import Command
+from comity.ops.importer.indexes import UNLISTED, index_label, meaning, source_indexes
 from comity.ops.importer.scanner import BATCH_KEYS
 
 RECHECK_PAUSE_S = 1.0
@@ -30,7 +31,9 @@ class Finding(NamedTuple):
     """A difference, or something that could not be compared."""
 
     kind: str
-    """One of "only_in_a", "only_in_b", "type", "value", "ttl", "field_ttl", "library" and `UNKNOWN`."""
+    """One of "only_in_a", "only_in_b", "type", "value", "ttl", "field_ttl", "library", "index" and
+    `UNKNOWN`.
+    """
     database: int | None
     """The number of the key's database in A, or None if `name` is not a key."""
     name: bytes
@@ -80,11 +83,11 @@ class Comparison:
                 reason = f"{side.name}: a slot or a master moved during the scan, which may have missed keys"
                 self._report(Finding(UNKNOWN, None, b"keys", reason))
 
-    def compare_libraries(self) -> None:
-        """Compare the code of the function libraries."""
-        if first := set(self._library_findings()):
+    def compare_definitions(self) -> None:
+        """Compare the code of the function libraries, and the definitions of the search indexes."""
+        if first := {*self._library_findings(), *self._index_findings()}:
             time.sleep(RECHECK_PAUSE_S)
-            for finding in sorted(self._library_findings()):
+            for finding in (*sorted(self._library_findings()), *self._index_findings()):
                 is_confirmed = finding in first or finding.kind == UNKNOWN
                 self._report(finding if is_confirmed else finding._replace(kind=UNKNOWN, detail="it changed"))
 
@@ -103,6 +106,17 @@ class Comparison:
         for name in names_a | names_b:
             detail = "only in A" if name not in names_b else "only in B" if name not in names_a else ""
             yield Finding("library", None, name, detail or "the code differs")
+
+    def _index_findings(self) -> Iterator[Finding]:
+        in_a, in_b = source_indexes(self._a.servers), source_indexes(self._b.servers)
+        for name in [UNLISTED] if UNLISTED in in_a | in_b else sorted(in_a | in_b):
+            a, b = in_a.get(name), in_b.get(name)
+            if failures := [f"{side}: {why}" for side, why in (("A", a), ("B", b)) if isinstance(why, str)]:
+                yield Finding(UNKNOWN, None, index_label(name), "; ".join(failures))
+            elif a is None or b is None:
+                yield Finding("index", None, index_label(name), "only in B" if a is None else "only in A")
+            elif meaning(a) != meaning(b):
+                yield Finding("index", None, index_label(name), "the definition differs")
 
     def _compare_databases(self) -> None:
         with closing(sqlite3.connect("")) as suspected:  # On disk: SCAN may list any key again.

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.importer.comity_source import existing_databases
-from comity.ops.importer.connection import is_error
+from comity.ops.importer.connection import is_error, is_unknown_command
 from comity.ops.importer.index_info import create_arguments
 from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.servers import SourceServers
@@ -31,13 +31,14 @@ UNLISTED: Name = 0, b""
 """Stands for the indexes of a server that does not list them."""
 
 
-def source_indexes(servers: SourceServers) -> Indexes:
-    """Return the indexes of a running source."""
+def source_indexes(servers: SourceServers, is_selected: Callable[[int], bool] = lambda _: True) -> Indexes:
+    """Return the indexes of a running source, in database 0 and in the selected databases."""
     entry = servers.masters[0]
     if servers.is_comity:
         numbers: Iterable[int] = existing_databases(servers.connection(entry).call(b"KEYSPACE", b"LIST"))
     else:
         numbers = servers.databases()
+    numbers = filter(is_selected, numbers)
     return _read(lambda number, *words: servers.call(entry, number, words), numbers, servers.is_comity)
 
 
@@ -60,7 +61,12 @@ def _definition(info: Any) -> tuple[bytes, ...] | str:
         return str(error)
 
 
-def _meaning(arguments: tuple[bytes, ...] | str) -> object:
+def index_label(name: Name) -> bytes:
+    """Return what messages call an index."""
+    return b"search indexes" if name == UNLISTED else b"search index %b in database %d" % name[::-1]
+
+
+def meaning(arguments: tuple[bytes, ...] | str) -> object:
     """Return what is equal for two definitions that differ only in their spelling."""
     if not isinstance(arguments, str):
         with suppress(CommandError):
@@ -92,7 +98,7 @@ class IndexCopier:
                 error = self._put(name, wanted.get(name))
             except redis.ResponseError as refusal:  # The destination lacks the database.
                 error = str(refusal)
-            label = b"search indexes" if name == UNLISTED else b"search index %b in database %d" % name[::-1]
+            label = index_label(name)
             self._failed.discard(name)
             target.report.withdraw_rejection(NO_DATABASE, label)
             if error:
@@ -125,10 +131,12 @@ class IndexCopier:
         target, (database, index) = self._target, name
         if isinstance(arguments, str):
             return arguments
+        if arguments and not target.limits.is_comity and is_unknown_command(target.call(0, b"FT._LIST")):
+            return "the destination has no search indexes, which need a module"
         if target.dry_run:
             return _objection(index, arguments) if arguments and target.limits.is_comity else ""
         if not is_error(info := target.call(database, b"FT.INFO", index)):
-            if arguments and _meaning(_definition(info)) == _meaning(arguments):
+            if arguments and meaning(_definition(info)) == meaning(arguments):
                 return ""
             reply = target.call(database, b"FT.DROPINDEX", index)
             if is_error(reply) and not is_error(target.call(database, b"FT.INFO", index)):
