@@ -128,6 +128,17 @@ def bank(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Bank]:
         yield Bank(stack, tmp_path / "backup")
 
 
+@pytest.mark.soak
+def test_cluster_does_not_follow_its_own_backup(bank: Bank) -> None:
+    words = "import", bank.target_url, "--url", bank.primary_url, "--follow", "--replace-all", "--standby"
+    ended = subprocess.run(
+        [sys.executable, "-m", "comity", *words], capture_output=True, text=True, timeout=30, check=False
+    )
+    assert (ended.returncode, "own backup" in ended.stderr) == (2, True)
+    with bank.primary.node(1).client(10.0) as client:
+        assert client.set("still writable", 1)
+
+
 @pytest.mark.slow
 def test_promoted_standby_has_the_right_total_and_every_transfer_before_its_reported_time(bank: Bank) -> None:
     with running("import", bank.target_url, "--url", bank.standby_url, "--follow", "--standby") as follower:

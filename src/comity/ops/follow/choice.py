@@ -63,7 +63,7 @@ def open_follower(
         return
     if servers is None:
         primary = source_options(options.primary) if options.primary else None
-        segments = from_backup(options.source, options.encryption_key, primary)
+        segments = from_backup(options.source, options.encryption_key, primary, target)
     else:
         segments = from_cluster(reachable_options(options.source))
     with closing(segments):

@@ -10,9 +10,10 @@ from typing import Any
 import msgspec
 import redis
 
+from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
 from comity.backup.node_client import RespNodes
-from comity.node.runtime.backup_messages import Progress
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, Progress
 from comity.ops.backup.common import archive_at
 from comity.ops.follow import comity_block
 from comity.ops.follow.segments.from_nodes import NodesOrigin
@@ -21,6 +22,7 @@ from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.source import WritesNotBlockedError
 from comity.ops.importer.connection import BulkConnection, connection_pool, is_error
 from comity.ops.importer.servers import parse_address
+from comity.ops.importer.target import Target
 
 Options = Mapping[str, Any]
 """redis-py's connection options, from `source_options`."""
@@ -94,10 +96,12 @@ def from_cluster(options: Options) -> SegmentSource:
     return SegmentSource(NodesOrigin(RespNodes(cluster.connect), [cluster.seed]), cluster.block)
 
 
-def from_backup(url: str, encryption_key: str, primary: Options | None = None) -> SegmentSource:
+def from_backup(url: str, encryption_key: str, primary: Options | None, target: Target) -> SegmentSource:
     """Follow the backup at a URL. Only a cutover contacts the `primary`. Raises `BackupError`."""
     archive = archive_at(url, encryption_key)
     archive.list_objects()  # This reports a wrong URL or key at once.
+    if target.limits.is_comity:
+        _require_other_cluster(archive, target)
     if primary is None:
         return SegmentSource(TargetOrigin(archive), _refuse_block)
     cluster = _Cluster(primary)
@@ -107,6 +111,14 @@ def from_backup(url: str, encryption_key: str, primary: Options | None = None) -
         cluster.block()
 
     return SegmentSource(TargetOrigin(archive, partial(_backup_clock_ms, cluster, archive.url)), block)
+
+
+def _require_other_cluster(archive: Archive, target: Target) -> None:
+    """Raise `BackupError` for the destination's own backup, which would keep undoing its latest writes."""
+    if is_error(reply := target.call(0, b"CONFIG", b"GET", CLUSTER_ID_SETTING.encode())):
+        raise BackupError(f"cannot tell whether {archive.url} is the destination's own backup: {reply}")
+    if reply and reply[1] and archive.belongs_to(reply[1].decode()):
+        raise BackupError(f"{archive.url} is the destination's own backup; name the destination with --url")
 
 
 def _refuse_block() -> None:
