@@ -6,16 +6,18 @@ import signal
 import subprocess
 import sys
 import tempfile
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 import redis
 from tests.support.cli_output import run_cli
 from tests.support.import_sources import LIBRARY, contents, fill, raw_client, source_cluster, source_server
-from tests.support.real_nodes import free_ports, running_cluster
+from tests.support.real_nodes import Nodes, free_ports, running_cluster
 from tests.support.reference_server import server_program
 from tests.support.waiting import until
 
+import comity
+from comity.ops.importer.change_tracker import ChangeTracker
 from comity.ops.importer.connection import BulkConnection
 from comity.security import users
 from comity.security.names import ALL_ACL_NAMES, DROPPED_FROM_RULES
@@ -70,7 +72,7 @@ def test_nearly_full_source_evicts_nothing(run_import, new, missing):
         assert contents(raw_client(port=new)) == contents(source)
 
 
-@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP])
+@pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGQUIT])
 def test_terminated_import_restores_the_notification_setting(new, number):
     with source_server(REDIS, f"{SETTING} Kg") as port:
         source = raw_client(port=port)
@@ -93,6 +95,108 @@ def test_terminated_import_restores_the_notification_setting(new, number):
         assert source.config_get(SETTING) == before
 
 
+def test_notification_setting_stays_if_other_clients_rely_on_it(new):
+    server = raw_client(port=new)
+    server.config_set(SETTING, "Kx")
+    before = server.config_get(SETTING)
+    with server.pubsub() as application, closing(ChangeTracker({"port": new})) as tracker:
+        application.subscribe("__keyspace@0__:lease")
+        application.get_message(timeout=5)
+        tracker.start()
+        assert server.config_get(SETTING) == before
+
+
+def test_notification_setting_is_restored_after_a_busy_script_unless_an_operator_has_changed_it(new):
+    server = raw_client(port=new, retry=None)
+    with closing(ChangeTracker({"port": new})) as tracker:
+        tracker.start()
+        server.config_set(SETTING, "xE")
+    assert server.config_get(SETTING)[1] == b"xE"
+    server.config_set("busy-reply-threshold", 1)
+    script = b"local stop = redis.call('TIME')[1] + 2 while redis.call('TIME')[1] + 0 < stop do end"
+    with closing(BulkConnection({"port": new})) as busy, closing(BulkConnection({"port": new})) as other:
+        with closing(ChangeTracker({"port": new})) as tracker:
+            tracker.start()
+            assert server.config_get(SETTING)[1] == b"AE"
+            busy.send([(b"EVAL", script, b"0")])
+            until("the server is busy", lambda: "BUSY" in str(other.call(b"GET", b"key")))
+        list(busy.receive(1))
+    assert server.config_get(SETTING)[1] == b"xE"
+
+
+def test_setting_that_cannot_be_restored_is_reported(new, capsys):
+    with closing(ChangeTracker({"port": new})) as tracker:
+        tracker.start()
+        raw_client(port=new).execute_command("ACL", "SETUSER", "default", "-config")
+    assert f'run CONFIG SET {SETTING} "" there' in capsys.readouterr().err
+
+
+def test_evictions_are_noticed_on_a_destination_that_hides_its_statistics(run_import, new):
+    destination, value = raw_client(port=new), random.Random(1).randbytes(10_000)
+    destination.execute_command("ACL", "SETUSER", "blind", "on", ">pw", "~*", "+@all", "-@dangerous")
+    with source_server(REDIS) as port:
+        raw_client(port=port).mset(dict.fromkeys(range(400), value))
+        assert run_import(url(port), destination=url(new, "blind")) == (0, "")
+        destination.flushall()
+        destination.config_set("maxmemory-policy", "allkeys-lru", "maxmemory", "4mb")
+        code, err = run_import(url(port), destination=url(new, "blind"))
+    assert (code, "and may have evicted them" in err) == (1, True), err
+
+
+@pytest.mark.parametrize("kept", [0, 2])
+def test_stream_whose_pending_entries_were_trimmed_keeps_its_counters(run_import, new, kept):
+    with source_server(REDIS, *hidden("DUMP")) as port:
+        source = raw_client(port=port)
+        for number in range(1, 5):
+            source.xadd("jobs", {"n": number}, id=number)
+        source.xgroup_create("jobs", "workers", 0)
+        source.xreadgroup("workers", "first", {"jobs": ">"}, count=3)
+        source.xtrim("jobs", kept, approximate=False)
+        assert run_import(url(port)) == (0, "")
+        assert contents(raw_client(port=new)) == contents(source)
+
+
+def test_dry_run_lists_what_a_destination_without_modules_cannot_store(run_import, tmp_path):
+    with comity.open(str(tmp_path / "store")) as store:
+        client = store.redis()
+        for command in (
+            "SET plain 1",
+            "JSON.SET document $ 1",
+            "BF.ADD filter 1",
+            "FT.CREATE i SCHEMA f TAG",
+        ):
+            client.execute_command(*command.split())
+        source = f"unix://{client.connection_pool.connection_kwargs['path']}"
+        code, err = run_import(source, "--dry-run")
+        assert run_import(source) == (code, err)
+    assert (code, err.count("the destination has no")) == (1, 3)
+
+
+def test_every_port_of_comity_leads_to_all_data(run_import, new, tmp_path):
+    with ExitStack() as stack:
+        nodes = Nodes(tmp_path, 2)
+        others = free_ports(10)[6:]  # The nodes have the first ones.
+        for node, cluster_port, sentinel_port in zip(nodes.all, others[:2], others[2:], strict=True):
+            node.flags |= {"cluster_port": cluster_port, "sentinel_port": sentinel_port}
+            node.start()
+            stack.callback(node.kill)
+        for node in nodes.all:
+            node.ready()
+        source, destination = raw_client(port=nodes.all[0].port), raw_client(port=new)
+        keys = dict.fromkeys(range(20), 1)
+        for port in others[:3]:
+            source.mset(keys)
+            destination.flushall()
+            assert (run_import(url(port)), destination.dbsize()) == ((0, ""), len(keys))
+            source.flushall()
+            assert (run_import(url(new), destination=url(port)), source.dbsize()) == ((0, ""), len(keys))
+            assert "are the same data" in run_import(url(port), destination=url(others[1]))[1]
+        raw_client(port=nodes.all[0].port, db=1).set("hidden", 1)
+        source.execute_command("ACL", "SETUSER", "first", "on", ">pw", "~*", "+@all", "db=0")
+        assert run_import(url(nodes.all[0].port, "first"), "--database", "0")[0] == 0
+        assert run_import(url(nodes.all[0].port, "first"))[0] == 2
+
+
 def test_server_is_not_imported_into_itself_but_into_another_of_its_databases(run_import, new):
     server = raw_client(port=new)
     fill(server)
@@ -106,6 +210,9 @@ def test_server_is_not_imported_into_itself_but_into_another_of_its_databases(ru
         for source in (f"redis://localhost:{new}", url(new, "blind"), url(new, "narrow"), url(replica)):
             code, err = run_import(source)
             assert (code, "are the same data; name" in err) == (2, True), source
+        raw_client(port=replica).execute_command("CLIENT", "PAUSE", 20_000, "WRITE")  # It falls behind.
+        assert "are the same data; name" in run_import(url(replica))[1]
+        assert "cannot tell" in run_import(url(replica), destination=url(new, "blind"))[1]
     assert "cannot tell" in run_import(url(new, "both"))[1]
     assert "are the same data; name" in run_import(url(new, "both"), "--match", "list*")[1]
     assert run_import(f"{url(new)}/0", destination=f"{url(new)}/1")[0] == 0

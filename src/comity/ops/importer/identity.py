@@ -28,6 +28,8 @@ MARKER_TTL_MS = b"60000"
 """The marker expires by itself if the import is killed before it deletes it."""
 MARKER_DELAY_S = 0.1
 """The time that the marker has to reach a source that may be a replica."""
+SUSPECT_DELAY_S = 2.0
+"""The same, if the source is a node of comity that seems to belong to the destination."""
 ID_FIELDS = re.compile(rb"^(?:run_id|master_replid):(?!0+\s)(\w+)", re.MULTILINE)
 
 
@@ -50,18 +52,22 @@ def require_other_data(servers: SourceServers, target: Target) -> None:
     number, limits = target.database_for(database), target.limits
     # The marker would create a missing database, which is to get the mode and shards of the source's.
     is_missing = number and limits.is_comity and not limits.has_keyspace(DATABASE_PREFIX + b"%d" % number)
+    by_ids = _has_same_ids(servers, destination) if number == database else False
+    # Two clusters of comity can have equal IDs, so only the marker tells, which a node may get late.
+    delay_s = SUSPECT_DELAY_S if by_ids and servers.is_comity else delay_s
     is_same = None
     if not (is_missing and servers.is_comity):
         is_same = _shows_marker(servers, database, destination, target.match, delay_s)
-    if is_same is None or (not is_same and role == "slave"):  # A replica may be far behind.
-        by_ids = _has_same_ids(servers, destination) if number == database else False
-        is_same = is_same if by_ids is None else by_ids
+    # A replica may be far behind, but its master is of the same kind.
+    if is_same is None or (not is_same and role == "slave" and servers.is_comity == limits.is_comity):
+        is_same = by_ids
     if is_same:
         raise ValueError("the source and the destination are the same data; name the destination with --url")
     if is_same is None:
+        other = "SET of any key on the destination and GET on the source"
         raise ValueError(
             "cannot tell whether the source and the destination are the same data; permit INFO on both, "
-            "or SET of any key on the destination and GET on the source"
+            f"or {'import from the master' if role == 'slave' else other}"
         )
 
 
@@ -76,8 +82,10 @@ def _shows_marker(
         if is_error(destination(b"SET", key, stem, b"PX", MARKER_TTL_MS)):
             continue
         try:
-            time.sleep(delay_s)
-            found = servers.call(servers.owner(key), database, (b"GET", key))
+            deadline = time.monotonic() + delay_s
+            read = partial(servers.call, servers.owner(key), database, (b"GET", key))
+            while (found := read()) is None and time.monotonic() < deadline:
+                time.sleep(MARKER_DELAY_S)
         finally:
             destination(b"DEL", key)
         if not is_error(found):

@@ -83,7 +83,8 @@ class LiveImport:
         if not self._needs_scan and (changes := self._copy_notified()):
             return changes
         layout = self._servers.layout
-        changes = self._copy_libraries() + self._indexes.copy(source_indexes(self._servers))
+        indexes = source_indexes(self._servers, lambda number: self._target.database_for(number) is not None)
+        changes = self._copy_libraries() + self._indexes.copy(indexes)
         changes += self._run(self._scanner.copy_all(selected_scans(self._servers, self._target)))
         self._needs_scan = False
         if not changes:

@@ -91,7 +91,7 @@ def parse_address(text: str, default_host: str) -> Address:
 class SourceServers:
     """The masters of a standalone server, a Sentinel deployment or a Redis Cluster.
 
-    For a comity cluster, the node at the given address counts as the only master.
+    For a comity cluster, the normal port of the node at the given address counts as the only master.
     """
 
     def __init__(self, options: dict[str, Any], master_name: str = "") -> None:
@@ -146,11 +146,13 @@ class SourceServers:
         entry = self._entry()
         info = self.connection(entry).info(b"server")
         if (mode := _mode(self.connection(entry), info)) == "sentinel":
-            entry = self._ask_sentinel(entry)
+            entry = self._ask_sentinel(entry, is_comity="comity_version" in info)
             info = self.connection(entry).info(b"server")
             mode = _mode(self.connection(entry), info)
         connection = self.connection(entry)
         self.is_comity = "comity_version" in info if info else _has_comity_commands(connection)
+        if self.is_comity and mode == "cluster":
+            entry = _normal_port(connection, entry)
         nodes = None if self.is_comity else connection.call(b"CLUSTER", b"NODES")
         if isinstance(nodes, bytes):
             self._read_cluster(nodes.decode(), entry)
@@ -225,13 +227,17 @@ class SourceServers:
             reply = self.connection(address, database, spare=True).pipeline(commands)[-1]
         return reply
 
-    def _ask_sentinel(self, sentinel: Address) -> Address:
-        """Return the address of the master that the user named, or else of the sentinel's only master."""
+    def _ask_sentinel(self, sentinel: Address, *, is_comity: bool) -> Address:
+        """Return the address of the master that the user named, or else of the sentinel's only master.
+
+        comity lists each keyspace as a master, and any of them leads to all data.
+        """
         reply = self.connection(sentinel).call(b"SENTINEL", b"MASTERS")
         if is_error(reply):
             raise reply
         masters = {fields[b"name"].decode(): fields for fields in map(as_mapping, reply)}
-        name = self._master_name or (next(iter(masters)) if len(masters) == 1 else "")
+        only = next(iter(masters)) if len(masters) == 1 else ""
+        name = self._master_name or ("default" if is_comity else only)
         if name not in masters:
             names = ", ".join(sorted(masters)) or "none"
             raise ValueError(f"pass --master with one of the masters that the sentinel monitors: {names}")
@@ -269,7 +275,7 @@ class SourceServers:
             if is_error(status):
                 raise status
             numbers = {0, *json.loads(status).get("databases", {}).values()}
-            yield from (number for number in numbers if self.connection(master, number).call(b"DBSIZE"))
+            yield from (number for number in numbers if self._may_have_keys(master, number))
             return
         listing = connection.call(b"INFO", b"keyspace")
         text = listing if isinstance(listing, bytes) else b""
@@ -281,6 +287,12 @@ class SourceServers:
             if failure and is_error(listing):
                 self.unlisted_databases = f"INFO and SELECT failed: {failure}"
 
+    def _may_have_keys(self, master: Address, database: int) -> bool:
+        try:
+            return bool(self.connection(master, database).call(b"DBSIZE"))
+        except redis.ResponseError:  # The user may not select it, which matters only if it is to be read.
+            return True
+
 
 def _mode(connection: BulkConnection, info: dict[str, str]) -> str:
     """Return "standalone", "sentinel" or "cluster", or "" if the server does not tell."""
@@ -291,6 +303,15 @@ def _has_comity_commands(connection: BulkConnection) -> bool:
     """Recognize comity without INFO. A server denies only the commands that it has."""
     reply = connection.call(b"COMITY.STATUS")
     return not is_error(reply) or reply_code(reply) == "NOPERM"
+
+
+def _normal_port(connection: BulkConnection, cluster_port: Address) -> Address:
+    """Return the address of a comity node's normal port. Its cluster port serves only part of the data."""
+    reply = connection.call(b"COMITY.STATUS")
+    status = {} if is_error(reply) else json.loads(reply)
+    if not (address := status and status["addresses"][str(status["node"])]["redis"]):
+        raise ValueError("the address is a cluster port of comity; use the node's normal port")
+    return parse_address(address, cluster_port[0])
 
 
 def _require_standalone(connection: BulkConnection, mode: str, failure: object) -> None:

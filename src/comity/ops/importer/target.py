@@ -14,6 +14,7 @@ import redis
 from comity.formats.errors import FormatError
 from comity.formats.resp import as_mapping
 from comity.ops.importer.connection import Command, is_error
+from comity.ops.importer.evictions import CLOCK_MARGIN_MS, EvictionCheck
 from comity.ops.importer.gossip_replicas import SCAN_KEYS, GossipReplicas
 from comity.ops.importer.payloads import (
     canonical_value,
@@ -36,8 +37,6 @@ MAX_RESTORE_BYTES = 1 << 20
 """Larger collections are written in chunks, so that no command keeps the destination busy for long."""
 ZERO_CHECKSUM = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
-CLOCK_MARGIN_MS = 5000
-"""A key that expires this soon is not read back, because the destination's clock may be ahead."""
 REPEATABLE_COMMANDS = frozenset(
     {b"DEL", b"SET", b"SADD", b"HSET", b"ZADD", b"JSON.SET", b"PEXPIREAT", b"HPEXPIREAT"}
 )
@@ -80,8 +79,9 @@ class Target:
         self._replicas = GossipReplicas(self._links, self.limits, self.report)
         self._is_following = waiting is not None
         self._history = self.limits.history()
-        self._evicted_before = self.limits.evicted_keys()
-        """The destination's count of evicted keys before the import."""
+        # Reading every key would make a cutover's pause grow with the data.
+        may_read_all = not (dry_run or self._is_following)
+        self._evictions = EvictionCheck(self._links, self.limits, may_read_all=may_read_all)
         self._sample = WrittenSample()
         self._database_errors: dict[int, str] = {}
         """The result of `_database_error` for each database that was tried, by the destination's number."""
@@ -354,13 +354,13 @@ class Target:
     def report_evictions(self) -> None:
         """Report whether the destination has evicted keys since the import began."""
         self.flush()
-        if (evicted := self.limits.evicted_keys() - self._evicted_before) > 0:
-            reason = f"the destination evicted {evicted:,} keys during the import"
+        if reason := self._evictions.problem():
             self.report.reject(NO_DATABASE, b"maxmemory", reason)
 
     def close(self) -> None:
         """Close the connections and the report."""
         self._links.close()
+        self._evictions.close()
         self.report.close()
 
     # -- internals
@@ -389,6 +389,8 @@ class Target:
             return False
         if error := self._database_error(database):
             self._record(database, key, error)
+        else:
+            self._evictions.expect(self._number(database), key, expires_ms)
         return not error
 
     def _record(self, database: int, key: bytes, error: str, keys: int = 1) -> None:
@@ -397,6 +399,8 @@ class Target:
         A follower deletes a rejected key, whose earlier value would look current. No batch is in flight then.
         """
         self._sample.discard(database, key)
+        if error or not keys:
+            self._evictions.forget(self._number(database), key)
         if error:
             self.report.reject(database, key, error)
             if self._is_following and keys and not self._database_error(database):

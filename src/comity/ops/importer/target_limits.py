@@ -24,6 +24,12 @@ WRITES_BY_MODE = {
 }
 """The commands that can rebuild a value, for the replication modes that do not support RESTORE."""
 MODES_WITHOUT_ONCE = ("paxos", "quorum", "gossip", "engine")
+OPTIONAL_COMMANDS = {
+    b"HPEXPIREAT": "field TTLs, which need Redis 7.4 or Valkey 9.0",
+    b"JSON.SET": "JSON documents, which need a module",
+    b"BF.LOADCHUNK": "Bloom filters that can be loaded, which need Redis's module",
+}
+"""The commands that Redis and Valkey may lack, and the data that needs them."""
 
 
 def _feature(command: Command) -> str:
@@ -46,7 +52,8 @@ class TargetLimits:
         self._closed: dict[bytes, str] = {}
         """The keyspaces whose keys are all rejected, each with the reason."""
         self._with_one_log: set[bytes] = set()
-        self._has_field_ttls = self.is_comity or not is_unknown_command(links.call(0, (b"HPEXPIREAT",)))
+        optional = () if self.is_comity else OPTIONAL_COMMANDS
+        self._missing_commands = {name for name in optional if is_unknown_command(links.call(0, (name,)))}
         versions = [fields.get("redis_version", "7.0.") for fields in links.info(b"server").values()]
         self._has_active_times = not any(version.startswith("7.0.") for version in versions)
         """Whether the destination is known to read the streams of Redis 7.2."""
@@ -115,8 +122,8 @@ class TargetLimits:
         """Return why a keyspace cannot take a command that brings a value to `value_bytes`, or ""."""
         if keyspace in self._closed:
             return self._closed[keyspace]
-        if command[0] == b"HPEXPIREAT" and not self._has_field_ttls:
-            return "the destination has no field TTLs, which need Redis 7.4 or Valkey 9.0"
+        if command[0] in self._missing_commands:
+            return f"the destination has no {OPTIONAL_COMMANDS[command[0]]}"
         mode = self._modes.get(keyspace, "")
         if mode in WRITES_BY_MODE and command[0] not in WRITES_BY_MODE[mode]:
             return f"a {mode} keyspace cannot store {_feature(command)}"
@@ -135,9 +142,9 @@ class TargetLimits:
         name = b"maxmemory" if keyspace == b"default" or not self.is_comity else keyspace + b":maxmemory"
         return self._number_setting(name) * len(self._links.servers.masters)
 
-    def evicted_keys(self) -> int:
-        """Return the number of keys that the destination's masters have evicted since they started."""
-        return sum(int(fields.get("evicted_keys", 0)) for fields in self._links.info(b"stats").values())
+    def has_memory_limit(self) -> bool:
+        """Return whether any keyspace is known to have a `maxmemory`."""
+        return any(map(self.memory_bytes, self._modes))
 
     def history(self) -> dict[object, object]:
         """Return a value for each part of the destination that acknowledges writes before they are safe.

@@ -28,12 +28,14 @@ def _stream_commands(source: Source, key: bytes) -> Iterator[Words]:
     size = source.page_elements(key)
     entries = _pages(lambda start: source.call((b"XRANGE", key, start, b"+", b"COUNT", b"%d" % size)), size)
     pending = [([row[0], None] for row in _pending(source, key, group[b"name"])) for group in groups]
-    placeholders, last_id = [], info[b"last-generated-id"]
+    placeholders, first_id, last_id = [], b"", info[b"last-generated-id"]
     merged = heapq.merge(entries, *pending, key=lambda row: _id_parts(row[0]))
     for entry_id, rows in groupby(merged, key=lambda row: row[0]):
         fields = next(rows)[1]
         if fields is None:
             placeholders.append(entry_id)
+        else:
+            first_id = first_id or entry_id
         yield b"XADD", key, entry_id, *(fields or (b"", b""))
         last_id = max(last_id, entry_id, key=_id_parts)
 
@@ -46,9 +48,11 @@ def _stream_commands(source: Source, key: bytes) -> Iterator[Words]:
     known_ms = _first_delivery_times(source, key) if any(group.get(b"pending") for group in groups) else {}
     for group in groups:
         yield from _group_commands(source, key, group, known_ms.get(group[b"name"], {}))
-    for entry_id in placeholders:
-        yield b"XDEL", key, entry_id
-    yield from setting if placeholders else ()  # XDEL has changed the highest deleted ID.
+    later = [each for each in placeholders if first_id and _id_parts(each) > _id_parts(first_id)]
+    if later != placeholders:  # Unlike XDEL, this keeps a highest deleted ID of 0-0, which XSETID cannot set.
+        yield (b"XTRIM", key, b"MINID", first_id) if first_id else (b"XTRIM", key, b"MAXLEN", b"0")
+    yield from ((b"XDEL", key, entry_id) for entry_id in later)
+    yield from setting if later else ()  # XDEL has changed the highest deleted ID.
 
 
 def _group_commands(
