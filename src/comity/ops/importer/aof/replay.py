@@ -91,7 +91,7 @@ class Replay:
             elif found[1] != b"DROP":
                 self._report_loss(None, args[0][:50], "search has no aliases, synonyms or dictionaries")
             return
-        reason = (b"%b in the AOF failed: %b" % (args[0][:50], reply[1:-2])).decode(errors="replace")
+        reason = (b"replaying %b failed: %b" % (args[0][:50], reply[1:-2])).decode(errors="replace")
         if args[0] == b"SELECT":
             raise FormatError(reason)
         keys = self._written_keys(args)
