@@ -15,7 +15,7 @@ from comity.formats.versions import FIRST, WITH_WRITE_STATE
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.admission import Admission, is_exec_once
 from comity.node.dispatch.catalogue_lease import NEEDS_LEASE
-from comity.node.groups.log.replica import LogReplica
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import LOADING, NOT_NEGOTIATED
 from comity.replica.members import decode_members
@@ -25,7 +25,7 @@ _DEPENDENT_NODE_COMMANDS = frozenset({"select", "watch", "exec", "keyspace", *NE
 """The node commands that format 1 has, but whose effect depends on the format."""
 
 
-def is_stored_member(replica: LogReplica) -> bool:
+def is_stored_member(replica: LogReplicaBase) -> bool:
     """Return whether the entries that a replica has applied make its node a member of the group."""
     members = replica.machine.members
     return bool(members) and replica.context.node in decode_members(members).everyone()

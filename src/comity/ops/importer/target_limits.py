@@ -154,9 +154,9 @@ class TargetLimits:
         links = self._links
         if self.is_comity:
             names = [name for name, mode in self._modes.items() if mode == "primary-backup"]
-            primaries = {name: found for name in names if (found := self._asynchronous_primaries(name))}
             # A gossip replica cannot overwrite what only the import's earlier node has.
-            return {**primaries, **dict.fromkeys(self.gossip_keyspaces(), links.servers.layout)}
+            parts: dict[object, object] = dict.fromkeys(self.gossip_keyspaces(), links.servers.layout)
+            return parts | {name: found for name in names if (found := self._asynchronous_primaries(name))}
         links.rediscover()
         runs = [fields.get("run_id") for fields in links.info(b"server").values()]
         # A promotion sets this ID. The current one also changes when the first replica connects.
