@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from comity.keyspaces.feeds import MAX_BYTES, RETENTION, SWITCH
+from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.replica import SeededRng
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
@@ -137,7 +138,7 @@ def _with_removals(
             sessions.append(Session(node=stream.between(1, NODES), steps=searches.deletion()))
         if not (limits_memory or feeds):
             if stream.chance(0.1):
-                setup += _eviction(features, stream.pick((2000, 6000, 12_000)))
+                setup += _eviction(features, EMPTY_KEYSPACE_BYTES + stream.pick((500, 1500, 4000)))
             if features.databases > 1 and features.prefixes == ("",) and stream.chance(0.25):
                 setup.append(command("SWAPDB", 0, 1))
         result.append(replace(each, setup=tuple(setup), sessions=tuple(sessions)))
