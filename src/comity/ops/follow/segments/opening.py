@@ -108,6 +108,7 @@ def from_backup(url: str, encryption_key: str, primary: Options | None, target: 
 
     def block() -> None:
         _progress_for_cutover(cluster, archive.url)
+        _require_backed_up_cluster(cluster, archive)
         cluster.block()
 
     return SegmentSource(TargetOrigin(archive, partial(_backup_clock_ms, cluster, archive.url)), block)
@@ -119,6 +120,20 @@ def _require_other_cluster(archive: Archive, target: Target) -> None:
         raise BackupError(f"cannot tell whether {archive.url} is the destination's own backup: {reply}")
     if reply and reply[1] and archive.belongs_to(reply[1].decode()):
         raise BackupError(f"{archive.url} is the destination's own backup; name the destination with --url")
+
+
+def _require_backed_up_cluster(cluster: _Cluster, archive: Archive) -> None:
+    """Raise `WritesNotBlockedError` unless blocking the cluster would stop the backup's writes."""
+    try:
+        if is_error(reply := cluster.call(b"CONFIG", b"GET", CLUSTER_ID_SETTING.encode())):
+            raise reply
+        is_its_backup = archive.belongs_to(reply[1].decode())
+    except (redis.RedisError, BackupError) as error:
+        raise WritesNotBlockedError(
+            f"cannot tell whether {archive.url} is the primary's backup: {error}"
+        ) from None
+    if not is_its_backup:
+        raise WritesNotBlockedError(f"{archive.url} is the backup of another cluster than --primary names")
 
 
 def _refuse_block() -> None:
