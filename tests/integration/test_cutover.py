@@ -143,6 +143,17 @@ def test_cutover_with_a_rejected_key_leaves_the_source_writable_unless_it_is_for
         assert raw_client(port=new_port).get("later") == b"1"
 
 
+def test_cutover_reads_back_a_sample_from_redis(capsys):
+    with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, source_server(REDIS) as new_port:
+        raw_client(port=old_port).mset({"number": 1, "compressible": "x" * 100, "lost": 1})
+        urls = f"redis://127.0.0.1:{old_port}", "--url", f"redis://127.0.0.1:{new_port}"
+        with follower("import", *urls, "--follow"):
+            raw_client(port=new_port).delete("lost")
+            code, _, errors = run_cli(capsys, "cutover")
+        differences = [line for line in errors.splitlines() if line.startswith("differs")]
+        assert (code, differences) == (1, ["differs from the source: lost"])
+
+
 def test_rejected_login_names_its_side(capsys):
     with source_server(REDIS) as open_port, source_server(REDIS) as closed_port:
         raw_client(port=closed_port).config_set("requirepass", "secret")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Any
@@ -151,7 +152,7 @@ class Target:
         def done(replies: list[Any]) -> None:
             error = str(replies[0]) if is_error(replies[0]) else ""
             self._record(database, key, error)
-            if not error and self.limits.supports_restore(keyspace):
+            if not error and (self.limits.supports_restore(keyspace) or not self.limits.is_comity):
                 self._sample.offer(database, key, expires_ms, value, string_payload)
 
         self._writer.add(number, Write(key, (command,), done), size)
@@ -348,8 +349,9 @@ class Target:
                 horizon_ms = time.time() * 1000 + CLOCK_MARGIN_MS
                 if is_error(found) or 0 < expires_ms <= horizon_ms:
                     continue
-                if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
-                    self.report.add_difference(database, key)
+                with suppress(FormatError):  # A later release of Redis may have another DUMP format.
+                    if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
+                        self.report.add_difference(database, key)
 
     def report_evictions(self) -> None:
         """Report whether the destination has evicted keys since the import began."""
