@@ -33,6 +33,8 @@ class ClusterDuties(Duties):
         """The source's keyspaces when they were last compared."""
         self._compare_at_s = 0.0
         self._problems: list[str] = []
+        self._byzantine: set[str] = set()
+        """The source's Byzantine keyspaces that have been seen."""
         self._copier = IndexCopier(target, owns_indexes=mirrors)
         self._indexes: Indexes | None = None
         self._retry_at_s = 0.0
@@ -43,6 +45,10 @@ class ClusterDuties(Duties):
             return
         if self._mirrors:
             self._mirror_keyspaces(catalogue)
+        for name in sorted(self._source.byzantine_keyspaces() - self._byzantine):
+            self._byzantine.add(name)
+            if not self._target.limits.has_keyspace(name.encode()):
+                self._tell(f"warning: the keys of Byzantine keyspace '{name}' arrive as ordinary keys")
         wanted: Indexes = {
             (databases.database_of(catalogue, home), definition.name): definition.arguments
             for home, definition in indexes.all_indexes(catalogue)

@@ -36,7 +36,8 @@ def mirror_keyspaces(call: Call, catalogue: Catalogue, exactly: bool = False) ->
     """Create the keyspaces that the destination lacks. With `exactly`, also alter and drop the others."""
     if is_error(rows := call(b"KEYSPACE", b"LIST")):
         return [f"cannot list the destination's keyspaces: {rows}"]
-    present = {name.decode(): state for name, _, _, state in rows}
+    # Only its charter can change a Byzantine keyspace.
+    present = {name.decode(): state for name, mode, _, state in rows if mode != b"byzantine"}
     wanted, problems = _keyspaces(catalogue), []
     voters = len(_status(call).get("addresses", ())) or 1
     for name, spec in wanted.items():

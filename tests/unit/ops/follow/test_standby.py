@@ -6,6 +6,7 @@ import json
 
 import pytest
 import redis
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_client import OK, Client, started
 
 from comity.keyspaces.catalogue import Catalogue, WriteState
@@ -115,6 +116,13 @@ def test_plain_follow_creates_keyspaces_by_database_and_keeps_the_others():
     assert mirror_keyspaces(caller(admin), catalogue(source)) == []
     modes = {name: mode for name, mode, _, _ in admin("KEYSPACE LIST")}
     assert modes == {b"default": b"raft", b"own": b"raft", b":db1": b"raft", b":db2": b"chain"}
+
+
+@pytest.mark.slow
+def test_standby_keeps_its_open_byzantine_keyspace():
+    cluster = ByzantineCluster(open_=True)
+    cluster.run(2000)
+    assert mirror_keyspaces(caller(Client(cluster)), Catalogue(), exactly=True) == []
 
 
 def test_standby_gets_the_users_of_its_source_without_locking_out_the_follower():

@@ -146,6 +146,10 @@ class SegmentSource:
         """Return the keyspaces, users and settings at the copy's recovery point, or None before the first."""
         return None if self._copy.point is None else self._copy.image.catalogue
 
+    def byzantine_keyspaces(self) -> set[str]:
+        """Return the names of the Byzantine keyspaces, which the catalogue lacks."""
+        return {group.name for group in self._copy.image.groups.values() if group.replication == "byzantine"}
+
     @property
     def warning(self) -> str:
         """Why the copy may lack acknowledged writes of a leaderless keyspace, or ""."""
