@@ -121,6 +121,7 @@ def test_compacted_directory_restores_every_recovery_point_and_stays_encrypted(t
         Archive(Folder(tmp_path), bytes(32)).list_packs()
 
 
+@pytest.mark.slow
 def test_crash_at_any_step_loses_nothing_and_the_next_pass_finishes() -> None:
     def crash() -> None:
         raise CrashError
@@ -137,6 +138,7 @@ def test_crash_at_any_step_loses_nothing_and_the_next_pass_finishes() -> None:
     assert step > 2 * len(contents)
 
 
+@pytest.mark.slow
 def test_restore_and_verification_succeed_if_compaction_runs_at_any_of_their_steps() -> None:
     for step in count():
         objects, contents = recorded()
@@ -169,6 +171,7 @@ def test_corrupt_segment_stays_out_of_bundles() -> None:
         assert image_contents(replay(archive, archive.list_packs(), name, MemoryEngine())) == contents[name]
 
 
+@pytest.mark.slow
 def test_flipped_byte_names_the_bundle_and_spares_the_later_snapshot() -> None:
     objects, contents = recorded()
     compact(SteppedTarget(objects))

@@ -55,6 +55,7 @@ def test_probe_writes_and_reads_store_nothing_until_a_client_writes(kind: str) -
     assert_only_client_writes_are_stored(backup, PROBE_KEY, b"k:a")
 
 
+@pytest.mark.slow
 def test_probe_writes_to_a_byzantine_keyspace_store_nothing() -> None:
     cluster = ByzantineCluster(open_=True)
     cluster.run(3000)

@@ -125,6 +125,7 @@ def run_with_faults(args, seed):
     return checked
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 40))]
 )

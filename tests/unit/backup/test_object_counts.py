@@ -36,6 +36,7 @@ def test_week_leaves_the_objects_that_the_manual_states(workload: str, payload: 
     assert row in MANUAL.read_text()
 
 
+@pytest.mark.slow
 def test_hour_of_writes_leaves_three_bundles_and_every_recovery_point() -> None:
     backup = Timeline()
     backup.run(HOUR_S, WRITE)
@@ -58,6 +59,7 @@ def test_idle_backup_takes_one_snapshot_after_the_last_write_and_then_one_per_re
     assert backup.snapshots == 4
 
 
+@pytest.mark.slow
 def test_retention_of_bundles_keeps_what_it_would_keep_of_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(housekeeping, "BUNDLE_SEGMENTS", 7)
     backup = Timeline(DEFAULT_PLAN._replace(keep_s=60, snapshot_s=25))

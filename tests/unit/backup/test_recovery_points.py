@@ -286,6 +286,7 @@ def check_seed(seed: int) -> Counter[str]:
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [2, pytest.param(100, marks=pytest.mark.soak)])
 def test_recovery_points_are_consistent_during_migrations_transactions_and_crashes(seeds: int) -> None:
     seen = sum(map(check_seed, range(seeds)), Counter[str]())

@@ -58,6 +58,7 @@ def test_recover_aborts_if_a_data_directory_is_locked(
     assert not list(tmp_path.rglob("*before-recovery*"))
 
 
+@pytest.mark.slow
 def test_recover_reports_lost_keys_when_the_survivor_missed_a_migration(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

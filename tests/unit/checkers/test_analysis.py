@@ -86,6 +86,7 @@ def test_duplicate_writes_exclude_models_that_need_unique_values() -> None:
         analyse(twice, "register", models=["casual"])
 
 
+@pytest.mark.slow
 def test_parallel_check_finds_the_one_violating_key() -> None:
     lines = []
     for key in range(40):

@@ -64,6 +64,7 @@ def check(capsys: pytest.CaptureFixture[str], *args: object) -> tuple[object, st
     return ended.value.code, "".join(capsys.readouterr())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("data_type", "specification", "draw"),
     [
@@ -184,6 +185,7 @@ def test_full_disk_error_suggests_tmpdir(
     assert "set TMPDIR" in output
 
 
+@pytest.mark.slow
 def test_peak_memory_is_far_below_loading_the_whole_history(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

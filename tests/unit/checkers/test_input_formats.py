@@ -169,6 +169,7 @@ def test_edn_values_are_read(text: str, value: object) -> None:
     assert read_value(text) == value
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300), st.sampled_from([None, *FORMATS]))
 @settings(max_examples=300, deadline=None)
 def test_arbitrary_bytes_raise_only_history_error(
@@ -180,6 +181,7 @@ def test_arbitrary_bytes_raise_only_history_error(
         open_history(path, name)
 
 
+@pytest.mark.slow
 @given(st.text(alphabet='{}[]()#_:;"\\ abc019.-\n,', max_size=80))
 @settings(max_examples=500, deadline=None)
 def test_edn_reader_terminates_on_arbitrary_text(text: str) -> None:

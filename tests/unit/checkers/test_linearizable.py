@@ -167,6 +167,7 @@ def test_reading_a_failed_write_is_a_violation() -> None:
     assert check_history(history(*lines), "register").status is Status.VIOLATION
 
 
+@pytest.mark.slow
 def test_unobserved_writes_of_unknown_outcome_do_not_enlarge_search() -> None:
     lines = [f"{n} invoke write {n}" for n in range(10, 5010)]
     for n in range(20):

@@ -145,6 +145,7 @@ def failed_cas_observes(state: Any, f: str, value: Any) -> tuple[Any, Any]:
     return register(state, f, value)
 
 
+@pytest.mark.slow
 def test_compare_failed_semantics_matches_brute_force() -> None:
     case = CASES[2]
     data_type = CasRegister(failed_cas="compare-failed")
@@ -168,6 +169,7 @@ def test_compare_failed_semantics_matches_brute_force() -> None:
     assert verdicts == {(True, True), (False, False), (False, True)}
 
 
+@pytest.mark.slow
 def test_wildcard_nil_read_matches_any_value() -> None:
     for history in histories(CASES[1], HISTORIES, "wildcard"):
         seen = [o for o in history.operations if not (o.f == "read" and o.result is None)]
@@ -175,6 +177,7 @@ def test_wildcard_nil_read_matches_any_value() -> None:
         assert check_history(history, Register(initial=0, nil_read="wildcard"), LIMITS).valid == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", CASES, ids=lambda case: case.name)
 def test_dropping_unobservable_operations_preserves_verdict(case: Case) -> None:
     left_out = 0
@@ -213,6 +216,7 @@ def unique_write_generator(written: list[int]) -> Draw:
     return draw
 
 
+@pytest.mark.slow
 def test_zones_agree_with_search_when_written_values_are_unique() -> None:
     random_ = random.Random("zones")
     counts = {StopReason.FOUND: 0, StopReason.NONE: 0}

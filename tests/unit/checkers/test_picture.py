@@ -117,6 +117,7 @@ def histories() -> Iterator[tuple[History, str]]:
         yield random_transactions.random_history(random.Random(seed), "list-append"), "list-append"
 
 
+@pytest.mark.slow
 def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
     for chosen, data_type in histories():
         root = render(chosen, data_type)
@@ -133,6 +134,7 @@ def test_every_label_fits_its_bar_and_no_two_bars_overlap() -> None:
         assert len(boxes) == len(chosen)
 
 
+@pytest.mark.slow
 def test_linearization_markers_increase_left_to_right_within_their_bars() -> None:
     seen = 0
     for chosen, data_type in histories():
@@ -147,6 +149,7 @@ def test_linearization_markers_increase_left_to_right_within_their_bars() -> Non
     assert seen > 200
 
 
+@pytest.mark.slow
 def test_the_order_of_a_linearizable_history_is_a_linearization() -> None:
     seen = 0
     for seed in range(400):
@@ -205,6 +208,7 @@ def test_unknown_and_failed_outcomes_have_distinct_styles() -> None:
     assert "failed (no effect)" in words
 
 
+@pytest.mark.slow
 def test_long_history_is_trimmed_to_witness_and_context() -> None:
     lines = []
     for number in range(2000):

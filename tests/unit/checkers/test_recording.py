@@ -100,6 +100,7 @@ def test_recording_rejects_operations_beyond_its_limit() -> None:
         h.call("read", "x", None, lambda: None)
 
 
+@pytest.mark.slow
 def test_hypothesis_shrinks_a_violating_workload() -> None:
     def breaks(workload: list[tuple[str, str]]) -> bool:
         with Recording() as h:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import itertools
 
+import pytest
+
 from comity.checkers import Event, EventType, History, Limits, Status
 from comity.checkers.datatypes import data_type_named
 from comity.checkers.linearizability import sequential
@@ -27,6 +29,7 @@ def test_order_using_few_unknown_operations_is_found() -> None:
     assert verdict.status is Status.VALID
 
 
+@pytest.mark.slow
 def test_deadline_is_checked_despite_many_unknown_operations() -> None:
     limits = Limits(clock_ns=itertools.count().__next__)
     verdict = sequential.check(unanswered(41), data_type_named("counter"), limits, deadline_ns=40)
@@ -34,6 +37,7 @@ def test_deadline_is_checked_despite_many_unknown_operations() -> None:
     assert "time limit" in verdict.explanation
 
 
+@pytest.mark.slow
 def test_memory_limit_accounts_for_size_of_cached_states() -> None:
     limits = Limits(memory_bytes=100_000, clock_ns=lambda: 0)
     verdict = sequential.check(unanswered(41), data_type_named("counter"), limits)
@@ -41,6 +45,7 @@ def test_memory_limit_accounts_for_size_of_cached_states() -> None:
     assert "memory limit" in verdict.explanation
 
 
+@pytest.mark.slow
 def test_state_limit_is_named_when_memory_suffices() -> None:
     limits = Limits(states=50, clock_ns=lambda: 0)
     verdict = sequential.check(unanswered(41), data_type_named("counter"), limits)

@@ -78,6 +78,7 @@ def is_order(order: Sequence[Operation], known: Sequence[Operation]) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_prefix_verdict_matches_truncated_history_and_order_is_valid() -> None:
     seen = {True: 0, False: 0}
     for seed in range(300):

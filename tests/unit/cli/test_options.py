@@ -42,6 +42,7 @@ def test_option_names_are_consistent_across_commands() -> None:
             assert options["--url"].envvar == "COMITY_URL", name
 
 
+@pytest.mark.slow
 def test_every_command_that_reports_has_json() -> None:
     reporting = {name for name, command in every_command() if any("--json" in p.opts for p in command.params)}
     silent = {"up", "down", "serve", "kill", "rebuild", "debug bundle", "new protocol", "new exercise"}

@@ -64,6 +64,7 @@ def test_partial_results_are_shown_when_worker_dies(
     assert output.endswith(f"no result for seed 1, 2: {LOST[8]}\nsome seeds have no result\n")
 
 
+@pytest.mark.slow
 def test_partial_results_are_shown_on_interrupt(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -91,6 +92,7 @@ def test_protocol_without_guarantees_is_not_reported_as_matching() -> None:
     assert comparison_result(["raft"], {"raft"}, ["reads take longer"]) == (exit_codes.BROKEN, [])
 
 
+@pytest.mark.slow
 def test_mixed_run_upgrades_and_finalizes_every_node(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -118,6 +120,7 @@ STORY = EXAMPLES / "cases/new-then-old.story"
 ABD = ("--protocol", str(EXAMPLES / "abd.py"), "--jobs", "1")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["--seed", "--seeds"])
 @pytest.mark.parametrize(
     ("name", "expected"), [("Store", exit_codes.HELD), ("Stor", exit_codes.NOTHING_TESTED)]
@@ -130,6 +133,7 @@ def test_schedule_passes_only_if_its_message_was_sent(
     assert (code, "the schedule was not tested" in output) == (expected, bool(expected))
 
 
+@pytest.mark.slow
 def test_multi_seed_run_reports_violation_of_shrunk_reproducer(
     capsys: pytest.CaptureFixture[str], tmp_path: Path
 ) -> None:
@@ -146,6 +150,7 @@ def test_oversized_schedule_is_rejected(capsys: pytest.CaptureFixture[str]) -> N
     assert "a schedule may have at most" in run(capsys, "--schedule", "/dev/zero", "--json")[1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "name", "warns"),
     [

@@ -174,12 +174,14 @@ def modules_that_may_use_redis_py():
             yield path, source
 
 
+@pytest.mark.slow
 def test_no_module_outside_adapter_reaches_into_redis_py():
     found = {path.name: list(reaches_into_others(source)) for path, source in modules_that_may_use_redis_py()}
     assert {"connections.py", "redis_connection.py"} <= found.keys()
     assert {name: names for name, names in found.items() if names} == {}
 
 
+@pytest.mark.slow
 def test_no_subclass_outside_adapter_uses_inherited_private_names():
     subclasses = set()
     for path, source in modules_that_may_use_redis_py():

@@ -71,6 +71,7 @@ class Cluster:
             self.references[first] = reference_sync(self.references[first], self.references[second])
 
 
+@pytest.mark.slow
 @given(steps)
 @settings(max_examples=300)
 def test_siblings_match_full_causal_histories(script: list[tuple[str, int, int]]) -> None:
@@ -87,6 +88,7 @@ def test_siblings_match_full_causal_histories(script: list[tuple[str, int, int]]
             assert cluster.sets[node].context() == context_of(cluster.lists[node])
 
 
+@pytest.mark.slow
 @given(steps)
 def test_precedes_is_membership_in_the_causal_history(script: list[tuple[str, int, int]]) -> None:
     cluster = Cluster()
@@ -101,6 +103,7 @@ def test_precedes_is_membership_in_the_causal_history(script: list[tuple[str, in
             assert first.precedes(second) == (a in pasts[b])
 
 
+@pytest.mark.slow
 @given(steps)
 def test_sync_is_a_join(script: list[tuple[str, int, int]]) -> None:
     cluster = Cluster()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ def happened_before(events: list[Event]) -> list[set[int]]:
     return pasts
 
 
+@pytest.mark.slow
 @given(executions())
 @settings(max_examples=120)
 def test_vector_clocks_give_exactly_the_happened_before_order(events: list[Event]) -> None:
@@ -94,6 +96,7 @@ def test_vector_clocks_give_exactly_the_happened_before_order(events: list[Event
             assert times[first].compare(times[second]) is expected
 
 
+@pytest.mark.slow
 @given(executions())
 @settings(max_examples=120)
 def test_lamport_times_respect_happened_before_and_are_unique(
@@ -126,6 +129,7 @@ def hybrid_times(events: list[Event]) -> list[HybridTime]:
     return times
 
 
+@pytest.mark.slow
 @given(executions())
 @settings(max_examples=120)
 def test_hybrid_theorem_1_times_never_contradict_happened_before(events: list[Event]) -> None:
@@ -135,6 +139,7 @@ def test_hybrid_theorem_1_times_never_contradict_happened_before(events: list[Ev
         assert all(times[first].pack() < times[second].pack() for first in past)
 
 
+@pytest.mark.slow
 @given(executions())
 @settings(max_examples=120)
 def test_hybrid_theorems_2_and_3_wall_is_the_latest_physical_time_known(
@@ -145,6 +150,7 @@ def test_hybrid_theorems_2_and_3_wall_is_the_latest_physical_time_known(
         assert time.wall_ns == max(now_ns - now_ns % TICK_NS for now_ns in known)
 
 
+@pytest.mark.slow
 @given(executions())
 @settings(max_examples=120)
 def test_hybrid_corollary_1_wall_stays_within_the_clock_bound(events: list[Event]) -> None:
@@ -153,6 +159,7 @@ def test_hybrid_corollary_1_wall_stays_within_the_clock_bound(events: list[Event
         assert -TICK_NS < time.drift_ns(event.now_ns) <= 2 * DRIFT_TICKS * TICK_NS
 
 
+@pytest.mark.slow
 @given(executions())
 @settings(max_examples=120)
 def test_hybrid_corollaries_2_and_3_counter_is_bounded(events: list[Event]) -> None:

@@ -19,6 +19,7 @@ def test_merge_is_a_join(a: VectorClock, b: VectorClock, c: VectorClock) -> None
     assert b <= a.merge(b)
 
 
+@pytest.mark.slow
 @given(clocks, clocks, clocks)
 def test_merge_is_the_least_upper_bound(a: VectorClock, b: VectorClock, upper: VectorClock) -> None:
     if a <= upper and b <= upper:

@@ -37,6 +37,7 @@ messages = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(updates, max_size=12), st.randoms(use_true_random=False))
 def test_membership_converges_regardless_of_update_order(gossip: list[Update], order: object) -> None:
     tables = []
@@ -141,6 +142,7 @@ inputs = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(inputs, st.sampled_from(["heartbeat", "phi", "plain", "lifeguard", "open"]))
 def test_detector_keeps_invariants_and_is_deterministic_on_arbitrary_input(

@@ -46,6 +46,7 @@ def test_each_mutant_has_a_shortest_counterexample(run: Run, mutant: str, steps:
         assert not line["sent_in"] or lines[:at][line["sent_in"] - 1]["node"] == line["sender"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "text", ["--operations 2", pytest.param("--nodes 3 --operations 3 --depth 40", marks=pytest.mark.soak)]
 )
@@ -148,6 +149,7 @@ def test_crash_loses_unsynced_register_writes(run: Run, tmp_path: Path) -> None:
     assert [line["kind"] for line in found["counterexample"]] == ["request", "crash", "request"]
 
 
+@pytest.mark.slow
 def test_reply_from_before_restart_can_be_mistaken_for_a_new_one(run: Run, tmp_path: Path) -> None:
     skeleton = (ROOT / "src/comity/learn/skeletons/registers.py").read_text()
     (tmp_path / "right.py").write_text(skeleton)

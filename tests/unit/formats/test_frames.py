@@ -77,6 +77,7 @@ message = st.tuples(st.integers(0, 1 << 32), st.integers(0, 255), st.binary(max_
 frames = st.lists(st.lists(message, max_size=4), max_size=6)
 
 
+@pytest.mark.slow
 @given(frames, st.lists(st.integers(0, 1 << 16), max_size=8))
 def test_parsing_is_independent_of_chunk_boundaries(written: list[list[Message]], cuts: list[int]) -> None:
     data = b"".join(encode_frame(messages) for messages in written)

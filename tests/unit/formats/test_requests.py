@@ -184,12 +184,14 @@ def test_arbitrary_chunks_match_reference_parser(
             assert feed_all(split_at(data, cuts), *limit) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(stream, limits)
 def test_byte_by_byte_input_matches_reference_parser(data: bytes, limit: tuple[int, int]) -> None:
     assert feed_all([data[at : at + 1] for at in range(len(data))], *limit) == read_requests(data, *limit)
 
 
+@pytest.mark.slow
 @settings(max_examples=400)
 @given(st.lists(request, min_size=1, max_size=6), st.data())
 def test_every_cut_of_well_formed_requests_gives_the_same_commands(

@@ -69,6 +69,7 @@ protocols = st.sampled_from([2, 3])
 words = st.text(st.characters(exclude_characters="\r\n", exclude_categories=["Cs"]), max_size=30)
 
 
+@pytest.mark.slow
 @given(words)
 def test_simple_string_round_trips(text: str) -> None:
     assert read(resp.simple(text)) == text.encode()

@@ -41,6 +41,7 @@ def test_unknown_version_is_rejected() -> None:
         decode_chunk(b"\3" + GOLDEN[1:])
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.binary(max_size=40), st.binary(max_size=300)), max_size=20))
 def test_chunk_round_trips(pairs: list[tuple[bytes, bytes]]) -> None:
     assert decode_chunk(encode_chunk(pairs)) == (pairs, None)

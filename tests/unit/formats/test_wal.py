@@ -88,6 +88,7 @@ def test_a_segment_is_named_after_its_first_frame() -> None:
 records = st.lists(st.tuples(st.integers(0, 9), st.integers(0, 1 << 62), st.binary(max_size=900)), max_size=4)
 
 
+@pytest.mark.slow
 @given(st.lists(records, max_size=5))
 def test_segment_round_trips(frames: list[list[LogRecord]]) -> None:
     data, edges = log(frames)

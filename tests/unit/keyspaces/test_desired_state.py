@@ -35,6 +35,7 @@ def test_keyspace_dropped_with_keys_kept_can_be_recreated_at_limit() -> None:
     assert "there1" in migrations.with_desired_state(catalogue, "there1", DESIRED).desired
 
 
+@pytest.mark.slow
 def test_only_latest_keyspace_errors_are_kept() -> None:
     catalogue = EMPTY
     for number in range(MAX_KEYSPACES + 5):

@@ -1,5 +1,6 @@
 """The keyspaces that an index reaches."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -7,6 +8,7 @@ from comity.keyspaces.indexes import keyspaces_reached
 from comity.store.search.create_syntax import parse_definition
 
 
+@pytest.mark.slow
 @given(
     st.sets(st.text("ab:", max_size=4), min_size=1, max_size=4),
     st.sets(st.text("ab", min_size=1, max_size=3)),

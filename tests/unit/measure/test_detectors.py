@@ -60,6 +60,7 @@ def test_detector_run_depends_only_on_seed(contender: Contender) -> None:
     assert runs[0] != runs[2]
 
 
+@pytest.mark.slow
 def test_detector_run_is_independent_of_hash_seed() -> None:
     code = (
         "from comity.measure.detectors import *\n"
@@ -102,6 +103,7 @@ def key(seen: StatusChange) -> tuple[int, ...]:
     return (seen.time_ns, seen.observer, seen.subject, seen.status)
 
 
+@pytest.mark.slow
 def test_lifeguard_has_fewer_false_positives_than_plain_swim_under_a_slow_member() -> None:
     """Section V of the Lifeguard paper claims an order of magnitude fewer."""
     plain, lifeguard = (false_positives(each, SLOW, 24, 3, 120 * SECOND, 1) for each in (PLAIN, LIFEGUARD))
@@ -110,6 +112,7 @@ def test_lifeguard_has_fewer_false_positives_than_plain_swim_under_a_slow_member
     assert lifeguard.suspicions < plain.suspicions / 5
 
 
+@pytest.mark.slow
 def test_lifeguard_detects_crashes_about_as_fast_as_swim() -> None:
     for nodes in (10, 40):
         plain, lifeguard = (
@@ -166,6 +169,7 @@ def test_quantiles_are_observed_values() -> None:
         Quantiles.of([])
 
 
+@pytest.mark.slow
 def test_table_and_plot_include_every_row() -> None:
     row = measure((3,), (LIFEGUARD,))[0]
     rows = [msgspec.structs.replace(row, detector=each.name) for each in CONTENDERS]

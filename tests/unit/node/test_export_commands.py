@@ -85,6 +85,7 @@ def test_lastsave_advances_only_when_a_save_succeeds(node):
     assert b"rdb_last_bgsave_status:ok" in node.ask("INFO persistence")
 
 
+@pytest.mark.slow
 def test_save_that_a_shutdown_stops_is_logged_as_cancelled_and_not_as_an_error(node):
     async def launch_and_close():
         messages, processes = [], ExportProcesses("", lambda event: event())

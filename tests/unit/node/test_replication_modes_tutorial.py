@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 import hiredis
+import pytest
 from tests.support.memory_cluster import Cluster
 
 PAGE = Path(__file__).parents[3] / "docs" / "learning" / "replication-modes-tutorial.md"
@@ -47,6 +48,7 @@ def replies(data: bytes) -> list[Any]:
     return found
 
 
+@pytest.mark.slow
 def test_tutorial_output_matches_the_cluster_until_nodes_are_killed() -> None:
     cluster = Cluster()
     cluster.elect()

@@ -30,6 +30,7 @@ def untyped_lines(source):
     return sorted(found)
 
 
+@pytest.mark.slow
 def test_node_has_no_any_outside_json_documents():
     paths = [*sorted((PACKAGE / "node").rglob("*.py")), PACKAGE / "store/leaderless/semantics.py"]
     assert len(paths) > 100

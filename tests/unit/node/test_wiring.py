@@ -72,6 +72,7 @@ def test_wiring_assigns_no_attribute_of_another_object(module: str) -> None:
     assert not list(foreign_assignments(parse(SOURCE / module)))
 
 
+@pytest.mark.slow
 def test_constructors_assign_no_attribute_of_another_object() -> None:
     found = [
         f"{path.relative_to(SOURCE)}: {target}"
@@ -87,6 +88,7 @@ def test_drivers_assign_no_attribute_of_the_host(module: str) -> None:
     assert not [target for target in foreign_assignments(parse(SOURCE / module)) if "host." in target]
 
 
+@pytest.mark.slow
 def test_no_class_leaves_an_attribute_for_others_to_fill() -> None:
     assert not [name for path in NODE for name in unset_attributes(parse(path))]
 

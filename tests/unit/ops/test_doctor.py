@@ -16,6 +16,7 @@ from comity.ops.node_status import NodeStatus
 from comity.ops.redis_connection import DEFAULT_NODES, unreachable_message
 
 
+@pytest.mark.slow
 def test_port_in_use_low_file_limit_and_leftovers_are_found_before_start(tmp_path: Path) -> None:
     (tmp_path / "damaged-1").mkdir()
     config = tmp_path / "comity.toml"

@@ -75,6 +75,7 @@ def test_stale_reads_are_detected_and_history_is_saved(pool: ThreadPoolExecutor,
     assert probe.max_staleness_ms > 0
 
 
+@pytest.mark.slow
 def test_correct_store_causes_no_false_alarm(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
     probe = KeyspaceProbe("default", "linearizable", tmp_path)
@@ -111,6 +112,7 @@ def test_unavailability_is_measured_but_is_no_violation(
     assert probe.unavailable_s == unavailable_s
 
 
+@pytest.mark.slow
 def test_missing_keys_are_a_violation_unless_flushed(pool: ThreadPoolExecutor, tmp_path: Path) -> None:
     store = Store()
     probe = KeyspaceProbe("orders", "linearizable", tmp_path)

@@ -145,6 +145,7 @@ def test_cluster_with_a_lasting_fault_is_never_idle(cluster, fault):
     assert cluster.rate_during(60) == RATE
 
 
+@pytest.mark.slow
 def test_idle_rate_still_checks_each_of_many_keyspaces_regularly(cluster):
     cluster.keyspaces += [f"k{number}" for number in range(9)]
     cluster.start()

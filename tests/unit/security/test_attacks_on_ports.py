@@ -220,6 +220,7 @@ def test_revoked_certificate_is_rejected_without_restart(tmp_path: Path) -> None
         assert data == b""
 
 
+@pytest.mark.slow
 def test_encrypted_node_writes_no_plaintext_to_disk(tmp_path: Path) -> None:
     """An attacker searches the files of an encrypted node for a value and its key name."""
     (tmp_path / "key").write_text("ab" * 32)

@@ -70,6 +70,7 @@ places = cells | expiring | rows
 ends = places | places.map(lambda place: place + b"\0") | st.just(PREFIX) | st.just(layout.prefix_end(PREFIX))
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(places, st.none() | st.binary(max_size=3)), max_size=30), st.lists(places), ends, ends
 )

@@ -12,6 +12,7 @@ SHARES = {"redis": 6_000_000, "peer": 3_000_000, "admin": 1_000_000}
 AT_ONCE = 50_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("port", PORTS)
 def test_port_survives_thousands_of_fuzzed_inputs(port: str) -> None:
     assert fuzz(port, 1, 6_400) == 6_400

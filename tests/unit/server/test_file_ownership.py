@@ -99,6 +99,7 @@ def test_hand_over_reaches_every_file_and_follows_no_link(tmp_path):
     assert access(outside)[0] == 0
 
 
+@pytest.mark.slow
 def test_only_one_module_renames_a_file_over_another():
     pattern = re.compile(r"os\.replace\(|draft\.replace\(")
     found = [path for path in SOURCE.rglob("*.py") if pattern.search(path.read_text(encoding="utf-8"))]

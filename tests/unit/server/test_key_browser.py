@@ -17,6 +17,7 @@ HOME, NODE, OTHER = "127.0.0.1", "192.0.2.1", "192.0.2.9"
 ANY = "0.0.0.0"  # Nothing is bound.
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=20) | st.text(max_size=10).map(str.encode))
 def test_text_form_is_printable_and_reversible(data: bytes) -> None:
     text = escape(data)

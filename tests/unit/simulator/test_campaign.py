@@ -72,6 +72,7 @@ def test_summary_reports_novelty_and_confidence() -> None:
     assert summary.to_json()["confidence"]["failing_share_below"] is None
 
 
+@pytest.mark.slow
 def test_coverage_tracking_has_no_side_effects_and_faults_add_states() -> None:
     calm = Plan(nodes=3, duration_ms=1_500, per_second=10, choice=Choice(only=frozenset()))
     rough = replace(calm, choice=Choice(only=frozenset({"isolate-leader"})))

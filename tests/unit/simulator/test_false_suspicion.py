@@ -38,6 +38,7 @@ def views(simulation: Simulation) -> list[View]:
     return [seen[epoch] for epoch in sorted(seen)]
 
 
+@pytest.mark.slow
 def test_suspected_node_leaves_view_and_rejoins() -> None:
     found = views(Simulation(case("chain", Fault(at_ms=300, kind="suspect", nodes=(2,), duration_ms=300))))
     assert found[0].nodes == (1, 2, 3)
@@ -45,6 +46,7 @@ def test_suspected_node_leaves_view_and_rejoins() -> None:
     assert found[-1].nodes == (1, 3, 2)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["mistrust", "depose", "unseat"])
 def test_leader_targeting_faults_depose_current_primary(kind: str) -> None:
     found = views(
@@ -55,16 +57,19 @@ def test_leader_targeting_faults_depose_current_primary(kind: str) -> None:
     assert sorted(found[-1].nodes) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_view_is_unchanged_when_all_nodes_are_suspected() -> None:
     everyone = Fault(at_ms=300, kind="suspect", nodes=(1, 2, 3), duration_ms=500)
     assert len(views(Simulation(case("chain", everyone)))) == 1
 
 
+@pytest.mark.slow
 def test_banished_node_rejoins_when_faults_end() -> None:
     found = views(Simulation(case("chain", Fault(at_ms=300, kind="banish", nodes=(3,), duration_ms=60_000))))
     assert sorted(found[-1].nodes) == [1, 2, 3]
 
 
+@pytest.mark.slow
 def test_gossip_sessions_move_between_nodes_without_losing_increments() -> None:
     simulation = Simulation(case("gossip-sessions"))
     homes = {number: client.node for number, client in simulation.clients.items()}
@@ -74,6 +79,7 @@ def test_gossip_sessions_move_between_nodes_without_losing_increments() -> None:
     assert sum(certain for certain, _ in simulation.cluster.increment_counts.values()) > 5
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [12, 15])
 def test_returning_async_replica_progresses_after_losing_acknowledged_writes(seed: int) -> None:
     """The replica is restored from a snapshot, so its new batches must not wait for the lost ones."""

@@ -119,6 +119,7 @@ def problems_of(replacements):
     return [f"{each[0].__name__}.{each[1]} {defect}" for each in replacements for defect in defects(*each)]
 
 
+@pytest.mark.slow
 def test_every_mutant_replaces_something_that_is_used():
     assert len(all_mutants()) >= len(MUTANTS) + len(PROTOCOL_FILES) > len(MUTANTS)
     assert [each.name for each in all_mutants() if not each.replacements] == []

@@ -31,6 +31,7 @@ def range_partitioned_state(
     return msgspec.structs.replace(wanted, partition=RANGE, starts=SPLIT_POINTS[: wanted.shards - 1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("protocol", "seed"), [("chain", 3), ("primary-backup", 5)])
 def test_ordered_index_matches_stored_keys(monkeypatch: pytest.MonkeyPatch, protocol: str, seed: int) -> None:
     monkeypatch.setattr(injector, "desired_state_of", range_partitioned_state)

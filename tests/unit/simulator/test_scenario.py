@@ -132,6 +132,7 @@ def test_invalid_scenario_options_are_rejected(
     assert message in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_wide_area_run_settles_and_is_unaffected_by_recording() -> None:
     plan = Plan(protocol="paxos", nodes=0, duration_ms=2000, per_second=15)
     plan = ScenarioOptions(topology="five-regions", faults="crash").apply_to(plan)

@@ -21,11 +21,13 @@ def test_cli_lists_every_two_phase_variant() -> None:
     assert set(TWO_PHASE_MODES) == set(two_phase.SCENARIO_BY_PROTOCOL)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("protocol", two_phase.SCENARIO_BY_PROTOCOL)
 def test_commit_is_atomic_whenever_coordinator_crashes(protocol: str) -> None:
     assert all(result.committed is not None for result in two_phase.run(protocol, SEEDS))
 
 
+@pytest.mark.slow
 def test_only_classic_protocol_blocks_on_coordinator_crash() -> None:
     blocked = sum(result.blocked for result in two_phase.run(two_phase.CLASSIC, SEEDS))
     assert blocked > len(SEEDS) // 4
@@ -69,6 +71,7 @@ def test_simulate_command_reports_and_draws_blocked_run(tmp_path: Path) -> None:
     assert CliRunner().invoke(application, [*words, "--mutants"]).exit_code == 2
 
 
+@pytest.mark.slow
 def test_transactions_option_works_only_with_default_mode() -> None:
     application = typer.Typer()
     application.command()(simulate)

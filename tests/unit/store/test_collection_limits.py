@@ -37,6 +37,7 @@ def test_logged_random_reads_do_not_make_replicas_diverge() -> None:
     assert machines[0].digest() == machines[1].digest()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("command", ["LPOP l 140", "RPOP l 140", "LMPOP 1 l LEFT COUNT 140"])
 def test_pop_with_oversized_reply_is_rejected_and_removes_nothing(command: str) -> None:
     replica = Replica(Log())
@@ -56,6 +57,7 @@ def test_sort_store_with_oversized_result_is_rejected() -> None:
     assert replica.run(words("EXISTS d")) == [b":0\r\n"]
 
 
+@pytest.mark.slow
 def test_copy_counts_full_value_size_against_entry_budget() -> None:
     replica = filled("s", 60_000)
     replies = replica.run(*[words(f"COPY s c{number}") for number in range(10)])
@@ -96,6 +98,7 @@ def test_lset_with_longer_elements_counts_toward_dirty_bytes() -> None:
     assert replica.machine.dirty_bytes() > 450_000
 
 
+@pytest.mark.slow
 def test_negative_count_is_limited_like_other_elements_from_format_10() -> None:
     for entry_format, is_accepted in ((9, False), (10, True)):
         replica = Replica(Log(format=entry_format))

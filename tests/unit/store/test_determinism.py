@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 PROGRAM = """
 import hashlib, random
 from comity.store.payloads.batches import encode_batch, encode_proposal
@@ -47,6 +49,7 @@ print(trace.hexdigest(), machine.digest().hex(), content.hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_two_processes_with_different_hash_seeds_agree_byte_for_byte() -> None:
     outputs = [
         subprocess.run(

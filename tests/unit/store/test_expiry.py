@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from tests.support.state_machines import START_MS, Log, Replica, words
@@ -89,6 +90,7 @@ def test_next_expiry_finds_flushed_keys_after_restart() -> None:
 entries = st.tuples(st.integers(1, 12), st.sampled_from([b"a", b"b", b"c"]))
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(["toggle"] * 6 + ["first", "begin", "write", "end"]), entries), max_size=60

@@ -177,6 +177,7 @@ def with_net_writes(context, overlay):
     return context
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "templates",
     [
@@ -241,6 +242,7 @@ def test_one_slow_pattern_match_counts_as_a_whole_slice_of_work():
     assert lua.work >= LONG_SCRIPT_LIMITS.slice_work
 
 
+@pytest.mark.slow
 def test_a_few_slow_calls_count_as_a_whole_slice_of_work():
     overlay, lua = Overlay(new_context(WITH_DATABASES)), Lua(print, limits=LONG_SCRIPT_LIMITS)
 

@@ -103,6 +103,7 @@ def use_small_steps(monkeypatch) -> None:
 SEEDS = [*range(2), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(2, 20))]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("entry_format", [WITH_LARGE_COLLECTIONS - 1, WITH_LARGE_COLLECTIONS])
 def test_batches_have_the_results_of_single_edits(monkeypatch, entry_format, seed):
@@ -113,6 +114,7 @@ def test_batches_have_the_results_of_single_edits(monkeypatch, entry_format, see
     assert history(seed, Log(format=entry_format))[0] == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", SEEDS)
 def test_replicas_store_the_same_rows_whenever_they_flush_restart_or_take_a_snapshot(monkeypatch, seed):
     use_small_steps(monkeypatch)

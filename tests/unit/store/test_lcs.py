@@ -20,6 +20,7 @@ def textbook(left, right):
     return row[-1]
 
 
+@pytest.mark.slow
 @given(texts, texts)
 def test_subsequence_is_that_of_the_textbook_table(left, right):
     replies = Replica(Log()).run([b"MSET", b"a", left, b"b", right], words("LCS a b"), words("LCS a b LEN"))

@@ -49,6 +49,7 @@ KEYS = st.binary(min_size=1, max_size=3)
 STEPS = ("set", "expire", "hash", "del", "rename", "begin", "run", "end", "empty", "crash", "copy")
 
 
+@pytest.mark.slow
 @given(
     steps=st.lists(st.tuples(st.sampled_from(STEPS), KEYS, KEYS), max_size=60),
     bounds=st.tuples(KEYS, KEYS),

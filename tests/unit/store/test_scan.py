@@ -37,6 +37,7 @@ def scan_all(replica: Replica, *options: bytes) -> list[bytes]:
 keys = st.integers(0, 40).map(lambda number: b"%d" % number)
 
 
+@pytest.mark.slow
 @given(
     steps=st.lists(st.tuples(st.sampled_from(["set", "del", "begin", "run", "end"]), keys), max_size=40),
     count=st.integers(1, 5),
@@ -68,6 +69,7 @@ def test_every_key_is_listed_once_in_every_phase_of_a_flush(
     assert replica.machine.stats()["keys"] == len(expected)
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.sampled_from(["set", "del", "flush", "restart"]), keys), max_size=30),
     st.integers(1, 4),

@@ -10,6 +10,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -273,12 +274,13 @@ class SmallReplicas(Replicas):
     limits = SMALL
 
 
-TestReplicas = Replicas.TestCase
+TestReplicas = pytest.mark.slow(Replicas.TestCase)
 TestReplicas.settings = settings(max_examples=100, stateful_step_count=40)
-TestSmallReplicas = SmallReplicas.TestCase
+TestSmallReplicas = pytest.mark.slow(SmallReplicas.TestCase)
 TestSmallReplicas.settings = settings(max_examples=100, stateful_step_count=40)
 
 
+@pytest.mark.slow
 def test_rocksdb_replica_recovers_after_abrupt_exits(tmp_path: Path) -> None:
     program = Path(__file__).with_name("die_with_rocksdb.py")
     durable = 0

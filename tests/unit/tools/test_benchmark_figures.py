@@ -130,6 +130,7 @@ def test_the_chart_is_well_formed_and_has_a_bar_for_every_figure() -> None:
     assert len(root.findall(f"{space}circle")) == 20
 
 
+@pytest.mark.slow
 def test_cpu_and_memory_of_child_process_are_measured() -> None:
     child = subprocess.Popen([sys.executable, "-c", "while True: pass"])
     try:

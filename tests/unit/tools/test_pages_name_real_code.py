@@ -82,10 +82,12 @@ def by_page(pages, check):
     return {str(page.relative_to(ROOT)): found for page in pages if (found := check(page.read_text()))}
 
 
+@pytest.mark.slow
 def test_pages_about_the_source_name_only_what_it_contains():
     assert by_page(SOURCE_PAGES, lambda text: unknown_names(text, words_in("src"))) == {}
 
 
+@pytest.mark.slow
 def test_manual_names_only_what_the_repository_contains():
     known = words_in("src", "tests", "tools", "examples", "benchmarks", "deploy") | metric_names()
     assert by_page(MANUAL, lambda text: unknown_names(text, known)) == {}

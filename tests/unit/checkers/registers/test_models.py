@@ -41,6 +41,7 @@ def test_every_model_agrees_with_brute_force_and_implies_weaker_models(block: in
         agree(seed)
 
 
+@pytest.mark.slow
 def test_checkers_agree_with_brute_force_on_read_write_chains() -> None:
     for seed in range(200):
         agree_on(read_write_chain_history(seed), seed)

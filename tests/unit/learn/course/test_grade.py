@@ -57,6 +57,7 @@ def test_solution_passes_first_runs_of_every_documented_task(sheet: str) -> None
             assert grading.grade(task._replace(runs=1 + task.runs // 50), sandboxes).verdict == "passed"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sheet", soak_except(EXERCISES, "clocks"))
 def test_solution_gets_all_points(grade: Grader, sheet: str) -> None:
     report = grade(sheet, solution(sheet), "--seed", "1")
@@ -92,6 +93,7 @@ def test_error_outside_class_is_attributed_to_loading_the_file(
     assert "run with --task restarts to see the steps" in output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("sheet", soak_except(EXERCISES, "abd"))
 def test_skeleton_that_does_nothing_gets_no_point(grade: Grader, sheet: str) -> None:
     assert comity("new", "exercise", sheet) == 0
@@ -114,6 +116,7 @@ def test_new_sheet_is_a_hidden_alias(tmp_path: Path, capfd: pytest.CaptureFixtur
     assert "sheet" not in shown
 
 
+@pytest.mark.slow
 def test_failure_report_is_short_and_deterministic(grade: Grader) -> None:
     arguments = "clocks", MISTAKES["clock set back"].source(), "--task", "lamport"
     report = grade(*arguments)
@@ -148,6 +151,7 @@ def test_sandbox_escape_or_resource_abuse_fails(grade: Grader, trick: str, why: 
     assert why in report["tasks"][0]["why"]
 
 
+@pytest.mark.slow
 def test_solution_that_sleeps_is_undecided(grade: Grader) -> None:
     report = grade("checker", "import sys; sys.modules['signal'].pause()", "--timeout", "1")
     assert (report["verdict"], report["points"]) == ("undecided", 0)
@@ -166,6 +170,7 @@ def test_state_is_isolated_between_nodes_and_restarts() -> None:
         assert first(0, "d") == "d"
 
 
+@pytest.mark.slow
 def test_nondeterministic_solution_fails() -> None:
     noisy = "import random\n" + solution("crdts").replace(
         "n self.sums", "n [*self.sums, random.Random().random()]"
@@ -179,6 +184,7 @@ def test_invalid_grade_arguments_exit_with_2(words: tuple[str, ...]) -> None:
     assert comity("grade", *words) == 2
 
 
+@pytest.mark.slow
 def test_ordinary_python_works_within_the_limits(grade: Grader) -> None:
     ordinary = """from __future__ import annotations
 import copy, enum, random, typing

@@ -52,6 +52,7 @@ def test_crash_runs_catch_core_that_ignores_possibly_decided_value(core: type[Ro
         crash_one(core, 600)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "steps"),
     [("deterministic", 500), ("coins-foreseen", 200), ("detector-wrong", 200), ("raft-unbounded", 80)],
@@ -76,6 +77,7 @@ def test_false_witness_is_not_counted_as_bivalent() -> None:
     assert (run.undecided_steps, run.bivalent_steps) == (20, 0)
 
 
+@pytest.mark.slow
 def test_withheld_message_is_measured_and_eventually_delivered() -> None:
     def unfair(system: System) -> Event:
         return min(each for each in system.pending if each.message is None)
@@ -94,6 +96,7 @@ def test_flp_workaround_decides_only_once_its_assumption_holds(name: str, seeds:
         assert run.undecided_steps >= (run.stabilization_step or 0)
 
 
+@pytest.mark.slow
 def test_raft_needs_random_timeouts_to_decide_under_bounded_delays() -> None:
     fixed = EXPERIMENTS["raft-fixed"]
     assert Run(fixed, 0, Bivalent()).play(100).undecided_steps == 100

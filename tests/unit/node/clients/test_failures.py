@@ -282,6 +282,7 @@ def test_each_known_error_is_described_by_its_own_text() -> None:
         assert described != f"{text.split()[0]} …", text
 
 
+@pytest.mark.slow
 def test_known_errors_cover_nearly_all_errors_in_the_source() -> None:
     """A missing message only shows as its code, so a few may wait for `python -m tools.error_texts`."""
     assert len(error_texts() ^ set(ERROR_TEXTS)) <= len(ERROR_TEXTS) // 20

@@ -126,6 +126,7 @@ def test_watched_keys_of_all_clients_share_one_limit() -> None:
     assert all(reply.endswith(OVERLOADED) for reply in replies[4:])
 
 
+@pytest.mark.slow
 def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
     cluster = Cluster(1)
     host = cluster.hosts[cluster.elect()]
@@ -139,6 +140,7 @@ def test_large_replies_to_local_commands_are_spread_over_turns() -> None:
     assert len(received) > 2 * READ_BYTES_PER_TURN
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["eventual", "linearizable"])
 def test_large_reads_of_many_clients_are_spread_over_turns(level: str) -> None:
     cluster = Cluster(1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import Cluster, encode
 
 from comity.node import NodeLimits
@@ -22,6 +23,7 @@ def cluster_with(values: dict[str, bytes]) -> tuple[Cluster, int]:
     return cluster, leader
 
 
+@pytest.mark.slow
 def test_comity_at_read_keeps_its_reply_when_later_reads_are_deferred() -> None:
     """Only the unanswered reads of a pipeline are requeued, whichever command came first."""
     large = {f"big{number}": bytes([65 + number]) * (READ_BYTES_PER_TURN * 2 // 3) for number in range(3)}

@@ -238,6 +238,7 @@ def test_batches_wait_at_the_leader_behind_a_large_entry(cluster, monkeypatch):
     assert cluster.hosts[follower].metrics.resent_batches == 0
 
 
+@pytest.mark.slow
 def test_cluster_before_format_9_sends_no_notice_and_keeps_the_old_limits():
     cluster = Cluster(3, formats=Formats(WITH_ENTRY_FORMATS, WITH_ENTRY_FORMATS))
     cluster.elect()

@@ -39,6 +39,7 @@ def test_malformed_config_and_command_requests_get_a_reply(text: str) -> None:
     assert cluster.call(1, ("SET", "a", "1")) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wrapper", [(), ("CLIENT", "ONCE", "me", "1")], ids=["alone", "once"])
 def test_random_arguments_never_crash_the_node(wrapper: tuple[str, ...]) -> None:
     cluster = Cluster(1)

@@ -129,6 +129,7 @@ def test_requeued_read_keeps_its_consistency_level(monkeypatch: pytest.MonkeyPat
     assert host.metrics.local_reads == 0
 
 
+@pytest.mark.slow
 def test_write_that_grows_a_register_over_the_limit_is_rejected() -> None:
     cluster = cluster_with(("k", "REPLICATION", "paxos"))
     assert cluster.call(1, ("SETRANGE", "k:a", MAX_REGISTER_BYTES, "x"), within_ms=500) == TOO_LARGE

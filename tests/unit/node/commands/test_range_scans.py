@@ -64,6 +64,7 @@ def test_every_node_lists_existing_and_new_keys_in_order(
         assert list_range(cluster, node, "REV", "LIMIT", 7) == now[::-1]
 
 
+@pytest.mark.slow
 def test_key_order_survives_restarts_and_migrations(cluster: Cluster) -> None:
     assert call(cluster, *CREATE) == b"OK"
     expected = keys(*range(0, 40, 2))
@@ -139,6 +140,7 @@ def test_default_keyspace_can_be_range_partitioned(cluster: Cluster) -> None:
     assert call(cluster, "COMITY.RANGE", "a", "z") == [None, [b"p:1"]]
 
 
+@pytest.mark.slow
 def test_split_points_give_shards_equal_key_counts(cluster: Cluster) -> None:
     assert "too many" in str(call(cluster, *CREATE, "SHARDS", 2))
     assert call(cluster, *CREATE) == b"OK"
@@ -166,6 +168,7 @@ def test_split_points_give_shards_equal_key_counts(cluster: Cluster) -> None:
     assert list_range(cluster, 2, "LIMIT", 3) == expected
 
 
+@pytest.mark.slow
 def test_range_scans_are_complete_during_splits_and_merges(cluster: Cluster) -> None:
     assert call(cluster, *CREATE) == b"OK"
     mover, expected = cluster.connect(2), keys(*range(0, 40, 2))

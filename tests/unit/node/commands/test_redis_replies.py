@@ -80,6 +80,7 @@ def test_queued_bytes_of_all_open_transactions_are_bounded() -> None:
     assert cluster.received(1, connections[0]) == b"*4\r\n" + b"+OK\r\n" * 4
 
 
+@pytest.mark.slow
 def test_replies_to_local_commands_count_toward_the_transaction_limit() -> None:
     cluster = Cluster(1, bounds=NodeLimits(transaction_commands=10_000, transaction_bytes=16 << 20))
     cluster.elect()

@@ -71,6 +71,7 @@ def test_healthy_replicas_are_all_counted_on_every_node(mode: str) -> None:
         assert client("WAIT 3 10") == b":2\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_proxied", [False, True])
 def test_every_kind_of_write_is_awaited(is_proxied: bool) -> None:
     cluster = cluster_with(ASYNC, 5)
@@ -127,6 +128,7 @@ def test_quorum_below_a_majority_rejects_what_it_cannot_count() -> None:
         assert reply.startswith(b"+OK\r\n:0\r\n-ERR keyspace 'fast' (quorum) cannot count the replicas")
 
 
+@pytest.mark.slow
 def test_count_is_the_lowest_of_the_groups_that_this_connection_wrote_to() -> None:
     cluster = settled_cluster(Cluster(3))
     assert Client(cluster, 1)("KEYSPACE CREATE one REPLICAS 1 SHARDS 2", run_ms=1500) == b"+OK\r\n"
@@ -138,6 +140,7 @@ def test_count_is_the_lowest_of_the_groups_that_this_connection_wrote_to() -> No
         assert reader("EXISTS one:a", "SELECT 1", "SET a 1", "WAIT 2 0").endswith(b"+OK\r\n:2\r\n")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_proxied", [False, True])
 @pytest.mark.parametrize("is_compacted", [False, True])
 @pytest.mark.parametrize("is_lost", [False, True])
@@ -185,6 +188,7 @@ def fail_over(cluster: Cluster) -> None:
     cluster.run(3000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("change", ["SHARDS 2", "REPLICATION raft"])
 @pytest.mark.parametrize("is_lost", [False, True])
 def test_migration_does_not_hide_a_lost_write(change: str, is_lost: bool) -> None:
@@ -217,6 +221,7 @@ class LossyCluster(Cluster):
             ]
 
 
+@pytest.mark.slow
 def test_copy_that_an_asynchronous_group_has_lost_is_not_confirmed() -> None:
     cluster = LossyCluster(5)
     cluster_with("raft", cluster=settled_cluster(cluster))
@@ -241,6 +246,7 @@ def test_keys_that_a_new_keyspace_has_taken_are_counted_there(mode: str) -> None
     assert client("SET other 1", "WAIT 2 0") == b"+OK\r\n:2\r\n"
 
 
+@pytest.mark.slow
 def test_asynchronous_wait_ends_like_any_blocking_command() -> None:
     cluster = cluster_with(ASYNC)
     node = replicas(cluster)[0]

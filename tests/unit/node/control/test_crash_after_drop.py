@@ -10,6 +10,7 @@ from comity.node import NodeLimits
 BOUNDS = NodeLimits(segment_bytes=4 << 10, log_bytes=64 << 10, flush_interval_ns=50_000_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "chain", "primary-backup"])
 def test_dropped_data_is_kept_until_the_new_catalogue_is_durable(kind: str) -> None:
     cluster = Cluster(3, bounds=BOUNDS)

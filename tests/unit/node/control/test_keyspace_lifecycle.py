@@ -107,6 +107,7 @@ def test_keyspace_change_without_a_quorum_times_out_and_does_not_busy_loop() -> 
     assert turns < 100
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES[1:])
 def test_every_node_serves_after_each_change_of_the_replica_count(kind: str) -> None:
     cluster = Cluster(3)
@@ -178,6 +179,7 @@ def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     assert int.from_bytes(tokens[group.number], "big") > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("first", MODES)
 def test_node_that_missed_a_drop_and_recreate_serves_the_new_keyspace(
     first: str,

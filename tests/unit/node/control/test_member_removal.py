@@ -102,6 +102,7 @@ def test_replica_count_is_restored_when_a_member_is_added(kind: str) -> None:
         assert cluster.call(node, ("SET", f"k:{node}", 1), within_ms=1000) == OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES[:3])
 def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str) -> None:
     cluster = cluster_with(kind, 5)
@@ -122,6 +123,7 @@ def test_replica_move_restarts_when_its_unreachable_target_is_removed(kind: str)
         assert cluster.call(node, ("GET", "k:a"), within_ms=1000) == b"$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES)
 def test_remaining_replicas_keep_serving_if_there_is_no_replacement(kind: str) -> None:
     cluster = cluster_with(kind, 3)

@@ -68,6 +68,7 @@ def test_keys_of_a_keyspace_dropped_with_keep_count_toward_the_limit_of_default(
     assert keys_after_eviction(db) == 19
 
 
+@pytest.mark.slow
 def test_maxmemory_of_default_applies_after_default_is_sharded():
     db = Deployment("raft", 1)
     db("CONFIG SET maxmemory 200kb maxmemory-policy allkeys-random")
@@ -89,6 +90,7 @@ def test_leaderless_eviction_continues_with_a_replica_down_and_keeps_the_newest_
     assert len(db("KEYS @new*")) == 10
 
 
+@pytest.mark.slow
 def test_leaderless_eviction_measures_a_shard_that_takes_several_scan_steps():
     db = Deployment("gossip", 1)
     db.cluster.call(1, *[("SET", f"{NAME}:{number}", "v" * 500) for number in range(800)], within_ms=1000)
@@ -97,6 +99,7 @@ def test_leaderless_eviction_measures_a_shard_that_takes_several_scan_steps():
     assert 350 <= keys_after_eviction(db) <= 500
 
 
+@pytest.mark.slow
 def test_an_ineffective_limit_is_reported_by_explain_doctor_and_an_alert(monkeypatch):
     db = cache("raft", 1, "volatile-lru")
     assert db.json(f"KEYSPACE EXPLAIN {NAME} JSON")["ineffective_settings"] == []
@@ -142,6 +145,7 @@ def test_migrations_end_and_the_limit_holds_while_writes_keep_evicting():
         assert 14 <= keys_after_eviction(db) <= 19, mode
 
 
+@pytest.mark.slow
 def test_a_quorum_keyspace_whose_replicas_each_hold_part_of_the_keys_is_limited_as_a_whole():
     db = cache("raft", 1)
     db.change(f"ALTER {NAME} REPLICATION quorum OPTION n 2 OPTION r 1 OPTION w 2")

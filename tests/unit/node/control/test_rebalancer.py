@@ -49,6 +49,7 @@ def info(cluster: Cluster) -> dict[str, Any]:
     return found
 
 
+@pytest.mark.slow
 def test_replicas_move_off_a_busy_node_and_the_reason_is_recorded() -> None:
     cluster = sharded(3, "SHARDS", "6", "REPLICAS", "1")
     held = sum(group.nodes == (2,) for group in catalogue(cluster).groups_of("k"))
@@ -61,6 +62,7 @@ def test_replicas_move_off_a_busy_node_and_the_reason_is_recorded() -> None:
     assert decisions[0]["at_ms"] > 1_700_000_000_000
 
 
+@pytest.mark.slow
 def test_nothing_moves_when_balancing_is_disabled() -> None:
     cluster = sharded(3, "SHARDS", "6", "REPLICAS", "1")
     assert cluster.call(1, ("CONFIG", "SET", "comity-balance", "no"), within_ms=2000) == b"+OK\r\n"
@@ -104,6 +106,7 @@ def test_cooldown_of_a_group_doubles_with_each_move() -> None:
     assert list(balancing._cooldowns) == ["o:2"], "a cooldown is dropped after twice its length"
 
 
+@pytest.mark.slow
 def test_large_shard_is_split_and_merged_again_when_empty() -> None:
     cluster = Cluster(3)
     cluster.elect()
@@ -145,6 +148,7 @@ class ZonedCluster(Cluster):
         return self.received(node, connection), {peer for sender, peer in self.proxied if sender == node}
 
 
+@pytest.mark.slow
 def test_session_reads_its_writes_from_a_replica_in_its_own_zone() -> None:
     cluster = ZonedCluster()
     cluster.elect()

@@ -104,6 +104,7 @@ def test_removing_all_replicas_in_a_row_loses_no_data(kind: str, replicas: int) 
     assert cluster.call(6, ("GET", "k:a"), within_ms=8000) == ONE
 
 
+@pytest.mark.slow
 def test_only_replica_can_be_removed_after_raising_the_replica_count() -> None:
     cluster = cluster_with(4, 1)
     replica = keyspace(cluster).nodes[0]
@@ -128,6 +129,7 @@ def test_outgoing_replica_answers_its_clients_without_throttling() -> None:
     assert cluster.call(node, ("SET", "k:a", 2), within_ms=10) == OK
 
 
+@pytest.mark.slow
 def test_leadership_moves_only_after_the_new_replicas_have_caught_up() -> None:
     cluster = cluster_with(6)
     cluster.run(10_000)
@@ -141,6 +143,7 @@ def test_leadership_moves_only_after_the_new_replicas_have_caught_up() -> None:
     assert leader(cluster) == first
 
 
+@pytest.mark.slow
 def test_member_that_a_replica_move_still_needs_is_not_removed() -> None:
     cluster = cluster_with(7)
     move_metadata_leader(cluster, 7)
@@ -162,6 +165,7 @@ def test_member_that_a_replica_move_still_needs_is_not_removed() -> None:
     assert not keyspace(cluster).view.outgoing
 
 
+@pytest.mark.slow
 def test_group_led_by_a_removed_member_gets_a_new_leader_and_moves() -> None:
     cluster = cluster_with(5)
     if leader(cluster) == metadata_leader(cluster):
@@ -175,6 +179,7 @@ def test_group_led_by_a_removed_member_gets_a_new_leader_and_moves() -> None:
     assert log(cluster, view.nodes[0]).core.members.voters == tuple(sorted(view.nodes))
 
 
+@pytest.mark.slow
 def test_initial_replicas_that_never_connected_bootstrap_after_a_restart() -> None:
     cluster = Cluster(5)
     cluster.elect()
@@ -197,6 +202,7 @@ def test_initial_replicas_that_never_connected_bootstrap_after_a_restart() -> No
     assert len(keyspace(cluster).view.nodes) == 4
 
 
+@pytest.mark.slow
 def test_joining_node_serves_reads_throughout_the_move() -> None:
     cluster = cluster_with(4)
     joining = next(node for node in cluster.hosts if node not in keyspace(cluster).nodes)
@@ -210,6 +216,7 @@ def test_joining_node_serves_reads_throughout_the_move() -> None:
     assert joining in keyspace(cluster).view.nodes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["gossip", "quorum", "paxos", "chain"])
 def test_future_replica_proxies_until_it_is_in_the_view(kind: str) -> None:
     cluster = cluster_with(5, kind=kind)
@@ -284,6 +291,7 @@ def test_watch_is_proxied_in_any_letter_case(word: str) -> None:
     assert cluster.call(other, (word, "k:a"), within_ms=200) == OK
 
 
+@pytest.mark.slow
 def test_nodes_without_replicas_send_heartbeats_so_no_replica_is_avoided() -> None:
     cluster = cluster_with(nodes=5, kind="chain")
     cluster.run(8000)
@@ -292,6 +300,7 @@ def test_nodes_without_replicas_send_heartbeats_so_no_replica_is_avoided() -> No
     assert set(keyspace(cluster).view.nodes) == set(keyspace(cluster).nodes)
 
 
+@pytest.mark.slow
 def test_keyspace_lead_sets_a_lasting_leader() -> None:
     cluster = cluster_with(5)
     cluster.run(10_000)

@@ -73,6 +73,7 @@ def test_leader_creates_missing_keyspaces_as_keyspace_create_would() -> None:
     assert cluster.call(3, ("SET", "carts:1", "x"), within_ms=500) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_creation_is_deterministic() -> None:
     def notes() -> list[tuple[int, str, dict[str, object]]]:
         cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
@@ -216,6 +217,7 @@ def test_static_keyspace_migrates_existing_keys() -> None:
     assert cluster.hosts[leader].router.tables[0].route_key(b"carts:1").protocol.name == CARTS.replication
 
 
+@pytest.mark.slow
 def test_new_leader_continues_the_creation() -> None:
     cluster = Cluster(wanted=everywhere(CARTS, CHAT, STOCK))
     leader = cluster.elect()

@@ -97,6 +97,7 @@ def test_postponed_pop_gets_the_data_with_and_without_a_local_replica(replicatio
         assert b"job" in cluster.received(node, client)
 
 
+@pytest.mark.slow
 def test_pops_during_a_reshard_never_find_a_filled_list_empty() -> None:
     cluster = cluster_with("raft", nodes=3)
     assert cluster.call(1, ("RPUSH", "q:l", *range(2000)), within_ms=1000) == b":2000\r\n"

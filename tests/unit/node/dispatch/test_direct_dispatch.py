@@ -97,6 +97,7 @@ def run_clients(seed, keyspaces, follower):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "keyspaces", "follower"), [(1, ("default",), False), (2, ("default", "other"), True)]
 )

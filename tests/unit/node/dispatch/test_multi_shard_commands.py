@@ -56,6 +56,7 @@ def scan(cluster: Cluster, *args: str | int, node: int = 1) -> list[bytes]:
     raise AssertionError("the scan does not end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "replicas"), [("raft", 3), ("raft", 1), ("paxos", 3), ("gossip", 2)])
 def test_multi_key_commands_reach_the_keys_of_every_shard(kind: str, replicas: int) -> None:
     cluster = sharded(kind, replicas)
@@ -94,6 +95,7 @@ def test_flushall_is_rejected_in_a_transaction_with_other_shards() -> None:
     assert call(cluster, "GET", "o:1") == b"1"
 
 
+@pytest.mark.slow
 def test_flushall_empties_all_shards_of_default_and_no_other_keyspace() -> None:
     cluster = sharded("raft")
     assert call(cluster, "KEYSPACE", "ALTER", "default", "SHARDS", 3) == b"OK"
@@ -118,6 +120,7 @@ def test_combined_reply_over_the_output_limit_is_an_error() -> None:
     assert cluster.hosts[1].scatter_gather.buffered_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_large_shard_replies_are_spread_over_turns(level: str, monkeypatch: pytest.MonkeyPatch) -> None:
     cluster = Cluster(1)
@@ -143,6 +146,7 @@ def test_large_shard_replies_are_spread_over_turns(level: str, monkeypatch: pyte
     assert sorted(read)[-2] < 20_000_000  # The merged reply is delivered in a single turn.
 
 
+@pytest.mark.slow
 def test_merged_replies_keep_their_position_in_a_pipeline() -> None:
     cluster = sharded("raft")
     connection = cluster.connect(1)
@@ -193,6 +197,7 @@ def test_pipelined_reads_go_to_all_shards_in_parallel_and_reply_in_order(kind: s
     assert cluster.received(2, connection) == expected + b"+OK\r\n$3\r\nnew\r\n"
 
 
+@pytest.mark.slow
 def test_pipelined_reads_over_the_output_limit_all_get_replies() -> None:
     cluster = sharded("raft", bounds=NodeLimits(connection_output_bytes=3000))
     for key in keys(0, 10):
@@ -227,6 +232,7 @@ def test_connection_closes_while_large_reads_are_in_flight(
     assert closed == [connection]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "paxos"])
 def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
     cluster = sharded(kind)
@@ -249,6 +255,7 @@ def test_no_key_is_lost_or_duplicated_during_resharding(kind: str) -> None:
     assert call(cluster, "DBSIZE") == left + 1
 
 
+@pytest.mark.slow
 def test_unavailable_shard_fails_only_the_commands_that_touch_it() -> None:
     cluster = sharded("raft", replicas=1)
     groups = cluster.hosts[1].router.tables[0].owners[b"o"].groups
@@ -271,6 +278,7 @@ def test_unavailable_shard_fails_only_the_commands_that_touch_it() -> None:
     assert reply("KEYS", "*").startswith(b"-CLUSTERDOWN ")
 
 
+@pytest.mark.slow
 def test_pipelined_writes_execute_once_and_in_order_during_resharding() -> None:
     cluster = sharded("raft")
     mover, writer = cluster.connect(2), cluster.connect(3)

@@ -75,6 +75,7 @@ def test_a_long_key_survives_a_migration(source: str, target: str) -> None:
     assert call(cluster, 2, "GET", KEY) == b"v"
 
 
+@pytest.mark.slow
 def test_a_string_over_the_gossip_limit_survives_a_migration_into_gossip() -> None:
     cluster = with_long_key("paxos")
     assert call(cluster, 1, "SETRANGE", "k:large", 5 << 20, "x") == (5 << 20) + 1

@@ -43,6 +43,7 @@ def test_timeout_of_a_later_batch_does_not_overtake_carried_over_commands(monkey
     assert Client(cluster)("GET late") is None
 
 
+@pytest.mark.slow
 def test_park_timeout_does_not_overtake_the_executed_start_of_a_proxied_pipeline():
     cluster = started()
     client, host = Client(cluster), cluster.hosts[1]

@@ -61,6 +61,7 @@ def observe(seed, count, keyspaces, options, writes_at_once, is_fast):
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "count", "keyspaces", "options"),
     [
@@ -194,6 +195,7 @@ def observe_delayed_follower(seed, writes_at_once, is_fast):
     return cluster.replies, cluster.sent[spare, 0], cluster.sent[spare, leader], states
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("writes_at_once", [False, True])
 def test_several_appends_in_one_frame_look_the_same_on_both_paths(monkeypatch, seed, writes_at_once):

@@ -119,6 +119,7 @@ def observe(seed, voters, learners, writes_at_once, is_fast):
     return [*seen, *sorted(cluster.sent.items())]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "voters", "learners", "writes_at_once"),
     [(1, 4, 0, False), (2, 3, 1, True), (3, 2, 1, False), (4, 3, 0, False)],

@@ -59,6 +59,7 @@ def test_only_a_rejected_member_keeps_a_group_off_the_fast_path():
     assert progress.match == match
 
 
+@pytest.mark.slow
 def test_writes_are_applied_in_steps_again_after_a_conflict_with_a_transaction():
     cluster = SteppedCluster()
     other_client, host = cluster.connect(cluster.follower), cluster.hosts[cluster.leader]
@@ -71,6 +72,7 @@ def test_writes_are_applied_in_steps_again_after_a_conflict_with_a_transaction()
     assert len(calls_during_ten_writes(cluster, Leader, "apply_queued")) >= 8
 
 
+@pytest.mark.slow
 def test_follower_holds_back_a_transaction_on_locked_keys_in_a_turn():
     cluster = SteppedCluster()
     client, replica = cluster.connect(cluster.follower), cluster.hosts[cluster.follower].default

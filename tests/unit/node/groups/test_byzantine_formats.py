@@ -68,6 +68,7 @@ def test_amendment_raises_the_format_on_all_replicas_and_replay_keeps_earlier_re
     assert len({cluster.log(node).digest() for node in cluster.hosts}) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("writes", [0, 60], ids=["blocks", "snapshot"])
 def test_replica_that_missed_the_change_catches_up_with_its_old_charter_file(writes: int) -> None:
     cluster = ByzantineCluster()

@@ -16,6 +16,7 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.payloads.batches import encode_batch, encode_proposal
 
 
+@pytest.mark.slow
 def test_keyspace_serves_and_restarts_without_the_metadata_group() -> None:
     cluster = ByzantineCluster()
     assert cluster.order("INCR vault:n") == b":1\r\n"
@@ -60,6 +61,7 @@ def test_unsupported_command_is_rejected_with_the_reason(command: str, reason: b
     assert reason in cluster.call(1, tuple(command.split()))
 
 
+@pytest.mark.slow
 def test_command_larger_than_a_block_is_rejected_and_blocks_nothing() -> None:
     cluster = ByzantineCluster(open_=True)
     assert b"block_bytes" in cluster.call(1, ("SET", "vault:a", bytes(5 << 20)))
@@ -74,6 +76,7 @@ def test_request_of_an_unknown_or_removed_client_is_not_executed() -> None:
     assert cluster.call(2, ("GET", "vault:a")) == b"$-1\r\n"
 
 
+@pytest.mark.slow
 def test_replayed_request_is_not_executed_after_its_session_is_evicted() -> None:
     cluster = ByzantineCluster(limits=StoreLimits(replicated=ReplicatedLimits(origins=1)))
     old = tuple(cluster.asking.order([[b"INCR", b"vault:n"]]))
@@ -99,6 +102,7 @@ def test_replica_of_an_open_keyspace_cannot_freeze_it_or_impersonate_another() -
     assert cluster.call(1, ("SET", "vault:a", 1)) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_replacement_replica_gets_the_state_from_its_peers() -> None:
     cluster = ByzantineCluster(5)
     for number in range(40):

@@ -1,8 +1,10 @@
 """An idle leader expires keys on time, and reclaims many of them in few replication rounds."""
 
+import pytest
 from tests.support.memory_cluster import Cluster
 
 
+@pytest.mark.slow
 def test_mass_expiry_reclaims_more_than_one_entry_per_wal_write():
     cluster = Cluster()
     leader = cluster.elect()

@@ -102,6 +102,7 @@ def test_failed_backend_write_is_indeterminate_unless_the_backend_was_unavailabl
     assert cluster.ask("INCR far:a").startswith(reported)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["raft", "chain", "paxos", "quorum", "gossip", "primary-backup"])
 def test_migration_to_and_from_every_mode_is_verified_and_drop_leaves_no_rows(
     cluster: BackendCluster, kind: str
@@ -119,6 +120,7 @@ def test_migration_to_and_from_every_mode_is_verified_and_drop_leaves_no_rows(
     assert not cluster.hosts[1].metadata_group.catalogue.leftovers
 
 
+@pytest.mark.slow
 def test_migration_aborts_if_the_backend_loses_a_key(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

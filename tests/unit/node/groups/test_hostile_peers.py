@@ -194,6 +194,7 @@ def test_migration_import_with_invalid_commands_is_rejected(kind: str, commands:
     assert cluster.call(1, ("SET", "o:1", "b"), within_ms=500) == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_dirty_keys_request_without_a_migration_starts_no_tracking() -> None:
     cluster, number = _with_keyspace("gossip")
     host = cluster.hosts[1]

@@ -63,6 +63,7 @@ def run_clients(mode):
     }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
 def test_clients_observe_the_same_on_both_paths(monkeypatch, mode):
     sizes, submit = [], DirectOperations.submit

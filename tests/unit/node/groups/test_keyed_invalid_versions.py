@@ -74,6 +74,7 @@ def assert_keys_writable(cluster: Cluster, value: str) -> None:
                 assert found == b"$%d\r\n%b\r\n" % (len(written), written.encode()), (node, reader, key)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_keys_stay_writable_after_a_peer_sends_huge_numbers(kind: str) -> None:
     cluster = CorruptingCluster()

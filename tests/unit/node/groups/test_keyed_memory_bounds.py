@@ -184,6 +184,7 @@ def test_throttled_command_that_times_out_is_a_definite_failure() -> None:
     assert cluster.hosts[1].context.keyed_output_bytes == 0
 
 
+@pytest.mark.slow
 def test_idle_log_group_does_not_pin_leaderless_records_in_the_wal() -> None:
     """Otherwise the disk would fill up, and a restart would replay every write ever made."""
     cluster = cluster_with("paxos")

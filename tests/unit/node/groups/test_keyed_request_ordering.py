@@ -9,6 +9,7 @@ from comity.node.groups.keyed.requests import KeyedSubRequest
 from comity.simulator.generate import case_of, run_case
 
 
+@pytest.mark.slow
 def test_key_is_not_imported_again_while_a_request_for_it_is_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -111,6 +111,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     assert cluster.hosts[node].clients.connections[other].session_tokens[remote.number] == token
 
 
+@pytest.mark.slow
 def test_proxied_replies_over_the_output_limit_all_arrive() -> None:
     cluster = cluster_with("REPLICATION", "chain", "REPLICAS", "1")
     node, _ = find_proxy(cluster)
@@ -185,6 +186,7 @@ def test_leaderless_keyspace_rejects_transactions_on_every_node() -> None:
         )
 
 
+@pytest.mark.slow
 def test_proxied_commands_create_no_reference_cycles() -> None:
     cluster = cluster_with("SHARDS", "4", nodes=5)
     gc.collect()

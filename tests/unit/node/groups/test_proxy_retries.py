@@ -12,6 +12,7 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("replication", ["raft", "chain"])
 def test_proxied_increment_executes_once_when_a_replica_crashes(replication: str) -> None:
     cluster = Cluster(5)
@@ -35,6 +36,7 @@ def test_proxied_increment_executes_once_when_a_replica_crashes(replication: str
     assert cluster.call(1, ("GET", "o:count"), within_ms=1000).endswith(b"\r\n%d\r\n" % done)
 
 
+@pytest.mark.slow
 def test_commands_that_hit_a_migration_freeze_execute_at_the_target() -> None:
     cluster = Cluster(5)
     cluster.elect()

@@ -81,12 +81,14 @@ def test_compaction_waits_a_bounded_time_while_a_snapshot_is_read(cluster: Clust
     wait_for_space(cluster, VALUE_BYTES, "tick")
 
 
+@pytest.mark.slow
 def test_flushall_frees_the_tables_and_the_wal(cluster: Cluster) -> None:
     fill(cluster, "")
     assert cluster.call(1, ("FLUSHALL",)) == OK
     wait_for_space(cluster, VALUE_BYTES, "tick")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "paxos", "quorum", "gossip"])
 def test_deleting_half_of_the_keys_and_then_the_keyspace_frees_their_space(
     cluster: Cluster, mode: str
@@ -103,6 +105,7 @@ def test_deleting_half_of_the_keys_and_then_the_keyspace_frees_their_space(
     wait_for_space(cluster, VALUE_BYTES, "tick")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", ["raft", "paxos"])
 def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: Cluster, mode: str) -> None:
     create = ("KEYSPACE", "CREATE", "k", "REPLICATION", mode, "REPLICAS", 1)
@@ -118,6 +121,7 @@ def test_keys_that_are_deleted_right_after_a_restart_free_their_space(cluster: C
     wait_for_space(cluster, VALUE_BYTES, "tick")
 
 
+@pytest.mark.slow
 def test_a_failed_compaction_does_not_block_flushes_and_is_retried(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,6 +140,7 @@ def test_a_failed_compaction_does_not_block_flushes_and_is_retried(
     wait_for_space(cluster, VALUE_BYTES, "tick")
 
 
+@pytest.mark.slow
 def test_writes_survive_a_crash_of_all_nodes_after_the_wal_was_shortened() -> None:
     cluster = Cluster(3)
     leader = cluster.elect()

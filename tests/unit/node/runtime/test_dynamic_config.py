@@ -69,6 +69,7 @@ def test_functions_are_replicated_and_survive_restart_dump_and_restore(cluster: 
     assert cluster.call(1, ("FCALL", "one", 1, "n")) == b":34\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "policy", ["allkeys-lru", "allkeys-lfu", "allkeys-random", "volatile-ttl", "volatile-lru"]
 )
@@ -118,6 +119,7 @@ def test_volatile_policy_evicts_nothing_under_the_limit_and_replies_oom_without_
     assert {host.router.default.size_bytes() for host in cluster.hosts.values()} == {8 << 10}
 
 
+@pytest.mark.slow
 def test_rejected_libraries_use_no_memory_and_the_library_count_is_limited(cluster: Cluster) -> None:
     def library(name: str, text: str = "") -> str:
         code = f"#!lua name={name}\nlocal held = string.rep('x', 3000000) .. '{text}'\n"

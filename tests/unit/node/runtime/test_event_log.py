@@ -6,6 +6,7 @@ import json
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -31,6 +32,7 @@ def send(sender: EventRecorder, receiver: EventRecorder) -> None:
             receiver.on_time(sender.node, 0, decode(EventTime, body))
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("nms"), st.integers(0, 2), st.integers(0, 2)), max_size=40))
 def test_effect_has_a_later_timestamp_than_its_cause_despite_clock_skew(steps: Any) -> None:
     nodes = [node(1, 10_000), node(2, 7_000), node(3, 13_000)]

@@ -46,6 +46,7 @@ def test_computed_deadline_is_cached_and_check_finds_a_missed_change() -> None:
     timers.check()
 
 
+@pytest.mark.slow
 def test_writes_to_a_settled_cluster_do_not_poll_the_reconciler(monkeypatch: pytest.MonkeyPatch) -> None:
     polls = 0
     deadline_ns = CatalogueReconciler._deadline_ns

@@ -137,6 +137,7 @@ def alerting(request: pytest.FixtureRequest) -> tuple[Cluster, list[dict[str, An
     return cluster, notifications
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("alerting", [0, 3], indirect=True)
 def test_node_down_alert_is_sent_once_and_resolved_once(alerting: tuple[Cluster, list[Any]]) -> None:
     cluster, notifications = alerting
@@ -158,6 +159,7 @@ def test_node_down_alert_is_sent_once_and_resolved_once(alerting: tuple[Cluster,
     assert cluster.hosts[away].metadata_group.catalogue.alerts == {}
 
 
+@pytest.mark.slow
 def test_new_leader_does_not_resend_an_alert(alerting: tuple[Cluster, list[Any]]) -> None:
     cluster, notifications = alerting
     leader = cluster.elect()
@@ -183,6 +185,7 @@ def test_node_sends_its_own_alert_when_the_metadata_group_has_no_leader(
     assert [each["alert"] for each in notifications] == ["no-control-group"]
 
 
+@pytest.mark.slow
 def test_silenced_alert_is_not_sent(alerting: tuple[Cluster, list[Any]]) -> None:
     cluster, notifications = alerting
     cluster.call(1, ("CONFIG", "SET", "comity-alerts-off", "node-away hot-shard"), within_ms=2000)
@@ -197,6 +200,7 @@ def test_invalid_alert_address_is_rejected(alerting: tuple[Cluster, list[Any]], 
     assert cluster.call(1, ("CONFIG", "SET", "comity-alert-to", address)).startswith(b"-ERR ")
 
 
+@pytest.mark.slow
 def test_silence_expires_at_its_end_time(alerting: tuple[Cluster, list[Any]]) -> None:
     cluster, notifications = alerting
     until_s = cluster.wall_ms // 1000 + 60

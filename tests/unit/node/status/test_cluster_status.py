@@ -92,6 +92,7 @@ def test_all_nodes_accept_each_others_status_messages(cluster: Cluster) -> None:
     assert "peer message refused" not in rejected
 
 
+@pytest.mark.slow
 def test_peer_status_with_other_histogram_buckets_is_rejected(cluster: Cluster) -> None:
     host = cluster.hosts[1]
     status = cluster.hosts[2].cluster_status.local_status()

@@ -55,6 +55,7 @@ def cluster() -> SampledCluster:
     return cluster
 
 
+@pytest.mark.slow
 def test_survivors_and_the_restarted_node_show_a_failover(cluster: SampledCluster) -> None:
     leader = cluster.elect()
     other = leader % 3 + 1
@@ -87,6 +88,7 @@ def test_survivors_and_the_restarted_node_show_a_failover(cluster: SampledCluste
         assert cluster.samples(leader, node) == cluster.samples(other, node)
 
 
+@pytest.mark.slow
 def test_lost_messages_are_made_up_for(cluster: SampledCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(keeper, "REPAIR_INTERVAL_NS", 15_000_000_000)
     for _ in ("while connecting", "while connected"):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.node import NodeLimits
@@ -52,6 +53,7 @@ def test_failed_engine_flush_is_retried_and_limits_log_growth() -> None:
     assert cluster.call(1, ("DBSIZE",)) == b":%d\r\n" % (acknowledged + 1)
 
 
+@pytest.mark.slow
 def test_cluster_continues_without_a_leader_whose_engine_is_full() -> None:
     cluster = Cluster(3, bounds=SMALL)
     leader = cluster.elect()

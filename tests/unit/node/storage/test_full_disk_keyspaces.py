@@ -21,6 +21,7 @@ def cluster_with(kind: str, bounds: NodeLimits | None = None) -> tuple[Cluster, 
     return cluster, victim, leader
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_leaderless_replication_does_not_pile_up_in_memory(kind: str) -> None:
     cluster, victim, other = cluster_with(kind, NodeLimits(unwritten_bytes=50_000))

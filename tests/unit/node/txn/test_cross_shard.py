@@ -220,6 +220,7 @@ def test_script_accesses_declared_and_undeclared_keys_across_keyspaces(node: int
     assert call_each(cluster, ("GET", "b:transfers")) == b"$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 def test_prepare_retried_after_the_outcome_is_not_applied_twice() -> None:
     """The coordinator misses the votes for so long that the participants resolve the transaction."""
     cluster = Cluster(5)
@@ -280,6 +281,7 @@ def test_sort_waits_for_locks_on_the_keys_that_it_looks_up() -> None:
     assert cluster.received(1, connection) == b"*1\r\n$2\r\n70\r\n"
 
 
+@pytest.mark.slow
 def test_concurrent_scripts_across_keyspaces_run_serially_and_publish_once() -> None:
     cluster = cluster_of(*NAMES)
     listener = cluster.connect(1)
@@ -371,6 +373,7 @@ def test_read_only_transaction_aborts_if_a_watched_key_changed() -> None:
     assert cluster.received(1, connection).endswith(b"*-1\r\n")
 
 
+@pytest.mark.slow
 def test_read_only_transaction_returns_large_replies() -> None:
     cluster = cluster_of(*NAMES)
     for name in NAMES:

@@ -52,6 +52,7 @@ def create_keyspace(cluster, name, replicas=3):
     cluster.run(1500)
 
 
+@pytest.mark.slow
 def test_long_script_commits_once_while_its_node_serves_other_clients(cluster):
     client = start(cluster, 1, ("EVAL", "for n = 1, 4000 do redis.call('RPUSH', 'l', n) end return 1", 0))
     cluster.run(5)
@@ -124,6 +125,7 @@ def test_function_is_listed_while_it_runs_and_is_killed_from_another_node(cluste
     assert cluster.call(1, ("EXISTS", "k")) == b":0\r\n"
 
 
+@pytest.mark.slow
 def test_long_script_is_not_starved_by_writes_to_its_key_on_other_nodes(cluster):
     writers = [(node, cluster.connect(node)) for node in (1, 2, 3)]
     sent = []
@@ -176,6 +178,7 @@ def test_long_script_across_keyspaces_commits_in_both(cluster):
     assert cluster.call(2, ("MGET", "n", "q:n")) == b"*2\r\n$7\r\n1000000\r\n$1\r\n1\r\n"
 
 
+@pytest.mark.slow
 def test_proxied_long_script_outlasts_the_request_deadline(monkeypatch):
     limits = LONG_SCRIPT_LIMITS._replace(slice_work=1000, slice_seconds=60)
     monkeypatch.setattr(long_scripts, "LONG_SCRIPT_LIMITS", limits)
@@ -199,6 +202,7 @@ def test_transaction_of_many_short_scripts_runs_in_slices(cluster):
     assert reply_of(cluster, 1, client) == b"*1500\r\n" + b"".join(b":%d\r\n" % n for n in range(1, 1501))
 
 
+@pytest.mark.slow
 def test_all_nodes_extend_their_timeouts_before_many_writes_are_committed(cluster):
     start(cluster, 1, ("EVAL", "for n = 1, 1e5 do redis.call('SET', 'k', n) end", 0))
     cluster.run(800)  # About 40,000 writes.

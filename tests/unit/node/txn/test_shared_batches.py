@@ -92,6 +92,7 @@ def test_shared_commit_has_a_limited_number_of_transactions(monkeypatch: pytest.
     assert commits_for(cluster, ring(keys)) == SHARDS // 2
 
 
+@pytest.mark.slow
 def test_shards_on_different_nodes_share_no_commit() -> None:
     cluster, keys = sharded(nodes=5)
     table = cluster.hosts[1].router.tables[0]
@@ -140,6 +141,7 @@ def test_shard_with_a_silent_leader_holds_up_no_transaction_once_its_vote_is_ove
     assert exec_replies(cluster, 1, connections) == expected
 
 
+@pytest.mark.slow
 def test_conflict_suspends_shared_commits_for_a_while() -> None:
     cluster, keys = sharded()
     spread_leaders(cluster)

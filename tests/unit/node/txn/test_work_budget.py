@@ -94,6 +94,7 @@ def generated_requests(seed):
     return requests
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("node", [1, 2, 3])
 def test_replies_to_a_pipeline_do_not_depend_on_the_budget(node):
     tight = started(TIGHT)

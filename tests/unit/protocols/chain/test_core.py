@@ -65,6 +65,7 @@ def commits(cluster: Chain) -> list[int]:
 # -- malformed messages
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "message",
     [

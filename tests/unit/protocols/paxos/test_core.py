@@ -509,6 +509,7 @@ def move(cluster: Cluster, nodes: tuple[int, ...]) -> None:
     cluster.run(20 * MS)
 
 
+@pytest.mark.slow
 def test_keys_migrate_to_disjoint_replica_set() -> None:
     cluster = Cluster(1, 6, view=View(1, (1, 2, 3)))
     for number in range(30):

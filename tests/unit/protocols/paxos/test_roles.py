@@ -256,6 +256,7 @@ class Decree:
         assert all(value in {b"of 1", b"of 2", b"of 3"} for value in self.decided)
 
 
+@pytest.mark.slow
 def test_duelling_proposers_satisfy_agreement_and_validity() -> None:
     undecided = 0
     for seed in range(60):

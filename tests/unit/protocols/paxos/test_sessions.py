@@ -13,6 +13,7 @@ from comity.protocols.paxos.tokens import MANY_KEYS_TOKEN, ballot_seen, token_af
 from comity.replica import Answered, Refused, View
 
 
+@pytest.mark.slow
 def test_session_guarantees_hold_across_nodes() -> None:
     assert sum(run_sessions(seed) for seed in range(10)) > 100  # The sum counts reads served locally.
 

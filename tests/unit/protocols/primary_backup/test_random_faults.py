@@ -40,6 +40,7 @@ def test_group_survives_random_faults_over_many_seeds(first: int, mode: str) -> 
         run(seed, mode)
 
 
+@pytest.mark.slow
 def test_async_fault_runs_exercise_write_loss_and_rollback() -> None:
     fault_runs = [run(seed, "async") for seed in range(6)]
     assert sum(len(fault_run.lost) for fault_run in fault_runs) > 0, "otherwise the bound was not exercised"

@@ -234,6 +234,7 @@ any_message = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from(["leader", "follower"]),
     st.lists(st.tuples(st.integers(0, 5), any_message), min_size=1, max_size=12),

@@ -169,6 +169,7 @@ class Writer:
             self.segments = [start - gone for start in self.segments[removable:]]
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_wal_cut_at_any_record_recovers_log_as_of_that_record(data: st.DataObject) -> None:
     writer = Writer(data)

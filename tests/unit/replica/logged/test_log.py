@@ -72,7 +72,7 @@ class LogAgainstAList(RuleBasedStateMachine):
         assert log.size_bytes == sum(len(entry.payload) + ENTRY_OVERHEAD_BYTES for entry in log.entries)
 
 
-TestLogAgainstAList = LogAgainstAList.TestCase
+TestLogAgainstAList = pytest.mark.slow(LogAgainstAList.TestCase)
 
 
 def test_entry_outside_the_log_is_an_error() -> None:

@@ -36,6 +36,7 @@ def recording() -> Recording:
     )
 
 
+@pytest.mark.slow
 def test_recording_does_not_change_result() -> None:
     case = case_of(3, nodes=3, duration_ms=2_000)
     assert record(case).result == run_case(case)
@@ -84,6 +85,7 @@ def test_chosen_window_is_around_the_second_election(recording: Recording) -> No
     assert window.start_ms < 800 < window.end_ms
 
 
+@pytest.mark.slow
 def test_busy_diagrams_stay_small() -> None:
     svg = draw(record(case_of(4, duration_ms=3_000)), Window(0, 3_000))
     ElementTree.fromstring(svg)

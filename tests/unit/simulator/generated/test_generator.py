@@ -26,6 +26,7 @@ def steps_of(seed: int, features: Features, count: int) -> list[Step]:
     return [generator.step() for _ in range(count)]
 
 
+@pytest.mark.slow
 def test_every_data_command_is_generated_with_all_its_options():
     values = Values(SeededRng(1, "values"), msgspec.structs.replace(EVERYTHING, large=False))
     shared = forms.ANY_TYPE + forms.LISTINGS + forms.FLUSHES + forms.ACROSS_DATABASES

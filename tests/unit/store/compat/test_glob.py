@@ -61,6 +61,7 @@ texts = st.text(alphabet="ab-]\n\\", max_size=6).map(str.encode)
 patterns = st.text(alphabet="ab-*?[]^\\\n", max_size=8).map(str.encode)
 
 
+@pytest.mark.slow
 @given(patterns, texts)
 @settings(max_examples=1500)
 def test_matcher_agrees_with_reference(pattern: bytes, text: bytes) -> None:

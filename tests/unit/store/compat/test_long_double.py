@@ -36,6 +36,7 @@ def test_parsing_rounds_to_the_nearest(number: Decimal) -> None:
     assert exactly(parse(str(number).encode())) == rounded(Fraction(number))
 
 
+@pytest.mark.slow
 @given(decimals, decimals)
 def test_adding_rounds_to_the_nearest(left: Decimal, right: Decimal) -> None:
     values = [parse(str(number).encode()) for number in (left, right)]

@@ -103,6 +103,7 @@ def joined(*states: bytes | None) -> bytes | None:
     return result
 
 
+@pytest.mark.slow
 @given(STEPS)
 @settings(max_examples=300, deadline=None)
 def test_join_is_commutative_associative_and_idempotent(steps: Steps) -> None:
@@ -113,6 +114,7 @@ def test_join_is_commutative_associative_and_idempotent(steps: Steps) -> None:
     assert joined(a, a) == a
 
 
+@pytest.mark.slow
 @given(STEPS)
 @settings(max_examples=200, deadline=None)
 def test_join_is_an_upper_bound(steps: Steps) -> None:
@@ -123,6 +125,7 @@ def test_join_is_an_upper_bound(steps: Steps) -> None:
     assert joined(bound, b) == bound, "the join must include b"
 
 
+@pytest.mark.slow
 @given(STEPS, st.randoms(use_true_random=False))
 @settings(max_examples=200, deadline=None)
 def test_delta_order_and_duplication_do_not_affect_state(steps: Steps, draw: object) -> None:
@@ -132,6 +135,7 @@ def test_delta_order_and_duplication_do_not_affect_state(steps: Steps, draw: obj
     assert joined(*shuffled) == joined(*deltas)
 
 
+@pytest.mark.slow
 @given(STEPS)
 @settings(max_examples=200, deadline=None)
 def test_mutation_is_inflationary_and_equals_joining_its_delta(steps: Steps) -> None:
@@ -146,6 +150,7 @@ def test_mutation_is_inflationary_and_equals_joining_its_delta(steps: Steps) -> 
             assert joined(before, replicas.deltas[-1]) == after
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(1, 3), COMMANDS), max_size=12))
 @settings(max_examples=200, deadline=None)
 def test_sequential_writers_behave_like_a_single_writer(steps: list[tuple[int, list[bytes]]]) -> None:
@@ -166,6 +171,7 @@ def test_increments_from_different_nodes_add_up(order: list[int], x: int, y: int
     assert visible_value(joined(*replicas.states.values())) == b"%d" % (x + y + z)
 
 
+@pytest.mark.slow
 @given(STEPS, STEPS)
 @settings(max_examples=200, deadline=None)
 def test_garbage_collection_of_fully_replicated_state_is_invisible(steps: Steps, later: Steps) -> None:

@@ -131,6 +131,7 @@ def test_close_is_idempotent_and_later_writes_are_rejected(subject: Subject) -> 
         subject.engine.write([(b"a", b"1")])
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.one_of(

@@ -148,6 +148,7 @@ arguments = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(arguments, max_size=4) | st.binary(max_size=12), max_size=6))
 def test_replicas_agree_on_arbitrary_log_contents(contents: list[list[list[bytes]] | bytes]) -> None:
     log = Log()
@@ -181,6 +182,7 @@ OTHERS = st.one_of(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.one_of(SETS, SETS, SETS, OTHERS), max_size=30), max_size=6), st.booleans())
 def test_batched_set_fast_path_matches_general_path(batches: list[list[str]], small: bool) -> None:
     limits = StoreLimits(cache_bytes=700 if small else 1 << 20)

@@ -1,5 +1,6 @@
 """The entries of an index sort like their terms, and a span holds exactly those that a condition selects."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -17,6 +18,7 @@ def selects(condition, entry):
     return low <= entry < high
 
 
+@pytest.mark.slow
 @given(FIELDS, FIELDS, TEXTS, TEXTS, TEXTS)
 def test_texts(field, asked_field, text, asked, key):
     entry, is_same_field = terms.text_prefix(field, text) + key, field == asked_field
@@ -31,6 +33,7 @@ def test_texts(field, asked_field, text, asked, key):
     assert selects(Missing(asked_field), terms.missing_prefix(field) + key) == is_same_field
 
 
+@pytest.mark.slow
 @given(FIELDS, NUMBERS, NUMBERS, NUMBERS, TEXTS)
 def test_numbers(field, number, low, high, key):
     entry = terms.number_prefix(field, number) + key

@@ -170,6 +170,7 @@ def test_grown_filter_keeps_its_items_and_its_error_rate_across_a_restart():
     assert 0 < sum(call(replica, "BF.MEXISTS k", *items(5000, b"other"))) < 0.02 * 5000
 
 
+@pytest.mark.slow
 def test_large_filter_takes_memory_only_for_the_pages_in_use():
     replica = Replica(Log())
     assert call(replica, "BF.INSERT k CAPACITY 90000000 ITEMS a") == [1]

@@ -120,6 +120,7 @@ def test_dump_and_restore_keep_every_type(samples):
     assert samples.contents("copy") == samples.wanted
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flavor", Flavor)
 @pytest.mark.parametrize("small_bytes", [0, 1 << 20], ids=["large values", "small values"])
 def test_export_and_import_keep_every_type(samples, tmp_path, flavor, small_bytes):

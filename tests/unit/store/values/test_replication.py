@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -100,5 +101,5 @@ def rows_of(of: Tree, node: Node) -> list[int]:
     return [*node.values, *(n for number in node.values for n in rows_of(of, of.nodes.rows.load(number)))]
 
 
-TestReplicas = Replicas.TestCase
+TestReplicas = pytest.mark.slow(Replicas.TestCase)
 TestReplicas.settings = settings(max_examples=100, stateful_step_count=30)

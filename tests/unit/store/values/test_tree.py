@@ -163,7 +163,7 @@ def reached(tree: Tree, node: Node) -> list[int]:
     return [*node.values, *(number for child in children for number in reached(tree, child))]
 
 
-TestTrees = Trees.TestCase
+TestTrees = pytest.mark.slow(Trees.TestCase)
 TestTrees.settings = settings(max_examples=150, stateful_step_count=40)
 
 

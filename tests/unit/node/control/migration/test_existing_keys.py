@@ -19,6 +19,7 @@ MODES = ["raft", "paxos", "quorum", "gossip", "chain", "primary-backup"]
 OK = b"+OK\r\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", MODES)
 def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> None:
     cluster = Cluster(3)
@@ -39,6 +40,7 @@ def test_create_migrates_only_the_keys_with_the_keyspace_prefix(kind: str) -> No
     assert cluster.call(leader, ("DBSIZE",)) == b":2001\r\n"
 
 
+@pytest.mark.slow
 def test_slow_migration_keeps_all_client_once_records(monkeypatch: pytest.MonkeyPatch) -> None:
     """The export of client records resumes where it stopped after each throttling pause."""
     on_replies = MigrationWorker._on_replies

@@ -127,6 +127,7 @@ def test_cost_table_has_every_command_on_collections():
     assert {name.decode() for name, entry in TABLE.items() if entry.group in groups} - listed == set()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "size",
     [
@@ -192,6 +193,7 @@ def migrate(cluster, *change, writes):
     raise AssertionError("the migration does not end")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("nodes", "shards"), [(1, 2), (3, 6)], ids=["local targets", "remote targets"])
 def test_migration_of_busy_collections_sends_each_element_once(monkeypatch, nodes, shards):
     on_replies = MigrationWorker._on_replies
