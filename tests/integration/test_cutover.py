@@ -143,6 +143,20 @@ def test_cutover_with_a_rejected_key_leaves_the_source_writable_unless_it_is_for
         assert raw_client(port=new_port).get("later") == b"1"
 
 
+def test_cutover_blocks_nothing_until_the_destination_shows_its_evictions(capsys):
+    with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, source_server(REDIS) as new_port:
+        old, new = raw_client(port=old_port), raw_client(port=new_port)
+        new.execute_command("ACL", "SETUSER", "default", "-info")
+        urls = f"redis://127.0.0.1:{old_port}", "--url", f"redis://127.0.0.1:{new_port}"
+        with follower("import", *urls, "--follow") as process:
+            code, _, errors = run_cli(capsys, "cutover")
+            assert (code, "let the import run INFO there" in errors) == (1, True)
+            assert old.set("later", 1)
+            new.execute_command("ACL", "SETUSER", "default", "+info")
+            assert (run_cli(capsys, "cutover")[0], process.wait(10)) == (0, 0)
+        assert new.get("later") == b"1"
+
+
 def test_cutover_reads_back_a_sample_from_redis(capsys):
     with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, source_server(REDIS) as new_port:
         raw_client(port=old_port).mset({"number": 1, "compressible": "x" * 100, "lost": 1})

@@ -44,6 +44,10 @@ class EvictionCheck:
             return f"the destination no longer has {missing:,} imported keys, and may have evicted them"
         return ""
 
+    def is_unknown(self) -> bool:
+        """Return whether `problem` has no way to notice an eviction."""
+        return self._written is None and None in self._counts()
+
     def close(self) -> None:
         """Delete the temporary file."""
         if self._written is not None:

@@ -354,8 +354,13 @@ class Target:
                         self.report.add_difference(database, key)
 
     def report_evictions(self) -> None:
-        """Report whether the destination has evicted keys since the import began."""
+        """Report whether the destination has evicted keys since the import began, or does not say."""
         self.flush()
+        if self._evictions.is_unknown():
+            reason = "the destination does not say whether it has evicted keys; let the import run INFO there"
+            self.report.reject(NO_DATABASE, b"evictions", reason)
+        else:
+            self.report.withdraw_rejection(NO_DATABASE, b"evictions")
         if reason := self._evictions.problem():
             self.report.reject(NO_DATABASE, b"maxmemory", reason)
 
