@@ -150,7 +150,6 @@ def test_up_starts_cluster_with_status_and_metrics_and_stops_cleanly(cluster: Up
     assert cluster.answering() == []
 
 
-@pytest.mark.smoke
 def test_killed_node_is_reported_and_restarted(cluster: Up) -> None:
     assert cluster.ready_line().startswith("ready ")
     killed = cluster.node_process(3)

@@ -80,6 +80,7 @@ def test_read_keys_calls_read():
     assert reads == [(5, 1)]
 
 
+@pytest.mark.slow
 def test_abd_that_rejects_del_passes_a_seed_with_faults(tmp_path):
     case = Plan(protocol="abd", source=written(tmp_path, ABD), nodes=3, duration_ms=3000).case(0)
     assert case.faults
@@ -109,6 +110,7 @@ def test_abd_replica_that_misses_a_write_is_no_violation(tmp_path):
     assert run_case(ScenarioOptions(schedule=str(story)).apply_to(plan).case(0)).violation is None
 
 
+@pytest.mark.slow
 def test_log_protocol_that_uses_removed_names_passes_without_faults(tmp_path):
     plan = Plan(protocol="write-to-all", source=written(tmp_path, older_log()), nodes=3, duration_ms=4000)
     result = run_case(replace(plan.case(0), settings=Settings(bounds=FREQUENT_SEGMENTS), faults=()))

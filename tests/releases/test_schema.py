@@ -26,6 +26,7 @@ def parsed_sources():
         yield
 
 
+@pytest.mark.slow
 def test_schema_matches_the_committed_description(rewrite):
     current = description.current()
     if rewrite:
@@ -121,6 +122,7 @@ def test_new_struct_is_a_difference_even_with_a_known_shape():
     assert differences(described(array("A", "x")), described(array("A", "x"), array("B", "x")))
 
 
+@pytest.mark.slow
 def test_kind_numbers_may_be_renamed_but_not_swapped():
     def kinds(module, **numbers):
         return [Entry(f"{module}.{name}", "number", str(value)) for name, value in numbers.items()]

@@ -56,6 +56,7 @@ def test_recovered_survivor_has_every_database(tmp_path, monkeypatch, capsys):
     assert contents(directory) == [[0, 0], [1, 1], [2, 2], [3, 3]]
 
 
+@pytest.mark.slow
 def test_restore_follows_a_swap_of_database_zero(tmp_path):
     backup = start_backup(count=1)
     for database in (0, 1):

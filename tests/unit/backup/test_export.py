@@ -100,6 +100,7 @@ def test_export_sessions_are_limited_and_end_with_their_connections(backup):
     assert len(host.context.backup_buffers.readers) == 1
 
 
+@pytest.mark.slow
 def test_file_follows_swapped_databases_and_keeps_keys_of_dropped_keyspaces(backup, tmp_path):
     for name in ("named", "kept"):
         backup.do("KEYSPACE", "CREATE", name)

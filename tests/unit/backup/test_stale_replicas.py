@@ -25,6 +25,7 @@ def with_asynchronous_primary() -> tuple[BackupHarness, int]:
     return backup, backup.cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].view.nodes[0]
 
 
+@pytest.mark.slow
 def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
     backup = start_backup()
     backup.do("KEYSPACE", "CREATE", "k")
@@ -38,6 +39,7 @@ def test_node_that_missed_a_keyspace_drop_does_not_block_the_backup() -> None:
     assert image_contents(backup.image(backup.moment())) == {b"a": b"1"}
 
 
+@pytest.mark.slow
 def test_byzantine_keyspace_configured_later_is_backed_up() -> None:
     class LateCharterCluster(ByzantineCluster):
         given: tuple[int, ...] = ()

@@ -133,6 +133,7 @@ def test_report_lists_first_violating_keys_and_counts_all(
     assert (found.verdicts, found.statistics["violated_keys"]) == (every[:5], 50)
 
 
+@pytest.mark.slow
 def test_oversized_key_is_unknown_and_does_not_hide_other_violations(
     file: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -79,6 +79,7 @@ def test_malformed_input_is_rejected_with_file_line_and_reason(
     assert str(caught.value).startswith(f"{path}:{line}: " if line else f"{path}: ")
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32))
 def test_corrupted_line_parses_consistently_or_raises_history_error(seed: int) -> None:
     # A corrupted line is an event, blank or a HistoryError. No other exception may escape.

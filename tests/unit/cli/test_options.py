@@ -30,6 +30,7 @@ def every_command() -> Iterator[tuple[str, Any]]:
             yield name, command
 
 
+@pytest.mark.slow
 def test_option_names_are_consistent_across_commands() -> None:
     for name, command in every_command():
         if name == "serve":
@@ -79,6 +80,7 @@ def test_deprecated_names_are_rewritten(command: str, words: str, now: str) -> N
     assert rewrite_arguments(command, words.split()) == now.split()
 
 
+@pytest.mark.slow
 def test_deprecated_names_map_to_existing_options() -> None:
     commands = dict(every_command())
     for name, names in RENAMED_OPTIONS.items():

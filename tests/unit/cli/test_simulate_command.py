@@ -49,6 +49,7 @@ def test_zero_seeds_exits_as_untested(capsys: pytest.CaptureFixture[str]) -> Non
     assert output.splitlines()[-1] == "nothing was tested: no client operation succeeded"
 
 
+@pytest.mark.slow
 def test_partial_results_are_shown_when_worker_dies(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

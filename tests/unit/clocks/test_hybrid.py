@@ -15,6 +15,7 @@ times = st.builds(
 instants = st.integers(0, 41 * TICK_NS)
 
 
+@pytest.mark.slow
 @given(times, instants)
 def test_tick_advances_even_when_physical_clock_goes_back(time: HybridTime, now_ns: int) -> None:
     after = time.tick(now_ns)
@@ -30,6 +31,7 @@ def test_receive_advances_past_local_and_remote_time(own: HybridTime, now_ns: in
     assert after.drift_ns(now_ns) > -TICK_NS
 
 
+@pytest.mark.slow
 @given(times, instants, times, st.integers(0, 20 * TICK_NS))
 def test_remote_time_beyond_max_drift_is_rejected(
     own: HybridTime, now_ns: int, sent: HybridTime, max_drift_ns: int

@@ -10,6 +10,7 @@ from comity.clocks import Causality, DepartureNotSeen, VectorClock
 clocks = st.dictionaries(st.integers(1, 5), st.integers(0, 4), max_size=5).map(VectorClock.of)
 
 
+@pytest.mark.slow
 @given(clocks, clocks, clocks)
 def test_merge_is_a_join(a: VectorClock, b: VectorClock, c: VectorClock) -> None:
     assert a.merge(b) == b.merge(a)
@@ -26,6 +27,7 @@ def test_merge_is_the_least_upper_bound(a: VectorClock, b: VectorClock, upper: V
         assert a.merge(b) <= upper
 
 
+@pytest.mark.slow
 @given(clocks, clocks)
 def test_comparison_operators_agree_with_compare(a: VectorClock, b: VectorClock) -> None:
     relation = a.compare(b)
@@ -48,6 +50,7 @@ def test_new_node_gets_an_entry_with_its_first_event() -> None:
 departed = st.dictionaries(st.integers(4, 5), st.integers(1, 4), max_size=2).map(VectorClock.of)
 
 
+@pytest.mark.slow
 @given(departed, clocks, clocks)
 def test_forgetting_a_departed_node_keeps_every_comparison(
     final: VectorClock, a: VectorClock, b: VectorClock
@@ -77,6 +80,7 @@ def test_unsorted_or_nonpositive_entries_are_rejected_on_construction_and_decodi
         msgspec.msgpack.decode(msgspec.msgpack.encode({"entries": entries}), type=VectorClock)
 
 
+@pytest.mark.slow
 @given(clocks)
 def test_clock_round_trips_through_msgpack(clock: VectorClock) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(clock), type=VectorClock) == clock

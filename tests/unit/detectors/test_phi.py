@@ -55,6 +55,7 @@ def test_deviations_of_returns_smallest_value_that_reaches_phi(phi: float) -> No
     assert phi_of((limit - 1) / MILLIONTHS) < phi
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 10**12), min_size=0, max_size=50), st.integers(2, 20))
 def test_window_statistics_accumulate_no_rounding_error(samples: list[int], size: int) -> None:
     window = Window(size, SECOND)
@@ -123,6 +124,7 @@ def test_other_traffic_is_not_sampled() -> None:
     assert detector.estimate(2)[0] == SECOND
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(1, 5 * SECOND), min_size=1, max_size=60), st.integers(0, 60 * SECOND))
 def test_integer_thresholds_agree_with_floating_point_phi(gaps: list[int], silence_ns: int) -> None:
     detector = phi_detector()

@@ -72,6 +72,7 @@ def test_a_suspicion_timeout_lies_between_its_bounds_and_falls_with_confirmation
     assert min_ns <= one_more <= now <= max_ns
 
 
+@pytest.mark.slow
 @given(st.lists(updates, max_size=40), st.integers(64, 200), st.integers(1, 6))
 def test_piggyback_respects_size_limit_and_retransmit_count(
     gossip: list[Update], max_bytes: int, times: int

@@ -23,6 +23,7 @@ from comity.replica import SeededRng
 TYPES = {INVOKED: EventType.INVOKE, ANSWERED: EventType.OK, REFUSED: EventType.FAIL, UNKNOWN: EventType.INFO}
 
 
+@pytest.mark.slow
 def test_monitor_and_checker_agree_on_linearizability() -> None:
     broken = 0
     for seed in range(300):

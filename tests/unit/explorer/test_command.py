@@ -36,6 +36,7 @@ def run(capsys: pytest.CaptureFixture[str]) -> Run:
     return ran
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["", pytest.param("--no-symmetry --no-reduction", marks=pytest.mark.soak)])
 @pytest.mark.parametrize(("mutant", "steps"), SHORTEST)
 def test_each_mutant_has_a_shortest_counterexample(run: Run, mutant: str, steps: int, how: str) -> None:
@@ -178,6 +179,7 @@ def test_durable_sends_wait_for_fsync(run: Run, tmp_path: Path) -> None:
     assert codes == [3, 1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["paxos", "quorum", "chain", "primary-backup"])
 def test_other_protocols_recover_from_a_crash(run: Run, name: str) -> None:
     assert run(f"--replication {name} --nodes 1 --crashes 1")[0] == 0

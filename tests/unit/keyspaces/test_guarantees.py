@@ -201,6 +201,7 @@ def test_paxos_guarantees_list_levels_of_its_core() -> None:
     assert guarantees_of("paxos", {}, 3).levels == PAXOS_LEVELS
 
 
+@pytest.mark.slow
 @given(
     replicas=st.integers(1, 7),
     n=st.integers(0, 7),

@@ -14,6 +14,7 @@ keys = st.binary(max_size=2)
 places = st.lists(st.binary(min_size=1, max_size=2), unique=True, max_size=6).map(sorted)
 
 
+@pytest.mark.slow
 @given(places, keys, keys, keys)
 def test_key_in_range_falls_in_subrange_of_its_shard(
     starts: list[bytes], start: bytes, end: bytes, key: bytes

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
 from comity.node.clients.drain import DRAIN_TIMEOUT_NS
@@ -45,6 +46,7 @@ def test_shutdown_answers_pending_commands_and_closes_connections_without_errors
     assert host.stopped
 
 
+@pytest.mark.slow
 def test_incomplete_request_delays_shutdown_only_until_the_drain_timeout() -> None:
     cluster = Cluster(1)
     cluster.elect()

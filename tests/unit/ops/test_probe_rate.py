@@ -171,6 +171,7 @@ def test_idle_rate_above_the_rate_is_rejected(cluster, idle_rate):
     assert "--idle-rate" in result.output
 
 
+@pytest.mark.slow
 def test_violation_is_reported_although_a_verdict_was_just_sent(cluster, monkeypatch):
     cluster.start(None)
     cluster.runner.on_violation = lambda probe: None

@@ -33,6 +33,7 @@ def test_below_reaches_every_value_about_equally_often() -> None:
     assert max(counts.values()) - min(counts.values()) < 300
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers()), st.integers())
 def test_shuffled_keeps_every_item(items: list[int], seed: int) -> None:
     assert sorted(SeededRng(seed, "s").shuffled(items)) == sorted(items)

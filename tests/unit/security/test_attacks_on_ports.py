@@ -176,6 +176,7 @@ def http_request(node: TlsNode, line: str, credentials: str = "", headers: str =
         return receive(connection)
 
 
+@pytest.mark.slow
 def test_admin_port_requires_password(node: TlsNode) -> None:
     """A client requests known and unknown admin paths with no password, a wrong one, or only a
     certificate."""

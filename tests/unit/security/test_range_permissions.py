@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
@@ -20,6 +21,7 @@ def allowed(pattern: bytes, start: bytes, end: bytes) -> bool:
     return again[0]
 
 
+@pytest.mark.slow
 @given(texts, st.lists(texts, min_size=3, max_size=3))
 @example(b"a*", [b"a", b"ab", b"b"])
 @example(b"a[b]*", [b"a[b]", b"a[b]a", b"a[b]b"])

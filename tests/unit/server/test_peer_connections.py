@@ -313,6 +313,7 @@ def test_frame_with_many_messages_is_delivered_in_ordered_batches() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_small_message_overtakes_large_ones_which_stay_in_order() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
@@ -332,6 +333,7 @@ def test_small_message_overtakes_large_ones_which_stay_in_order() -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_messages_queued_behind_large_one_are_dropped_over_buffer_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -135,6 +135,7 @@ def test_every_module_of_mutants_is_registered():
         assert {each.name for each in getattr(module, "MUTANTS", ())} <= {each.name for each in MUTANTS}
 
 
+@pytest.mark.slow
 def test_mutants_name_existing_trials_and_lies():
     for mutant in MUTANTS:
         assert trial_of(mutant.trial or mutant.protocol)

@@ -73,6 +73,7 @@ def test_example_schedule_fails_only_with_its_mutant() -> None:
     assert reads == [(1, "new", False), (3, "nothing", True)]
 
 
+@pytest.mark.slow
 def test_documented_schedule_lines_round_trip_and_cover_every_fault(tmp_path: Path) -> None:
     page = (ROOT / "docs" / "reference" / "schedules.md").read_text()
     lines = re.findall(r"^    ((?:at|from) .*)$", page, re.MULTILINE)

@@ -57,6 +57,7 @@ def test_participant_queried_before_voting_votes_no() -> None:
     assert participant.prepare((2, 3)) == Vote(yes=False)
 
 
+@pytest.mark.slow
 def test_simulate_command_reports_and_draws_blocked_run(tmp_path: Path) -> None:
     picture = tmp_path / "blocked.svg"
     application = typer.Typer()

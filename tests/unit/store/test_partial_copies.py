@@ -67,6 +67,7 @@ def tick(now_ms, *replicas):
                 break
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", GROWTH)
 def test_migration_target_equals_source_despite_delayed_and_lost_patches(kind):
     chooser = random.Random(kind)
@@ -136,6 +137,7 @@ def run_cross_shard(shard_of, args, now_ms):
     return reply, sum(each[0] == patches.PATCH for _, _, commands in outcome for each in commands)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", GROWTH)
 def test_command_on_excerpts_has_the_reply_and_effect_of_one_shard(kind):
     chooser = random.Random(kind)

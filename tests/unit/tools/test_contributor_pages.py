@@ -30,6 +30,7 @@ def definitions(path):
     return names
 
 
+@pytest.mark.slow
 def test_linked_names_are_defined_in_the_linked_files():
     links = [(text.strip("`"), PAGES / target) for text, target in SOURCE_LINK.findall(LIFE.read_text())]
     assert links

@@ -88,6 +88,7 @@ def test_withheld_message_is_measured_and_eventually_delivered() -> None:
     assert run.overruled_choices == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "seeds"), [("coins", 10), ("detector", 10), ("raft", 2)])
 def test_flp_workaround_decides_only_once_its_assumption_holds(name: str, seeds: int) -> None:
     for seed in range(seeds):

@@ -159,6 +159,7 @@ def test_transaction_of_100_000_commands_commits_through_a_follower(cluster):
     assert cluster.received(node, connection).endswith(b"*%d\r\n" % count + OK * count)
 
 
+@pytest.mark.slow
 def test_dump_and_restore_carry_a_string_over_8_mb():
     cluster = settled_cluster(Cluster(1))
     assert cluster.call(1, ("SETRANGE", "k", 9 * MEBIBYTE, "end")).startswith(b":")

@@ -224,6 +224,7 @@ def test_slots_of_a_dead_node_are_reassigned() -> None:
         assert Client(cluster, owner(cluster, key))("SET", key, 1) == b"OK"
 
 
+@pytest.mark.slow
 def test_blocked_client_is_redirected_when_its_slot_moves() -> None:
     cluster = Cluster(3, clustered=True)
     cluster.elect()

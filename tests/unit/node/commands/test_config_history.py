@@ -101,6 +101,7 @@ def test_invalid_config_command_changes_nothing(cluster: Cluster, args: str, rea
     assert cluster.hosts[1].metadata_group.catalogue == before
 
 
+@pytest.mark.slow
 def test_the_history_is_bounded_in_changes_and_in_bytes() -> None:
     cluster = settled_cluster(Cluster(1))
     for seconds in range(1, MAX_REVISIONS + 3):

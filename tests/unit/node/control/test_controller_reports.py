@@ -6,6 +6,7 @@ from types import SimpleNamespace
 from typing import cast
 
 import msgspec
+import pytest
 from tests.support.memory_cluster import Cluster as SmallCluster
 
 from comity.keyspaces.catalogue import GroupSpec
@@ -86,6 +87,7 @@ def test_reports_of_non_members_are_discarded() -> None:
     assert 99 not in controller.reports
 
 
+@pytest.mark.slow
 def test_view_does_not_shrink_to_a_replica_that_may_be_dead_too() -> None:
     cluster = SmallCluster(5)
     leader = cluster.elect()

@@ -55,6 +55,7 @@ def test_a_shard_uses_free_memory_of_other_shards_until_they_need_it(mode):
     assert len(db("KEYS @{b}*")) == 8
 
 
+@pytest.mark.slow
 def test_a_full_keyspace_rejects_wrapped_and_pipelined_writes_at_a_node_without_a_replica():
     scenario = Scenario("raft", 1, "no-replica", "raft", 1)
     assert run(scenario, ["memory-limit"]) == {"memory-limit": WORKS}

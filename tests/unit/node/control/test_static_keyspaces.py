@@ -84,6 +84,7 @@ def test_creation_is_deterministic() -> None:
     assert notes() == notes()
 
 
+@pytest.mark.slow
 def test_restarts_do_not_recreate_an_existing_keyspace() -> None:
     cluster = Cluster(wanted=everywhere(CARTS))
     cluster.elect()

@@ -8,6 +8,7 @@ from tests.support.memory_client import OK, Client, started
 from comity.node.dispatch import flushes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "definition", ["gossip", "quorum PARTITION hash SHARDS 2", "quorum REPLICAS 1", "paxos"]
 )

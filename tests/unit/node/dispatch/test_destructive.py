@@ -101,6 +101,7 @@ def test_event_has_user_and_time_and_survives_a_restart():
     assert began_ms <= event["at_ms"] <= ended_ms
 
 
+@pytest.mark.slow
 def test_many_clients_can_flush_at_once():
     cluster = started()
     clients = [Client(cluster, 1 + number % 3) for number in range(45)]

@@ -77,6 +77,7 @@ def test_multi_key_commands_reach_the_keys_of_every_shard(kind: str, replicas: i
     assert sorted(call(cluster, "KEYS", "*")) == sorted(key.encode() for key in keys(15))
 
 
+@pytest.mark.slow
 def test_atomic_commands_work_across_raft_shards() -> None:
     cluster = sharded("raft")
     assert call(cluster, "MSET", "o:1", "a", "o:2", "b", "o:3", "c") == b"OK"
@@ -110,6 +111,7 @@ def test_flushall_empties_all_shards_of_default_and_no_other_keyspace() -> None:
     assert call(cluster, "GET", "o:1") == b"1"
 
 
+@pytest.mark.slow
 def test_combined_reply_over_the_output_limit_is_an_error() -> None:
     cluster = sharded("raft", bounds=NodeLimits(connection_output_bytes=100_000))
     for key in keys(0, 20):
@@ -167,6 +169,7 @@ def test_merged_replies_keep_their_position_in_a_pipeline() -> None:
     )
 
 
+@pytest.mark.slow
 def test_pipelined_writes_go_to_all_shards_in_parallel_and_reply_in_order() -> None:
     cluster = sharded("raft")
     connection = cluster.connect(2)

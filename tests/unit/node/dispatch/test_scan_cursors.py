@@ -76,6 +76,7 @@ def test_keys_of_one_bucket_share_a_page(cluster, monkeypatch):
     assert iterate(cluster, ["SSCAN", "raft:0set"], ["COUNT", 1]) == sorted(MEMBERS)
 
 
+@pytest.mark.slow
 def test_iteration_outlasts_the_upgrade_and_idle_groups_switch_to_short_cursors():
     cluster = cluster_with_keys(["sharded", "paxos"], Formats(FIRST, WITH_ENTRY_FORMATS))
     cluster.formats = SUPPORTED

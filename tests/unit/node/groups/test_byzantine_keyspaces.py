@@ -143,6 +143,7 @@ def test_duplicate_request_with_a_bad_signature_does_not_invalidate_a_proposal()
     assert cluster.order("SET vault:a 1") == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_removed_replica_gets_no_blocks_after_its_removal() -> None:
     cluster = ByzantineCluster(5)
     amendment = cluster.amend(replicas=replicas(1, 2, 3, 5))

@@ -214,6 +214,7 @@ def test_keyspace_with_an_unreachable_backend_can_be_dropped_during_a_migration(
     assert cluster.ask("SET far:a 2") == OK
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("reached", [True, False])
 def test_partitioned_node_does_not_serve_a_dropped_keyspace(
     cluster: BackendCluster, monkeypatch: pytest.MonkeyPatch, reached: bool
@@ -230,6 +231,7 @@ def test_partitioned_node_does_not_serve_a_dropped_keyspace(
     assert cluster.ask("GET far:a", alone)[:1] in (b"", b"-")
 
 
+@pytest.mark.slow
 def test_expired_keys_are_deleted_from_the_backend_in_the_background(cluster: BackendCluster) -> None:
     for number in range(10):
         cluster.ask(f"SET far:{number} v PX 100")

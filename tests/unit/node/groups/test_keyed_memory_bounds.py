@@ -88,6 +88,7 @@ def check_bounds(cluster: PeakCluster, command_bytes: int = VALUE) -> None:
         assert host.context.keyed_output_bytes == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["paxos"])
 def test_pipelined_commands_that_create_large_values_are_throttled(kind: str) -> None:
     cluster = cluster_with(kind)
@@ -157,6 +158,7 @@ def test_reads_of_large_remote_values_succeed_or_get_tryagain() -> None:
     assert cluster.largest["frame"] <= BOUNDS.frame_bytes
 
 
+@pytest.mark.slow
 def test_oversized_mget_is_rejected_before_its_reply_is_built() -> None:
     cluster = cluster_with("gossip")
     for number in range(50):

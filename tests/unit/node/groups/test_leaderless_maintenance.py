@@ -95,6 +95,7 @@ def names(numbers):
 # -- reclaiming
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("mode", MODES)
 def test_expired_keys_are_reclaimed_unread_after_a_restart_and_other_keys_stay(mode):
     nodes = Nodes(mode)

@@ -54,6 +54,7 @@ def test_commands_that_hit_a_migration_freeze_execute_at_the_target() -> None:
         assert cluster.received(2, connection) == b"+OK\r\n" * 60
 
 
+@pytest.mark.slow
 def test_failed_proxied_commands_do_not_grow_the_deduplication_table() -> None:
     cluster = Cluster(5)
     cluster.elect()

@@ -66,6 +66,7 @@ def test_compactions_resume_after_a_migration_without_further_writes(cluster: Cl
     assert not engine._compaction._resume_at_files
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("busy_seconds", [30, MAX_BUSY_WAIT_NS // 10**9 + 20])
 def test_compaction_waits_a_bounded_time_while_a_snapshot_is_read(cluster: Cluster, busy_seconds) -> None:
     engine = cluster.engines[1]

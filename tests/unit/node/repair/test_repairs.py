@@ -89,6 +89,7 @@ def cluster():
     return cluster
 
 
+@pytest.mark.slow
 def test_differing_raft_shard_is_restored_while_the_node_serves_all_keys(cluster):
     number = cluster.create("orders", "raft")
     cluster.scrub()

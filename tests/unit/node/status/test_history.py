@@ -100,6 +100,7 @@ def test_lost_messages_are_made_up_for(cluster: SampledCluster, monkeypatch: pyt
         assert cluster.samples(1, 2) == cluster.samples(2, 2)
 
 
+@pytest.mark.slow
 def test_node_of_the_previous_release_gets_no_history_message(
     cluster: SampledCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -153,6 +154,7 @@ def test_status_has_zones_key_counts_and_placement(cluster: SampledCluster) -> N
         assert (sorted(keyspace["shards"][0]["nodes"]), keyspace["shards"][0]["replicas"]) == ([1, 2, 3], 3)
 
 
+@pytest.mark.slow
 def test_timeline_covers_a_day_within_the_documented_memory() -> None:
     found = Timeline(START_S)
     end_s = START_S + RETENTION_S + 3600

@@ -26,6 +26,7 @@ def test_leader_that_cannot_write_its_wal_steps_down() -> None:
 SMALL = NodeLimits(log_bytes=40_000, flush_bytes=5_000, flush_interval_ns=100_000_000)
 
 
+@pytest.mark.slow
 def test_failed_engine_flush_is_retried_and_limits_log_growth() -> None:
     cluster = Cluster(1, bounds=SMALL)
     cluster.elect()

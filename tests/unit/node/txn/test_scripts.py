@@ -251,6 +251,7 @@ def test_script_cannot_alter_the_environment_of_later_scripts(cluster: Cluster) 
         assert evaluate(cluster, "return redis.call('SET', 'k', 'v')") == b"+OK\r\n"
 
 
+@pytest.mark.slow
 def test_many_large_scripts_do_not_exhaust_the_script_cache(cluster: Cluster) -> None:
     for number in range(80):
         assert evaluate(cluster, f"return {number} --" + "x" * 1_000_000) == b":%d\r\n" % number

@@ -144,6 +144,7 @@ def test_keys_follow_their_owner_through_migrations_and_drops(mirror):
     assert len(mirror.data) == 8
 
 
+@pytest.mark.slow
 def test_new_scan_of_a_leaderless_keyspace_finds_a_deletion_that_was_missed(mirror):
     backup = mirror.backup
     backup.do("KEYSPACE", "CREATE", "k", "REPLICATION", "quorum")
@@ -291,6 +292,7 @@ def test_group_starts_over_from_a_snapshot_after_its_log_buffer_overflows(tmp_pa
         assert mirror.catch_up() == Changes({(0, b"later")})
 
 
+@pytest.mark.slow
 def test_source_continues_after_a_restart_but_not_with_another_cluster(tmp_path, monkeypatch):
     def name_directories(prefix):
         monkeypatch.setattr(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -24,6 +25,7 @@ def brute_force_quorum_value(members: Members, values: dict[int, int]) -> int:
     return 0
 
 
+@pytest.mark.slow
 @given(voter_sets, st.one_of(st.just(()), voter_sets), st.lists(st.integers(0, 9), min_size=8, max_size=8))
 def test_quorum_value_is_largest_value_reached_by_quorum(
     voters: tuple[int, ...], outgoing: tuple[int, ...], values: list[int]

@@ -51,6 +51,7 @@ def test_message_encoding_matches_golden_bytes(message: Any, golden: str) -> Non
     assert CODEC.decode(bytes.fromhex(golden)) == message
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.integers(0, 1 << 62), st.integers(0, 2), st.binary()), max_size=5))
 def test_append_entries_round_trip(parts: list[tuple[int, int, bytes]]) -> None:
     message = Append(1, 2, 1, 1, [Entry(*part) for part in parts])

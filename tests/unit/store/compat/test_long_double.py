@@ -31,6 +31,7 @@ def rounded(number: Fraction) -> Fraction:
 decimals = st.decimals(allow_nan=False, allow_infinity=False, min_value=-(10**25), max_value=10**25)
 
 
+@pytest.mark.slow
 @given(decimals)
 def test_parsing_rounds_to_the_nearest(number: Decimal) -> None:
     assert exactly(parse(str(number).encode())) == rounded(Fraction(number))
@@ -43,6 +44,7 @@ def test_adding_rounds_to_the_nearest(left: Decimal, right: Decimal) -> None:
     assert exactly(add(*values)) == rounded(exactly(values[0]) + exactly(values[1]))
 
 
+@pytest.mark.slow
 @given(decimals)
 def test_formatting_rounds_to_seventeen_decimals(number: Decimal) -> None:
     value = parse(str(number).encode())

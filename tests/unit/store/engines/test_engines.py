@@ -365,6 +365,7 @@ def test_memtable_is_flushed_before_a_write_that_does_not_fit(tmp_path: Path) ->
     engine.close()
 
 
+@pytest.mark.slow
 def test_indexes_and_filters_share_the_block_cache_at_any_number_of_keys(tmp_path: Path) -> None:
     def used_bytes() -> int:
         names = ("rocksdb.estimate-table-readers-mem", "rocksdb.block-cache-capacity")

@@ -159,6 +159,7 @@ def test_sizes_ignore_the_decimal_context_of_an_embedding_program():
         assert new_layer.__wrapped__(100, 0.005).bits_per_item.hex() == "0x1.60e35b22f86e9p+3"
 
 
+@pytest.mark.slow
 def test_grown_filter_keeps_its_items_and_its_error_rate_across_a_restart():
     replica = Replica(Log())
     call(replica, "BF.INSERT k CAPACITY 1000 ERROR 0.02 ITEMS", *items(6000))

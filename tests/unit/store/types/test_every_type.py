@@ -112,6 +112,7 @@ def test_every_type_has_a_sample_of_that_type():
         assert all(replies)
 
 
+@pytest.mark.slow
 def test_dump_and_restore_keep_every_type(samples):
     for name in TYPE_BY_NAME:
         dump = samples.do("DUMP", f"k:{name}")
@@ -143,6 +144,7 @@ def test_export_warns_of_each_type_that_needs_a_module(tmp_path):
         ]
 
 
+@pytest.mark.slow
 def test_live_import_keeps_every_type_that_has_a_reader(samples):
     for each in TYPES:
         if each.source_reader:
@@ -162,6 +164,7 @@ def test_migration_keeps_every_type(samples):
     assert samples.contents("k") == samples.wanted
 
 
+@pytest.mark.slow
 def test_backup_restored_under_another_name_keeps_every_type(samples):
     for commands in restore_commands(samples.backup.image(samples.backup.moment()), "k", "copy"):
         for command in commands:

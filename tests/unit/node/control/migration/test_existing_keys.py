@@ -76,6 +76,7 @@ def _workers(host: Host) -> Iterable[MigrationWorker]:
     return host.reconciler.migration_workers.workers.values()
 
 
+@pytest.mark.slow
 def test_drop_requires_delete_or_keep() -> None:
     cluster = Cluster(3)
     cluster.elect()
