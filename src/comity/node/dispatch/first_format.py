@@ -11,13 +11,14 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from comity.formats import resp
 from comity.formats.versions import FIRST, WITH_WRITE_STATE
 from comity.node.clients.connection import Connection
 from comity.node.dispatch.admission import Admission, is_exec_once
 from comity.node.dispatch.catalogue_lease import NEEDS_LEASE
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.router import KeyRouter
-from comity.node.runtime.errors import LOADING, NOT_NEGOTIATED
+from comity.node.runtime.errors import LOADING_ERROR, NOT_NEGOTIATED
 from comity.replica.members import decode_members
 from comity.security.names import name_of
 
@@ -69,7 +70,7 @@ class FirstFormatGate:
             if args[0].upper() == b"EXEC" or is_exec_once(args):
                 connection.discard_transaction()
             connection.multi_failed = connection.multi_commands is not None
-            error = error or (LOADING if has_format else NOT_NEGOTIATED)
+            error = error or (resp.error(LOADING_ERROR) if has_format else NOT_NEGOTIATED)
             clients.answer(connection, error, None, args)
         return False
 

@@ -250,6 +250,19 @@ def test_joining_node_that_has_applied_part_of_the_log_passes_on_no_write(histor
     assert writer.receive(len(commands), within_ms=300)[-1] == BLOCKED
 
 
+def test_joining_node_without_a_leader_says_what_it_is_waiting_for():
+    cluster = GrowingCluster(1)
+    cluster.elect()
+    node = cluster.add_node()
+    cluster.kill(1)
+    cluster.kill(node)
+    cluster.start(node)
+    cluster.run(100)
+    writer = Client(cluster, node)
+    writer.send("SET k 1")
+    assert writer.receive(within_ms=8000) == ["LOADING this node has not loaded the list of keyspaces yet"]
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_recovery_point_after_a_block_has_exactly_the_acknowledged_writes_and_restores_open(seed):
