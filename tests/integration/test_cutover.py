@@ -150,7 +150,7 @@ def test_cutover_blocks_nothing_until_the_destination_shows_its_evictions(capsys
         urls = f"redis://127.0.0.1:{old_port}", "--url", f"redis://127.0.0.1:{new_port}"
         with follower("import", *urls, "--follow") as process:
             code, _, errors = run_cli(capsys, "cutover")
-            assert (code, "let the import run INFO there" in errors) == (1, True)
+            assert (code, "denies INFO" in errors) == (1, True)
             assert old.set("later", 1)
             new.execute_command("ACL", "SETUSER", "default", "+info")
             assert (run_cli(capsys, "cutover")[0], process.wait(10)) == (0, 0)

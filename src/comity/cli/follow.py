@@ -119,7 +119,7 @@ def _objection(report: ImportReport, database: int | None) -> str:
     lines = list(islice(problem_lines(report), MAX_FORWARDED_PROBLEMS))
     if report.rejected_count > len(lines):
         lines.append(f"and {report.rejected_count - len(lines):,} more; `comity import --dry-run` lists keys")
-    advice = "Fix that first, or pass --force to cut over without it."
+    advice = "Fix that, and restart the import if it is still listed. Or pass --force to cut over without it."
     return "\n".join(["not everything would arrive", *lines, advice])
 
 

@@ -357,7 +357,7 @@ class Target:
         """Report whether the destination has evicted keys since the import began, or does not say."""
         self.flush()
         if self._evictions.is_unknown():
-            reason = "the destination does not say whether it has evicted keys; let the import run INFO there"
+            reason = "the destination denies INFO or omits evicted_keys, so it may have evicted keys"
             self.report.reject(NO_DATABASE, b"evictions", reason)
         else:
             self.report.withdraw_rejection(NO_DATABASE, b"evictions")
