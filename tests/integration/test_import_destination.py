@@ -135,7 +135,7 @@ def test_string_that_is_refused_does_not_hold_back_those_sent_with_it(relayed):
         assert [each.key for each in target.report.rejections()] == [b"denied"]
         client.set("a", "changed")
         target.verify()
-        assert target.report.different == [(0, b"a")] * target.limits.is_comity
+        assert target.report.different == [(0, b"a")]
 
 
 def test_edit_with_unknown_outcome_is_reported_and_cannot_arrive_later(relayed):
