@@ -54,10 +54,14 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
+def command_for(cluster: Cluster, *words: str) -> list[str]:
+    urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
+    return [sys.executable, "-m", "comity", *words, "--url", f"redis://{urls}"]
+
+
 def comity(cluster: Cluster, *words: str, code: int = 0, cwd: Path | None = None) -> str:
     """Run a CLI command against the cluster, check its exit code and return its stdout."""
-    urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
-    command = [sys.executable, "-m", "comity", *words, "--url", f"redis://{urls}"]
+    command = command_for(cluster, *words)
     done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=cwd)
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout
@@ -156,12 +160,18 @@ def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:
             cluster.wait_leader()
             cluster.node(2).start()
             cluster.wait_ready()
-        comity(cluster, "watch", "--rate", "100", "--seconds", "8", "--keep", str(tmp_path), code=1)
-        with cluster.node(3).client(10.0) as client:
-            seen = json.loads(client.execute_command("COMITY.CLUSTER"))
-    history = next(iter(tmp_path.glob("default-*.jsonl")))
+        command = command_for(cluster, "watch", "--rate", "100", "--keep", str(tmp_path))
+        with subprocess.Popen(command) as probe, cluster.node(3).client(10.0) as client:
+
+            def verdicts() -> list[bool]:
+                nodes = json.loads(client.execute_command("COMITY.CLUSTER"))["nodes"]
+                return [each["holds"] for node in nodes for each in node.get("sight", {}).get("verdicts", ())]
+
+            try:
+                until("every node shows the violation", lambda: verdicts() == [False] * 3, 90)
+            finally:
+                probe.terminate()
+        assert probe.returncode == 1
+    history = min(tmp_path.glob("default-*.jsonl"))
     analysis = analyse(open_history(str(history)).history, "register", models=["linearizable"])
     assert analysis.models["linearizable"] is Status.VIOLATION
-    verdicts = [verdict for each in seen["nodes"] for verdict in each.get("sight", {}).get("verdicts", ())]
-    assert verdicts
-    assert not any(verdict["holds"] for verdict in verdicts)
