@@ -311,6 +311,7 @@ class Components:
             self.waves,
             hooks.cpu_time_ns,
             self.speculator.requeue_pending,
+            lease=self.catalogue_lease,
         )
         self.database_creator = DatabaseCreator(
             control,

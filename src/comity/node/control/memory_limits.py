@@ -1,4 +1,9 @@
-"""Applies each keyspace's memory limit (`maxmemory`) to the replicas on this node that store its keys."""
+"""Applies each keyspace's memory limit (`maxmemory`) to the replicas on this node that store its keys.
+
+An eviction cannot be undone, so it must not follow a limit that has been lifted. A leader evicts only with a
+lease on the catalogue. Leaderless keyspaces must work without a majority, so their replicas only need to have
+caught up once since the node started.
+"""
 
 from __future__ import annotations
 
@@ -7,6 +12,7 @@ from collections.abc import Collection, Iterator, Sequence
 from comity.formats.keyspace_names import is_database_keyspace
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.migrations import COPYING, METADATA_SHARDS
+from comity.node.dispatch.catalogue_lease import LEASE_NS, CatalogueLease
 from comity.node.groups.access_reports import AccessReports
 from comity.node.groups.keyed.eviction import PAUSE_NS, LeaderlessEviction
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -24,9 +30,13 @@ class MemoryLimits:
     eviction.
     """
 
-    def __init__(self, context: NodeContext, router: KeyRouter) -> None:
+    def __init__(self, context: NodeContext, router: KeyRouter, lease: CatalogueLease) -> None:
         self.context = context
         self.router = router
+        self._lease = lease
+        self._is_catching_up = False
+        self._current_until_ns = -NEVER
+        """A slow read gives no lease, so the limits count as current for a moment after it."""
         self.access_reports = AccessReports(context, router)
         self.deadline_ns = NEVER
         """The time of the next eviction poll."""
@@ -88,8 +98,33 @@ class MemoryLimits:
         for eviction in self._log_shard_evictions:
             if eviction.replica.is_leader and eviction.excess_bytes() > 0:
                 self.context.dirty_groups[eviction.replica.key] = None
-        waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
+        waits_ns = []
+        if self._lease.has_caught_up:
+            waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
+        elif self._leaderless_evictions:
+            self._catch_up()
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
+
+    def _are_limits_current(self) -> bool:
+        """Return whether a leader may evict now. Otherwise, it gets a turn once the node has caught up."""
+        lease = self._lease
+        if self.context.now_ns < self._current_until_ns or (lease.has_caught_up and lease.is_valid()):
+            return True
+        self._catch_up()
+        return False
+
+    def _catch_up(self) -> None:
+        if not self._is_catching_up:
+            self._is_catching_up = True
+            self._lease.catch_up_soon(self._on_caught_up)
+
+    def _on_caught_up(self, error: bytes | None) -> None:
+        self._is_catching_up = False
+        if error is None:
+            self._current_until_ns = self.context.now_ns + LEASE_NS
+            for replica in self.router.replicas.values():
+                if isinstance(replica, LogReplica) and replica.eviction.excess_bytes() > 0:
+                    self.context.dirty_groups[replica.key] = None
 
     def _memory_budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:
         """Yield (group ID, `maxmemory` limit and eviction policy) for each group that has a limit. A later
@@ -105,7 +140,8 @@ class MemoryLimits:
             if plain != "maxmemory" or not (limit := settings.number(plain, name)):
                 continue
             groups = self._limited_groups(catalogue, name)
-            budget = MemoryBudget(limit, settings.text("maxmemory-policy", name), len(groups))
+            policy = settings.text("maxmemory-policy", name)
+            budget = MemoryBudget(limit, policy, len(groups), is_current=self._are_limits_current)
             yield from ((number, budget) for number in groups)
 
     def _limited_groups(self, catalogue: Catalogue, name: str) -> Sequence[int]:

@@ -36,6 +36,7 @@ from comity.node.control.reconfiguration import follow_view
 from comity.node.control.static_keyspaces import StaticKeyspaces
 from comity.node.control.write_drain import WriteDrain
 from comity.node.dispatch.admission import Admission
+from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.groups.base import ActiveGroup, GroupHandle
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.groups.lineage import mark_possible_writers
@@ -83,6 +84,7 @@ class CatalogueReconciler:
     """Returns the CPU time that this process has used."""
     on_keys_moved: Callable[[int], None]
     """Called with the number of each group whose keys may now belong to another group."""
+    lease: CatalogueLease
 
     def __post_init__(self) -> None:
         context, metadata = self.context, self.metadata
@@ -92,7 +94,7 @@ class CatalogueReconciler:
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
         self.dirty_key_feeds = DirtyKeyFeeds(context, router)
-        self.memory_limits = MemoryLimits(context, router)
+        self.memory_limits = MemoryLimits(context, router, self.lease)
         self.migration_workers = MigrationWorkers(
             context, router, self._schedule_report, self.dirty_key_feeds, feeds, self.indexes
         )

@@ -75,6 +75,11 @@ class CatalogueLease(Commands):
         """Whether no other node can still use older libraries, indexes or settings than this node has."""
         return self.context.now_ns >= self.context.definitions_changed_ns + EXPIRY_WAIT_NS or self._is_alone
 
+    @property
+    def has_caught_up(self) -> bool:
+        """Whether the node has caught up since it started. Until then it may be replaying old catalogues."""
+        return self._read_ns != -NEVER or 0 not in self.router.replicas
+
     def is_valid(self) -> bool:
         """Return whether a command may use the catalogue now, and renew a lease that is half over."""
         now_ns = self.context.now_ns
@@ -95,6 +100,10 @@ class CatalogueLease(Commands):
                 self.after_expiry(self.context.definitions_changed_ns, partial(on_read, error))
 
         self.read(on_read)
+
+    def catch_up_soon(self, done: OnCaughtUp) -> None:
+        """Call `catch_up` from a timer, for a caller that is in the middle of a group's turn."""
+        self._delay(self.context.now_ns, partial(self.catch_up, done))
 
     def after_expiry(self, since_ns: int, then: Callable[[], None]) -> None:
         """Call `then` once the leases that other nodes had at the time `since_ns` have expired."""

@@ -6,6 +6,7 @@ exceed its share while the keyspace as a whole is within the limit.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
@@ -34,6 +35,8 @@ class MemoryBudget:
     shard_count: int = 1
     local_shards: list[SizedShard] = field(default_factory=list)
     """The shards that this node serves from its own replicas."""
+    is_current: Callable[[], bool] = lambda: True
+    """Returns whether the node is sure that no newer limit or policy has replaced these."""
 
     def excess_bytes(self, shard: SizedShard) -> int:
         """Return the number of bytes that `shard` must evict; zero or less if it need not evict."""

@@ -92,6 +92,8 @@ class Eviction:
         """Propose an eviction if the shard is over its budget. Only the leader calls this."""
         if self._in_flight or self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             return
+        if self.budget is None or not self.budget.is_current():
+            return
         if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
         args = [NAME]
