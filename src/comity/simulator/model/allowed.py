@@ -55,6 +55,7 @@ REFUSALS = (
     Refusal(b"LOADING ", (FAULTS,)),
     Refusal(b"MISCONF ", (FAULTS,)),
     Refusal(b"TRYAGAIN this node is ", (FAULTS,)),
+    Refusal(b"TRYAGAIN the command could not be recorded", (FAULTS,)),
     Refusal(b"TRYAGAIN timed out waiting for keys", (FAULTS, MIGRATION)),
     Refusal(b"TRYAGAIN the keys are migrating", (FAULTS, MIGRATION)),
     Refusal(b"TRYAGAIN the keyspace has been reconfigured", (FAULTS, MIGRATION)),

@@ -12,7 +12,7 @@ from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAU
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.generator import Features, setup
 from comity.simulator.generated.searches import INDEXED_TYPES, Searches
-from comity.simulator.generated.steps import Step, SwitchProtocol, Transaction, command
+from comity.simulator.generated.steps import Command, Step, SwitchProtocol, Transaction, command
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.thresholds import WORK_BUDGETS, draw_thresholds
@@ -131,6 +131,12 @@ def _with_removals(
     them must still fit the data. A feed's audit would miss what happens between rounds.
     """
     searches, result = Searches(stream, features), [rounds[0]]
+    # Database 0 cannot be swapped while it has named keyspaces.
+    may_swap = not any(
+        isinstance(step, Command) and step.words[:2] == ("KEYSPACE", "CREATE")
+        for each in rounds
+        for step in each.setup
+    )
     for each in rounds[1:]:
         setup, sessions = list(each.setup), list(each.sessions)
         # During a migration, DD starts again and may delete a key twice.
@@ -139,7 +145,7 @@ def _with_removals(
         if not (limits_memory or feeds):
             if stream.chance(0.1):
                 setup += _eviction(features, EMPTY_KEYSPACE_BYTES + stream.pick((500, 1500, 4000)))
-            if features.databases > 1 and features.prefixes == ("",) and stream.chance(0.25):
+            if features.databases > 1 and features.prefixes == ("",) and stream.chance(0.25) and may_swap:
                 setup.append(command("SWAPDB", 0, 1))
         result.append(replace(each, setup=tuple(setup), sessions=tuple(sessions)))
     return tuple(result)
