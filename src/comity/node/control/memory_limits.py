@@ -1,8 +1,8 @@
 """Applies each keyspace's memory limit (`maxmemory`) to the replicas on this node that store its keys.
 
 An eviction cannot be undone, so it must not follow a limit that has been lifted. A leader evicts only with a
-lease on the catalogue. Leaderless keyspaces must work without a majority, so their replicas only need to have
-caught up once since the node started.
+lease on the catalogue. A leaderless replica must work without a majority, so it has no lease, but it stays closed
+until a restarted node has caught up.
 """
 
 from __future__ import annotations
@@ -98,11 +98,7 @@ class MemoryLimits:
         for eviction in self._log_shard_evictions:
             if eviction.replica.is_leader and eviction.excess_bytes() > 0:
                 self.context.dirty_groups[eviction.replica.key] = None
-        waits_ns = []
-        if self._lease.has_caught_up:
-            waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
-        elif self._leaderless_evictions:
-            self._catch_up()
+        waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _are_limits_current(self) -> bool:
@@ -110,13 +106,10 @@ class MemoryLimits:
         lease = self._lease
         if self.context.now_ns < self._current_until_ns or (lease.has_caught_up and lease.is_valid()):
             return True
-        self._catch_up()
-        return False
-
-    def _catch_up(self) -> None:
         if not self._is_catching_up:
             self._is_catching_up = True
-            self._lease.catch_up_soon(self._on_caught_up)
+            lease.catch_up_soon(self._on_caught_up)
+        return False
 
     def _on_caught_up(self, error: bytes | None) -> None:
         self._is_catching_up = False

@@ -12,6 +12,7 @@ from tests.conformance.tables import WORKS
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
+from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.ops.doctor import cluster as doctor
 from comity.ops.doctor.findings import WARNING
@@ -174,3 +175,27 @@ def test_sort_with_patterns_in_other_shards_is_rejected_at_maxmemory():
     sort = ("SORT", "q", "BY", "nosort", "GET", "h*->a")
     assert db.cluster.call(1, sort).startswith(b"-OOM")
     assert b"-EXECABORT" in db.cluster.call(1, ("MULTI",), sort, ("EXEC",))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", ["raft", "chain", "gossip"])
+def test_restarted_nodes_do_not_evict_while_they_replay_a_limit_that_was_lifted(monkeypatch, mode):
+    db = cache(mode, 1)
+    cluster, apply = db.cluster, LogReplica.apply
+    limited = cluster.hosts[1].context.catalogue_version
+    db("CONFIG SET @maxmemory 0")
+    fill(db, "key", 30)
+
+    def apply_up_to_the_limit(self, now_ns, _):
+        return (self.key != 0 or self.machine.catalogue[0] < limited) and apply(self, now_ns, 1)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LogReplica, "apply", apply_up_to_the_limit)
+        for node in (1, 2, 3):
+            cluster.kill(node)
+        for node in (1, 2, 3):
+            cluster.start(node)
+        cluster.run(2000)
+        assert {host.context.catalogue_version for host in cluster.hosts.values()} == {limited}
+    cluster.run(1000)
+    assert keys_after_eviction(db) == 30
