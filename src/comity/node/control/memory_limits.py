@@ -1,8 +1,8 @@
 """Applies each keyspace's memory limit (`maxmemory`) to the replicas on this node that store its keys.
 
 An eviction cannot be undone, so it must not follow a limit that has been lifted. A leader evicts only with a
-lease on the catalogue. A leaderless replica must work without a majority, so it has no lease, but it stays closed
-until a restarted node has caught up.
+lease on the catalogue. A leaderless replica must work without a majority, so it has no lease, but it stays
+closed until a restarted node has caught up.
 """
 
 from __future__ import annotations
