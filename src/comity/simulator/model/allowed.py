@@ -18,6 +18,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from comity.simulator.model.data import Data
+
+EXPIRY_LAG_MS = 100
+"""How long after its end a TTL may still be waiting for the log entry that expires it."""
+
 FAULTS = "faults"
 """Nodes, links or disks fail."""
 MIGRATION = "migration"
@@ -87,3 +92,12 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     is_too_large_for_once = b"is no longer stored" in reply
     has_lost_index = b"failed with: ERR Unknown index name" in reply
     return is_too_large_for_once or has_lost_index or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})
+
+
+def earliest_ms(clock_ms: int, data: Data) -> int:
+    """Return the earliest time that a request may see in a round that begins at `clock_ms` with `data`.
+
+    A follower returns a key until the log has expired it, which takes the leader's timer and one commit.
+    """
+    ends_ms = (stored.expires_ms for stored in data.values())
+    return min([clock_ms, *(end_ms - 1 for end_ms in ends_ms if end_ms > clock_ms - EXPIRY_LAG_MS)])

@@ -162,9 +162,9 @@ class RoundsSimulation(Simulation):
             for client, session in zip(clients, plan.sessions, strict=True)
             for history in client.histories * session.is_checked
         ]
-        rules = self._rules(min(times_ms), max(*times_ms, observer.log_time_ms()))._replace(
-            causes=frozenset(causes)
-        )
+        earliest_ms = allowed.earliest_ms(min(times_ms), before)
+        latest_ms = max(*times_ms, observer.log_time_ms())
+        rules = self._rules(earliest_ms, latest_ms)._replace(causes=frozenset(causes))
         shard_of = _either(routing, observer.routing())
         history = RoundHistory(plan.at_ms, connections, before, self._data, rules, shard_of)
         history.feeds = self._read_feeds(before)
