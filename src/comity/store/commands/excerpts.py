@@ -45,7 +45,7 @@ class Excerpt(msgspec.Struct, array_like=True, omit_defaults=True):
     """The collection's type-specific metadata; see `Value`."""
     expires_ms: int
     weight: int
-    """The approximate memory size of the whole value."""
+    """The memory size of the whole value, from which the receiver derives the exact bytes of its content."""
     last_row: int
     """The highest row (tree node) number allocated in the collection."""
     roots: list[Packed]
@@ -106,9 +106,9 @@ def _excerpt(
     From format 10 on, that is their size in the reply, and the limit on elements bounds their memory.
     """
     roots = [pack_node(tree.root) for tree in value.trees]
-    excerpt = Excerpt(
-        value.kind.number, value.metadata, expires_ms, value.charged_weight, value.rows.last_row, roots, {}
-    )
+    # The charged weight lags if one entry has changed the value twice. A new view computes the present one.
+    total = value.on_rows(value.rows.rows).weight
+    excerpt = Excerpt(value.kind.number, value.metadata, expires_ms, total, value.rows.last_row, roots, {})
     excerpt.order = value.order
     weight = len(value)
     entry_bytes = ENCODED_ENTRY_BYTES if ctx.format >= WITH_LARGE_COLLECTIONS else ENTRY_BYTES
@@ -116,7 +116,7 @@ def _excerpt(
         count = 0
         for row, node in _rows_below(value.rows.rows, tree.root, wanted, left=True, right=True):
             excerpt.rows[row] = pack_node(node)
-            weight = min(weight + node.size + entry_bytes * node.own_entry_count, value.charged_weight)
+            weight = min(weight + node.size + entry_bytes * node.own_entry_count, total)
             if weight > room:
                 return excerpt, weight
             count += 0 if node.counts else node.own_entry_count
