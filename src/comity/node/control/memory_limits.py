@@ -36,7 +36,7 @@ class MemoryLimits:
         self._lease = lease
         self._is_catching_up = False
         self._current_until_ns = -NEVER
-        """A slow read gives no lease, so the limits count as current for a moment after it."""
+        """Eviction is allowed until this time, because a slow read can finish after its lease has expired."""
         self.access_reports = AccessReports(context, router)
         self.deadline_ns = NEVER
         """The time of the next eviction poll."""

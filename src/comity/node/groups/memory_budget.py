@@ -35,7 +35,7 @@ class MemoryBudget:
     shard_count: int = 1
     local_shards: list[SizedShard] = field(default_factory=list)
     """The shards that this node serves from its own replicas."""
-    is_current: Callable[[], bool] = lambda: True
+    is_current: Callable[[], bool] = field(kw_only=True)
     """Returns whether the node is sure that no newer limit or policy has replaced these."""
 
     def excess_bytes(self, shard: SizedShard) -> int:

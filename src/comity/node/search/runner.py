@@ -41,7 +41,7 @@ MIN_PAUSE_NS, MAX_PAUSE_NS = MILLISECOND_NS, 32 * MILLISECOND_NS
 MAX_LOCK_GENERATIONS = 2
 """A read waits this many times for all the transactions that a shard has prepared."""
 LONG_QUERY_BYTES = 2 << 10
-"""Only one longer query is parsed between two runs of the timer, so that heartbeats go out in between."""
+"""Queries over this length are parsed one per run of the timer, so that heartbeats go out in between."""
 TOO_LARGE = b"-ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT\r\n"
 TIMED_OUT = (
     b"-ERR Timeout limit was reached; returning partial results is not supported, so raise TIMEOUT\r\n"

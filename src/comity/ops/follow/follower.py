@@ -89,7 +89,7 @@ class Follower:
         """The databases that are being reconciled."""
         self._copied_keys = self._changes = self._rejected = 0
         self._losses: dict[bytes, str] = {}
-        """The losses of the duties that are in the target's report."""
+        """The items other than keys that the target's report lists as not copied."""
         self._waiting = "", 0.0
         """The latest reason to wait for the destination, and when it was given."""
         self._check_at_s, self._retry_at_s = 0.0, time.monotonic() + RETRY_EVERY_S

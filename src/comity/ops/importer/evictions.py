@@ -54,7 +54,7 @@ class EvictionCheck:
             self._written.close()
 
     def _counts(self) -> list[int | None]:
-        """Return each master's count, or None if it does not tell."""
+        """Return each master's count, or None if its INFO is denied or lacks it."""
         counts = (fields.get("evicted_keys") for fields in self._links.info(b"stats").values())
         return [None if count is None else int(count) for count in counts]
 

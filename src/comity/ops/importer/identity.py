@@ -53,12 +53,12 @@ def require_other_data(servers: SourceServers, target: Target) -> None:
     # The marker would create a missing database, which is to get the mode and shards of the source's.
     is_missing = number and limits.is_comity and not limits.has_keyspace(DATABASE_PREFIX + b"%d" % number)
     by_ids = _has_same_ids(servers, destination) if number == database else False
-    # Two clusters of comity can have equal IDs, so only the marker tells, which a node may get late.
+    # Two clusters of comity can have equal IDs, so only the marker decides. It may reach a node late.
     delay_s = SUSPECT_DELAY_S if by_ids and servers.is_comity else delay_s
     is_same = None
     if not (is_missing and servers.is_comity):
         is_same = _shows_marker(servers, database, destination, target.match, delay_s)
-    # A replica may be far behind, but its master is of the same kind.
+    # A lagging replica may lack the marker, so the IDs decide if the destination could be its master.
     if is_same is None or (not is_same and role == "slave" and servers.is_comity == limits.is_comity):
         is_same = by_ids
     if is_same:

@@ -98,7 +98,7 @@ class Upkeep:
                     vectors[field], indexed.values[field] = vector, b""
                     read_bytes += len(vector)
         record = encode(indexed)
-        # The record usually reflects what was read, but not if the document has failed or yields little.
+        # Count the reading too: a large document may produce few index entries, or none.
         work = DOCUMENT_VISITS + max(
             (read_bytes + len(record)) // BYTES_PER_VISIT,
             source.selected_bytes // BYTES_PER_VISIT + source.visits // PATH_VISITS_PER_VISIT,

@@ -38,7 +38,7 @@ def keys_after_eviction(db, pattern="*"):
 
 def test_a_shard_is_limited_to_its_share_where_the_other_shards_are_unknown():
     shard, other = SimpleNamespace(weight=700), SimpleNamespace(weight=100)
-    budget = MemoryBudget(EMPTY_KEYSPACE_BYTES + 1000, "allkeys-lru", shard_count=2, local_shards=[shard])
+    budget = MemoryBudget(EMPTY_KEYSPACE_BYTES + 1000, "allkeys-lru", 2, [shard], is_current=lambda: True)
     assert (budget.excess_bytes(shard), budget.is_full(shard)) == (200, True)
     budget.local_shards.append(other)
     assert (budget.excess_bytes(shard), budget.is_full(shard)) == (-200, False)
@@ -178,7 +178,7 @@ def test_sort_with_patterns_in_other_shards_is_rejected_at_maxmemory():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("mode", ["raft", "chain", "gossip"])
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "gossip"])
 def test_restarted_nodes_do_not_evict_while_they_replay_a_limit_that_was_lifted(monkeypatch, mode):
     db = cache(mode, 1)
     cluster, apply = db.cluster, LogReplica.apply
