@@ -34,7 +34,7 @@ class FaultyProxy:
         self.silent = False
         """Whether all traffic is dropped."""
         self.pause_s = 0.0
-        """The delay before each chunk of up to 1 MiB is passed on."""
+        """The delay before each chunk of up to 256 KiB is passed on."""
         self.connections = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -53,7 +53,7 @@ class FaultyProxy:
         with suppress(OSError), client, socket.create_connection(("127.0.0.1", self.node_port)) as node:
             for each in (client, node):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := (source := select.select([client, node], [], [])[0][0]).recv(1 << 20):
+            while data := (source := select.select([client, node], [], [])[0][0]).recv(1 << 18):
                 if self.silent:
                     continue
                 time.sleep(self.pause_s)

@@ -47,12 +47,14 @@ def test_a_blocking_command_may_wait_beyond_the_deadline(connect: Connect) -> No
 def test_a_pipeline_that_makes_progress_may_outlast_the_deadline(
     connect: Connect, proxy: FaultyProxy, transaction: bool
 ) -> None:
-    client, value = connect(call_s=3), bytes(100_000)
+    """The proxy alone makes the call slow. The commands only read, so that no reply waits for the disk."""
+    client, member = connect(call_s=3), bytes(100_000)
     pipeline = client.pipeline(transaction=transaction)
-    for _ in range(400):
-        pipeline.set("a", value)
-    proxy.pause_s = 0.12
-    assert pipeline.execute() == [True] * 400
+    for _ in range(120):
+        pipeline.sismember("a", member)
+    proxy.pause_s, began_s = 0.12, time.monotonic()
+    assert pipeline.execute() == [0] * 120
+    assert time.monotonic() - began_s > 3
 
 
 def test_wrong_password_is_not_retried_indefinitely(connect: Connect, proxy: FaultyProxy) -> None:
