@@ -16,6 +16,7 @@ from redis.asyncio.client import Pipeline, PubSub
 
 Connect = Callable[..., Any]
 """A factory that creates a client with the given options, connected through the proxy."""
+CHUNK_BYTES = 1 << 18
 
 
 class FaultyProxy:
@@ -23,6 +24,8 @@ class FaultyProxy:
 
     def __init__(self, node_port: int) -> None:
         self._listener = socket.create_server(("127.0.0.1", 0))
+        # A buffer that grows could take a whole pipeline at once, however slowly the proxy reads.
+        self._listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, CHUNK_BYTES)
         self.node_port, self.port = node_port, self._listener.getsockname()[1]
         self.advertised_port = self.port
         self.lose_reply = b""
@@ -34,7 +37,7 @@ class FaultyProxy:
         self.silent = False
         """Whether all traffic is dropped."""
         self.pause_s = 0.0
-        """The delay before each chunk of up to 256 KiB is passed on."""
+        """The delay before each chunk of requests is passed on."""
         self.connections = 0
         threading.Thread(target=self._accept, daemon=True).start()
 
@@ -53,10 +56,10 @@ class FaultyProxy:
         with suppress(OSError), client, socket.create_connection(("127.0.0.1", self.node_port)) as node:
             for each in (client, node):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            while data := (source := select.select([client, node], [], [])[0][0]).recv(1 << 18):
+            # Replies come first, so that a long pipeline does not hold them back.
+            while data := (source := select.select([node, client], [], [])[0][0]).recv(CHUNK_BYTES):
                 if self.silent:
                     continue
-                time.sleep(self.pause_s)
                 if source is node:
                     client.sendall(data.replace(_bulk(self.node_port), _bulk(self.advertised_port)))
                 elif self.lose_reply and self.lose_reply in data:
@@ -69,6 +72,7 @@ class FaultyProxy:
                     answer, self.reject = self.reject[1], None
                     client.sendall(answer)
                 else:
+                    time.sleep(self.pause_s)
                     node.sendall(data)
 
 

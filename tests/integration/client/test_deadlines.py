@@ -52,7 +52,7 @@ def test_a_pipeline_that_makes_progress_may_outlast_the_deadline(
     pipeline = client.pipeline(transaction=transaction)
     for _ in range(120):
         pipeline.sismember("a", member)
-    proxy.pause_s, began_s = 0.12, time.monotonic()
+    proxy.pause_s, began_s = 0.1, time.monotonic()
     assert pipeline.execute() == [0] * 120
     assert time.monotonic() - began_s > 3
 
