@@ -210,6 +210,40 @@ def test_key_of_a_failed_command_is_listed_unless_it_is_deleted_later(destinatio
     assert destination.strings() == {"s": "x"}
 
 
+TIED = "RPUSH l b a;SORT l BY w* ALPHA STORE d"
+STREAM = "XADD d 1 f v;XADD d 2 f v"
+HASH = f"HSET h a 1 b 2;HPEXPIREAT h {PAST_MS} FIELDS 1 a"
+PLACES = "GEOADD g 1 1 a 1 1 b;GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 km"
+
+
+@pytest.mark.parametrize(
+    ("text", "listed"),
+    [
+        (TIED, "d0"),
+        (f"MSET wa 2 wb 1;{TIED};SORT l BY v* STORE e;SORT l ALPHA STORE f;SORT l BY no ALPHA STORE g", ""),
+        (f"{TIED};RENAME d e;LMOVE e f LEFT LEFT;MOVE f 1;COPY e g DB 2;SWAPDB 0 3", "e3 f1 g2"),
+        (f"{TIED};COPY d e;COPY d f;DEL d l;SET e 1;PEXPIREAT f {PAST_MS}", ""),
+        (f"{STREAM};XTRIM d MINID = 1-0 DELREF", "d0"),
+        (f"{STREAM};XADD d ACKED MINID = 1-0 3 f v", "d0"),
+        (f"{STREAM};XTRIM d MINID = 1-0;XTRIM d MINID 2 DELREF;XTRIM d MAXLEN = 1 ACKED", ""),
+        (f"{HASH};COPY h d;COPY h e DB 1;RPUSH l h;SORT l BY no GET *->a STORE f", "d0 e1 f0"),
+        (f"{HASH};HPERSIST h FIELDS 2 a b", "h0"),
+        (f"{HASH};HPEXPIREAT h {FAR_MS} FIELDS 1 a;COPY h d;HPERSIST h FIELDS 2 a b", ""),
+        (f"{PLACES} COUNT 1", "d0"),
+        (PLACES, ""),
+        ("ZADD z 1 b 2 a;ZRANGESTORE d z [a [a BYLEX;ZADD y 1 a 1 b;ZREMRANGEBYLEX y [a [a", "d0"),
+    ],
+)
+def test_result_that_the_aof_does_not_determine_is_listed(destination, saved, text, listed):
+    names = [f"{name[0]} in database {name[1]}".encode() for name in listed.split()]
+    assert sorted(destination.load(saved(aof(text)))) == names
+
+
+def test_bit_commands_do_not_hide_a_rejection(destination, saved):
+    text = "UNKNOWN a;UNKNOWN b;SETRANGE a 0 xy;BITOP NOT c b;DEL b"
+    assert sorted(destination.load(saved(aof(text)))) == [b"a", b"c"]
+
+
 def document(key, text):
     return b"\7" + string(key) + b"\x81" + bytes.fromhex("45e25238df912c03") + b"\5" + string(text) + b"\0"
 

@@ -111,7 +111,7 @@ def socket(tmp_path_factory):
 
 
 def load(source, url):
-    """Import a file, or the local copy that replication keeps."""
+    """Import a file, or the local copy that replication keeps. Return the names listed as doubtful."""
     with closing(Target(source_options(url))) as target:
         if isinstance(source, Path):
             import_file(source, target, lambda size: None)
@@ -124,7 +124,8 @@ def load(source, url):
         target.verify()
         assert not target.report.different
         rejected = [(each.key, each.reason) for each in target.report.rejections()]
-        assert not rejected, f"{source}: {rejected}"
+        assert all("may differ" in reason for _, reason in rejected), f"{source}: {rejected}"
+        return {name for name, _ in rejected}
 
 
 def contrast(found, wanted):
@@ -146,8 +147,14 @@ def check_imports(server, socket, write, label=""):
 
     def check(source):
         raw_client(unix_socket_path=socket).flushall()
-        load(source, f"unix://{socket}")
-        found = differences(server.contents(unix_socket_path=socket), server.contents())
+        listed = load(source, f"unix://{socket}")
+        both = server.contents(unix_socket_path=socket), server.contents()
+        found = differences(
+            *(
+                {k: v for k, v in each.items() if b"%b in database %d" % (k[1], k[0]) not in listed}
+                for each in both
+            )
+        )
         assert not found, f"{label}: {found} from {source}"
 
     def has_caught_up(since_ms):
@@ -162,7 +169,13 @@ def check_imports(server, socket, write, label=""):
         check(server.directory / "dump.rdb")
         server.replay_aof()
         check(server.directory / "appendonlydir")
+        drain(copy)
         check(copy)
+
+
+def drain(copy):
+    copy.mark_end()
+    until("the copy is at its end", lambda: not copy.advance(0.01).losses and copy.is_at_end())
 
 
 def boundary_commands(*, field_ttls=False):
@@ -233,6 +246,34 @@ def test_server_reads_boundary_values_in_its_flavor_and_as_commands(program):
                 encoded = b"".join(type_of(value).to_rdb(value, 0, server.flavor()))
                 server.client.restore(key, 0, with_footer(encoded))
             assert differences(server.contents(), wanted) == []
+
+
+def test_results_that_the_stream_does_not_determine_are_read_from_the_source(program, socket):
+    commands = "RPUSH l c a b;SORT l BY w* ALPHA STORE tied;LMOVE tied first LEFT LEFT;COPY tied other DB 1"
+    with (
+        reference(program) as server,
+        closing(PsyncSource(source_options(f"redis://127.0.0.1:{server.port}"))) as copy,
+    ):
+        if server.has_field_ttls:
+            server.run("DEBUG", "SET-ACTIVE-EXPIRE", 0)
+            server.run("HSET", "h", "a", 1, "b", 2)
+        if not server.is_valkey and server.version >= (8, 2):
+            commands += ";XADD s 1 f v;XADD s 2 f v;XADD s 3 f v;XTRIM s MINID ~ 3 DELREF"
+        drain(copy)
+        if server.has_field_ttls:
+            server.run("HPEXPIRE", "h", 20, "FIELDS", 1, "a")
+            time.sleep(0.03)
+            commands += ";COPY h copied;HSETNX copied a 5;RPUSH m h;SORT m BY none GET *->a STORE read;DEL h"
+        for command in commands.split(";"):
+            server.run(*command.split())
+        drain(copy)
+        raw_client(unix_socket_path=socket).flushall()
+        load(copy, f"unix://{socket}")
+        assert differences(server.contents(unix_socket_path=socket), server.contents()) == []
+
+        server.run("ACL", "SETUSER", "default", "-pexpiretime", "-pttl")
+        drain(copy)
+        assert "the source did not" in copy.find(0, b"tied").rejection
 
 
 def run_workload(server, seed, steps=150):

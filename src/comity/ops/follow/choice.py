@@ -81,7 +81,7 @@ def open_follower(
 
 def _open_redis(options: FollowOptions, servers: SourceServers, target: Target, tell: Tell) -> Source:
     try:
-        source = PsyncSource(reachable_options(options.source), options.master)
+        source = PsyncSource(reachable_options(options.source), options.master, target.wants)
     except PsyncForbiddenError as error:
         tell(f"cannot replicate the source ({error}); scanning it instead, so a cutover needs a final scan")
         return ScanSource(servers, target)

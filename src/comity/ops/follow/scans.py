@@ -47,7 +47,7 @@ class ScanSource:
             directory = cleanup.enter_context(tempfile.TemporaryDirectory(prefix="comity-follow-"))
             self._store = ScratchStore(directory, encrypted=True)
             cleanup.callback(self._store.close)
-            self._sink = _LocalCopy(self._store)
+            self._sink = ScratchSink(self._store)
             self._scanner = SourceScanner(servers, self._sink, target.wants)
             cleanup.callback(self._scanner.close)
             self._cleanup = cleanup.pop_all()
@@ -223,7 +223,7 @@ def _writes_so_far(connection: BulkConnection) -> object:
     return calls if any(field.startswith("cmdstat_") for field in found) else None
 
 
-class _LocalCopy:
+class ScratchSink:
     """The `KeySink` that writes to the local copy."""
 
     def __init__(self, store: ScratchStore) -> None:

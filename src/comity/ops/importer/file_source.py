@@ -50,8 +50,17 @@ def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> N
                 with _reading(file, path, advance) as reader:
                     _replay(reader, replay, report_loss, file.name if file == used[-1] else "")
             store.copy_to(target, _now_ms())
+            _report_doubts(store, report_loss)
     except StoreError as error:
         raise OSError(f"cannot replay the AOF in a temporary directory (see TMPDIR): {error}") from error
+
+
+def _report_doubts(store: ScratchStore, report_loss: ReportLoss) -> None:
+    for number, database in store.databases.items():
+        for key, reason in database.doubts.items():
+            cell = database.cell(key)
+            if not (cell and (0 < cell[2] <= _now_ms() or store.rejection(cell))):
+                report_loss(number, key, f"it was imported, but may differ from the server's: {reason}")
 
 
 def _now_ms() -> int:

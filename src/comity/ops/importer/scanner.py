@@ -48,7 +48,7 @@ class SourceScanner:
     def copy_notified(self) -> Iterator[int]:
         """Copy the keys that notifications have named since the last call."""
         names = {name for tracker in self._trackers.values() for name in tracker.drain()}
-        return self._copy_named(sorted(name for name in names if self._wants(*name)))
+        return self.copy_named(sorted(name for name in names if self._wants(*name)))
 
     def copy_all(self, scans: Iterable[tuple[int, Address, bytes]]) -> Iterator[int]:
         """Copy what a SCAN of each (database, server, pattern) lists, and delete the keys that are gone."""
@@ -57,7 +57,7 @@ class SourceScanner:
             for keys in self.scan_keys(address, database, pattern):
                 self._copy(address, database, keys, once_per_scan=True)
                 yield len(keys)
-        yield from self._copy_named(self.ledger.missed_by(self._scan))
+        yield from self.copy_named(self.ledger.missed_by(self._scan))
 
     def read_libraries(self) -> tuple[set[bytes], str]:
         """Return the code of the function libraries, and why some may be missing, if they may."""
@@ -101,7 +101,7 @@ class SourceScanner:
             if cursor == b"0":
                 return
 
-    def _copy_named(self, names: Iterable[tuple[int, bytes]]) -> Iterator[int]:
+    def copy_named(self, names: Iterable[tuple[int, bytes]]) -> Iterator[int]:
         """Copy or delete keys that are given with their databases."""
         left = iter(names)
         while batch := list(islice(left, BATCH_KEYS)):

@@ -10,6 +10,7 @@ import hiredis
 from redis.crc import key_slot
 
 from comity.ops.follow.psync.link import History
+from comity.ops.importer.aof.doubts import CLOCK_TOLERANCE_MS
 from comity.ops.importer.aof.replay import COMMANDS_WITHOUT_EFFECT, Replay
 from comity.ops.importer.aof.scratch import REPLAY_CLOCK_MS, ScratchStore
 from comity.ops.importer.rdb_values import write_entries
@@ -17,8 +18,6 @@ from comity.store.engines.layout import HASH_BYTES
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile, ReportLoss
 
-CLOCK_TOLERANCE_MS = 60_000
-"""How far the source's clock may be ahead, when telling an expiry from a client's deletion."""
 KEYS_PER_PASS = 10_000
 NO_WRITES = COMMANDS_WITHOUT_EFFECT | {b"SELECT", b"SCRIPT", b"PFCOUNT", b"CLUSTER", b"TRIMSLOTS"}
 """What a server sends to its replicas although it has accepted no write from a client."""
@@ -152,8 +151,8 @@ class Replica:
         """Return whether a command is how the server deletes a key or hash field that has expired."""
         if args[0] not in (b"DEL", b"UNLINK", b"HDEL") or (args[0] != b"HDEL" and len(args) > 2):
             return False
-        cell = self.store.database(self._selected_database).cell(args[1])
-        if cell is None:
+        database = self.store.database(self._selected_database)
+        if (cell := database.cell(args[1])) is None or (args[0] == b"HDEL" and args[1] in database.doubts):
             return True
         first_field_ms = getattr(cell[0], "metadata", 0) if args[0] == b"HDEL" else 0
         return any(0 < (at_ms or 0) <= now_ms() + CLOCK_TOLERANCE_MS for at_ms in (cell[2], first_field_ms))

@@ -20,6 +20,7 @@ from redis.crc import key_slot
 from comity.ops.follow import redis_block
 from comity.ops.follow.psync.link import Link, PsyncForbiddenError
 from comity.ops.follow.psync.replica import now_ms
+from comity.ops.follow.psync.rereading import Wants, reread_doubtful_keys
 from comity.ops.follow.psync.shard import Probe, Shard
 from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError, in_order
 from comity.ops.importer.aof.scratch import ScratchStore
@@ -54,8 +55,10 @@ class PsyncSource:
     The constructor raises `PsyncForbiddenError`, or the error with which the source cannot be reached.
     """
 
-    def __init__(self, options: dict[str, Any], master_name: str = "") -> None:
-        self._servers = SourceServers(TIMEOUTS | options, master_name)
+    def __init__(
+        self, options: dict[str, Any], master_name: str = "", wants: Wants = lambda *_: True
+    ) -> None:
+        self._servers, self._wants = SourceServers(TIMEOUTS | options, master_name), wants
         self._arrived = threading.Event()
         self._shards: dict[Address, Shard] = {}
         self._retired: list[Shard] = []
@@ -70,7 +73,7 @@ class PsyncSource:
         self._probe_at = self._discover_at = 0.0
         self._end: dict[Shard, Probe] | None = None
         """Where each stream ended at the mark. None until the servers have replied."""
-        self._has_blocked = self._is_blocked = False
+        self._has_blocked = self._is_blocked = self._has_reread = False
         self.warnings: list[str] = []
         """What the operator should know about the import's effect on the source."""
         with ExitStack() as stack:
@@ -138,7 +141,7 @@ class PsyncSource:
     def mark_end(self) -> None:
         """Note where the source's changes end."""
         self._is_blocked, self._has_blocked = self._has_blocked, False  # An earlier block may be lifted.
-        self._end = None
+        self._end, self._has_reread = None, False
         self._try_to_mark()
 
     def is_at_end(self) -> bool:
@@ -160,6 +163,8 @@ class PsyncSource:
             self._work(0.001)
             self._check_for_late_writes()
             if all(shard.has_reached(probe) for shard, probe in latest.items()):
+                if not self._has_reread and self._reread():
+                    return False
                 # Unless the masters have changed, the keys that have changed since the mark have expired.
                 if changes.everything or changes.databases or (changes.keys and not has_same_layout):
                     return False
@@ -234,6 +239,18 @@ class PsyncSource:
         for shard, probe in (self._end or {}).items():
             shard.mark_end(probe)
         return self._end
+
+    def _reread(self) -> bool:
+        """Read the doubtful keys from the source. Return whether that has changed the copy, or has failed."""
+        try:
+            found = [reread_doubtful_keys(self._servers, store, self._wants) for _, store in self._stores()]
+        except UNAVAILABLE as error:
+            self._problem = str(error)
+            self._servers.close()
+            return True
+        self._has_reread = True
+        self._work(0)
+        return any(found)
 
     def _has_failed_over(self, end: dict[Shard, Probe]) -> bool:
         """Return whether the mark may be out of reach, because a stream is no longer the marked one."""

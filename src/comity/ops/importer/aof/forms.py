@@ -30,13 +30,13 @@ def in_standard_form(args: list[bytes]) -> list[bytes]:
 
 def without_producer(args: list[bytes]) -> list[bytes]:
     """Return an XADD command without its IDMP or IDMPAUTO option, or `args` itself if it has none."""
-    for name, (start, end) in _stream_options(args).items():
+    for name, (start, end) in stream_options(args).items():
         if name in _PRODUCER_OPTIONS:
             return args[:start] + args[end:]
     return args
 
 
-def _stream_options(args: list[bytes]) -> dict[bytes, tuple[int, int]]:
+def stream_options(args: list[bytes]) -> dict[bytes, tuple[int, int]]:
     """Return where each option of XADD or XTRIM starts and ends."""
     found, at = {}, 2
     while at + 1 < len(args) and (name := args[at].upper()) in _STREAM_OPTIONS:
@@ -47,7 +47,7 @@ def _stream_options(args: list[bytes]) -> dict[bytes, tuple[int, int]]:
 
 def _without_needless_limit(args: list[bytes]) -> list[bytes]:
     """A server logs an approximate trim as the exact one that it came to, and ignores the remaining LIMIT."""
-    while b"LIMIT" in (options := _stream_options(args)):
+    while b"LIMIT" in (options := stream_options(args)):
         if any(args[options[name][0] + 1] == b"~" for name in _THRESHOLDS if name in options):
             break  # A logged script has made this call.
         start, end = options[b"LIMIT"]

@@ -7,9 +7,10 @@ from collections.abc import Callable
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK, integer
+from comity.ops.importer.aof.doubts import RULES, doubt_about
 from comity.ops.importer.aof.expiry import with_absolute_expiry
 from comity.ops.importer.aof.forms import in_standard_form, without_producer
-from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.aof.scratch import ScratchDatabase, ScratchStore
 from comity.ops.importer.aof.streams import execute_at, release_entries
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.errors import CommandError
@@ -22,6 +23,10 @@ COMMANDS_WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCON
 """Commands that change nothing that comity stores."""
 COMMANDS_WRITING_LATER_KEYS = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
 """Commands that only read their first key, and write any later one."""
+COMMANDS_ENDING_DOUBT = frozenset({b"DEL", b"UNLINK", b"MSET", b"SET"})
+"""Commands whose effect does not depend on what their keys hold."""
+COMMANDS_READING_BITS = frozenset({b"BITOP", b"BITFIELD", b"SETBIT", b"SETRANGE"})
+"""Commands that would turn the string that stands for a rejected key into an ordinary one."""
 INDEX_COMMAND = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP|ALIAS|SYN|DICT).*")
 """The search modules' writes that have no key. Redis replicates them under internal names."""
 JSON_ROOTS = (b"$", b".")
@@ -32,7 +37,8 @@ class Replay:
     """Executes the commands of an AOF as if they came from one connection.
 
     If a command fails, the keys that it writes are marked as rejected. If none are known, the failure goes to
-    `report_loss`. A failed SELECT raises `FormatError`.
+    `report_loss`. A failed SELECT raises `FormatError`. The keys of a result that may differ from the
+    server's, and all that are computed from them, are listed in their database's `doubts`.
     """
 
     def __init__(self, store: ScratchStore, start_ms: int, report_loss: ReportLoss) -> None:
@@ -45,6 +51,8 @@ class Replay:
         self.redis_version = 0
         """The major version of Redis that has logged the commands, if its snapshot tells."""
         self._selected_database = 0
+        self._doubt = ""
+        """Why the current command may have another result. A script's doubt covers all its later writes."""
         self._scripts = store.new_database()
         """The source of each script by its SHA-1. Old versions of Redis logged scripts, not their effects."""
         self._lua = Lua(lambda _level, _text: None, limits=LONG_SCRIPT_LIMITS)
@@ -81,7 +89,7 @@ class Replay:
 
     def execute(self, args: list[bytes], written_ms: int) -> None:
         """Execute a command that was logged at `written_ms`, or at an unknown time if that is 0."""
-        self._now_ms = written_ms or self._start_ms
+        self._now_ms, self._doubt = written_ms or self._start_ms, ""
         reply = self._run(args)
         if not reply.startswith(b"-"):
             return
@@ -101,7 +109,7 @@ class Replay:
             self._report_loss(None, args[0][:50], reason)
 
     def _written_keys(self, args: list[bytes]) -> list[bytes]:
-        """Return the keys that a failed command would have written, as far as they are known."""
+        """Return the keys that a command writes, as far as they are known."""
         entry = find(args[0])
         if entry is None:
             # The first argument of a module's command is its key, unless that holds an ordinary value.
@@ -135,9 +143,29 @@ class Replay:
             return UNSUPPORTED
         args = in_standard_form(args)
         database = self.store.database(self._selected_database)
-        if entry.group == "stream" and arity_fits(entry, len(args)) and (keys := keys_of(entry, args)):
+        keys = keys_of(entry, args) if arity_fits(entry, len(args)) else []
+        if args[0] in COMMANDS_READING_BITS and any(self.store.rejection(database.cell(key)) for key in keys):
+            return b"-ERR it reads a key that cannot be imported\r\n"
+        if keys and (self._doubt or database.doubts or args[0] in RULES):
+            self._track_doubt(database, args, keys)
+        if entry.group == "stream" and keys:
             return execute_at(database, args, keys[0], max(self._start_ms, self._now_ms))
         return database.execute(with_absolute_expiry(args, self._now_ms))
+
+    def _track_doubt(self, database: ScratchDatabase, args: list[bytes], keys: list[bytes]) -> None:
+        """Update the doubts about the keys that a command is going to write."""
+        doubts = database.doubts
+        is_conditional = args[0] == b"SET" and not {b"NX", b"KEEPTTL"}.isdisjoint(map(bytes.upper, args[3:]))
+        if args[0] in COMMANDS_ENDING_DOUBT and not (self._doubt or is_conditional):
+            for key in keys:
+                doubts.pop(key, None)
+            return
+        inherited = next(filter(None, map(doubts.get, keys)), "")
+        self._doubt = self._doubt or inherited or doubt_about(database, args, self._now_ms)
+        if self._doubt:
+            doubts.update(dict.fromkeys(self._written_keys(args), self._doubt))
+            if args[0] == b"RENAME" and args[1] != args[2]:
+                del doubts[args[1]]
 
     # -- databases
 
@@ -169,14 +197,19 @@ class Replay:
         )
         if number == self._selected_database:
             return self._run_in_database([*args[:3], *([b"REPLACE"] if b"REPLACE" in options else [])])
+        self._doubt = self._doubt or doubt_about(
+            self.store.database(self._selected_database), args, self._now_ms
+        )
         return integer(int(self._copy_key(args[1], number, args[2], replaces=b"REPLACE" in options)))
 
     def _copy_key(self, key: bytes, number: int, new_key: bytes, *, replaces: bool) -> bool:
         """Copy a key of the selected database to the database `number`, and return whether it was copied."""
         store = self.store
-        if not store.database(self._selected_database).cell(key):
-            return False
-        if not replaces and store.database(number).cell(new_key):
+        source, destination = store.database(self._selected_database), store.database(number)
+        if doubt := self._doubt or source.doubts.get(key) or destination.doubts.get(new_key):
+            destination.doubts[new_key] = doubt
+        # A logged command has succeeded, so a doubtful key in its way did not exist on the server.
+        if not source.cell(key) or (not (replaces or doubt) and destination.cell(new_key)):
             return False
         store.copy_key(self._selected_database, key, number, new_key)
         return True

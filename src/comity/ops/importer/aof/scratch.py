@@ -8,6 +8,9 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from itertools import count
+from typing import Any
+
+import hiredis
 
 from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command
@@ -59,6 +62,8 @@ class ScratchDatabase:
         """The commands and argument bytes that may still be executed before the next empty log entry."""
         self.changed_keys: set[bytes] | None = None
         """The keys that commands may have written, if they are tracked."""
+        self.doubts: dict[bytes, str] = {}
+        """The keys that may differ from the source's although no command has failed, with the reason."""
 
     def execute(self, args: list[bytes], now_ms: int = REPLAY_CLOCK_MS) -> bytes:
         """Execute a command at the time `now_ms`, and return its reply."""
@@ -72,6 +77,12 @@ class ScratchDatabase:
         reply = execute(context, args)
         context.now_ms = REPLAY_CLOCK_MS
         return reply
+
+    def query(self, *args: bytes) -> Any:
+        """Execute a command that reads, and return its decoded reply, which may be an exception."""
+        parser = hiredis.Reader()
+        parser.feed(self.execute(list(args)))
+        return parser.gets()
 
     def put_string(self, key: bytes, data: bytes, expires_ms: int) -> None:
         """Replace a key with a string. This is much faster than a command."""

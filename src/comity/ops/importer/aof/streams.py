@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import hiredis
-
 from comity.formats.resp import OK
 from comity.ops.importer.aof.scratch import ScratchDatabase
 from comity.store.types.streams.dumping import INT64_LIMIT, OWNER_OF_RELEASED
@@ -29,11 +27,9 @@ def release_entries(database: ScratchDatabase, args: list[bytes], now_ms: int) -
     end = 6 + int(args[5])
     options = [word.upper() for word in args[end:]]
     for entry_id in args[6:end]:
-        parser = hiredis.Reader()
-        parser.feed(reply := database.execute([b"XPENDING", key, group, entry_id, entry_id, b"1"]))
-        if reply.startswith(b"-"):
-            return reply
-        pending = parser.gets()
+        pending = database.query(b"XPENDING", key, group, entry_id, entry_id, b"1")
+        if not isinstance(pending, list):
+            return f"-{pending}\r\n".encode()
         if not pending and b"FORCE" not in options:
             continue
         deliveries = pending[0][3] if pending else 0
