@@ -4,6 +4,7 @@ import json
 import random
 import re
 import struct
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -122,12 +123,20 @@ def test_only_real_nesting_counts_as_depth():
     assert depth_of("[") == 0
 
 
-def test_an_error_in_a_long_text_is_found_without_reading_every_token(monkeypatch):
-    text = render({"rows": [{"a": [number, {"b": '],"\\'}]} for number in range(10_000)]})
-    strings, read_string = [], text_errors._Reader.read_string
+@pytest.mark.parametrize(
+    ("ending", "error"), [(b"]]   ", "expected ',' or '}'"), (b',"\xff"]}', "invalid UTF-8")]
+)
+def test_an_error_in_a_long_text_is_found_without_building_it_or_reading_every_token(
+    ending, error, monkeypatch
+):
+    text = render({"rows": [{"a": [number, {"b": '],"\\'}]} for number in range(5000)]})[:-2] + ending
+    read_string, decode = text_errors._Reader.read_string, Mock(wraps=documents._decode)
+    strings = []
     monkeypatch.setattr(text_errors._Reader, "read_string", lambda self: strings.append(read_string(self)))
-    assert error_of(text[:-1] + b"]") == f"expected ',' or '}}' at line 1 column {len(text)}"
-    assert len(strings) < 3000
+    monkeypatch.setattr(documents, "_decode", decode)
+    assert error_of(text) == f"{error} at line 1 column {len(text) - 3}"
+    assert len(strings) < 30
+    assert sum(len(call.args[0]) for call in decode.call_args_list) < 1.5 * len(text)
 
 
 def test_limits_on_bytes_and_values_are_exact(monkeypatch):
@@ -171,6 +180,7 @@ def is_valid(text):
 @pytest.mark.parametrize("rounds", [400, pytest.param(60_000, marks=pytest.mark.soak)])
 def test_mutated_text_is_judged_as_by_the_standard_library(rounds, monkeypatch):
     generator = random.Random(rounds)
+    monkeypatch.setattr(documents, "SKIMMED_BYTES", len(SEED_TEXT))
     for _ in range(rounds):
         text = SEED_TEXT
         for _ in range(generator.randint(1, 3)):
@@ -181,7 +191,7 @@ def test_mutated_text_is_judged_as_by_the_standard_library(rounds, monkeypatch):
             assert are_equal(value, parse(render(value))), text
             continue
         errors = set()
-        for stretch_bytes in (0, generator.randint(2, 60)):
+        for stretch_bytes in ((0,), (generator.randint(20, 90), generator.randint(2, 20))):
             monkeypatch.setattr(text_errors, "STRETCH_BYTES", stretch_bytes)
             errors.add(error_of(text))
         (error,) = errors

@@ -41,8 +41,11 @@ TOO_MANY_VALUES = b"ERR a JSON document can have at most %d values" % MAX_VALUES
 TOO_DEEP = b"ERR recursion limit exceeded: a JSON document can have at most %d levels" % MAX_DEPTH
 CHARACTERS_PER_VISIT = 512
 """Comparing this many characters takes about as long as visiting a value."""
+SKIMMED_BYTES = 64 << 10
+"""The syntax of a longer text is checked before any value is built, which is several times faster."""
 
 _decode = msgspec.json.Decoder().decode
+_skim = msgspec.json.Decoder(msgspec.Raw).decode
 _SHAPES = bytes.maketrans(b"123456789{,: \t\r\n", b"000000000[[[[[[[")
 """Makes all digits alike, and everything that may precede a number, except a minus."""
 _DIGITS = b"0" * 19
@@ -70,12 +73,14 @@ def _value_of(text: bytes) -> Any:
         nesting = memoryview(structure_of(text).translate(_NESTING, b",")).cast("b")
         if max(accumulate(nesting), default=0) > MAX_DEPTH:
             raise ValueError("too deep")
-    shape = text.translate(_SHAPES)
-    if _DIGITS in shape and _may_have_long_number(b"[" + shape):
-        value = json.loads(text.decode(), parse_int=_integer, parse_float=_double, parse_constant=_double)
-        render(value)  # Raises for half a surrogate pair, which `json` accepts.
-        return value
     try:
+        if len(text) > SKIMMED_BYTES:
+            _skim(text if text.isascii() else text.decode())
+        shape = text.translate(_SHAPES)
+        if _DIGITS in shape and _may_have_long_number(b"[" + shape):
+            value = json.loads(text.decode(), parse_int=_integer, parse_float=_double, parse_constant=_double)
+            render(value)  # Raises for half a surrogate pair, which `json` accepts.
+            return value
         return _decode(text)
     except msgspec.DecodeError as error:
         raise ValueError("malformed") from error

@@ -13,14 +13,15 @@ from collections.abc import Callable
 
 MAX_DEPTH = 128
 """How deep arrays and objects may be nested."""
-STRETCH_BYTES = 16 << 10
+STRETCH_BYTES = (32 << 10, 2 << 10, 128)
+"""The reader skips long stretches first, and then closes in on the error with shorter ones."""
 
 _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
 _SPACE = re.compile(rb"[ \t\r\n]*")
 _SCALAR = re.compile(rb"true|false|null|(-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?)")
 _CHARACTERS = re.compile(
-    rb'(?:[^"\\\x00-\x1f]+|\\["\\/bfnrt]|\\u(?![dD][89a-fA-F])[0-9a-fA-F]{4}'
-    rb"|\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}){1,1000}"
+    rb'[ !#-\[\]-\xff]*+(?:\\(?:["\\/bfnrt]|u(?![dD][89a-fA-F])[0-9a-fA-F]{4}'
+    rb"|u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})[ !#-\[\]-\xff]*+)*+"
 )
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _CLOSING = bytes.maketrans(b"[{", b"]}")
@@ -74,9 +75,10 @@ class _Reader:
                 if self.peek() != b",":
                     raise _MalformedError(b"expected ',' or '%b'" % self.open[-1:].translate(_CLOSING))
                 if self.position >= next_skip:
-                    while self.skip_stretch():
-                        pass
-                    next_skip = self.position + STRETCH_BYTES
+                    for size in STRETCH_BYTES:
+                        while self.skip_stretch(size):
+                            pass
+                    next_skip = self.position + STRETCH_BYTES[-1]
                 self.position += 1
             if self.open.endswith(b"{"):
                 self.read_name()
@@ -113,8 +115,7 @@ class _Reader:
 
     def read_string(self) -> None:
         self.position = start = self.position + 1
-        while self.take(_CHARACTERS):
-            pass
+        self.take(_CHARACTERS)
         try:
             self.text[start : self.position].decode()
         except UnicodeDecodeError as error:
@@ -128,18 +129,21 @@ class _Reader:
             raise _MalformedError(reasons.get(last, b"control character in a string"))
         self.position += 1
 
-    def skip_stretch(self) -> bool:
-        """Move from a comma to a later one, if the parser finds no error between them."""
-        stretch = _without_escaped_quotes(self.text[self.position : self.position + STRETCH_BYTES])
-        parts = stretch.split(b'"')
-        while parts and (len(parts) % 2 == 0 or b"," not in parts[-1]):
-            parts.pop()
-        length = b'"'.join(parts).rfind(b",")
+    def skip_stretch(self, size: int) -> bool:
+        """Move from a comma to another within `size` bytes, if the parser finds no error between them."""
+        stretch = _without_escaped_quotes(self.text[self.position : self.position + size])
+        length = stretch.rfind(b",")
+        quotes = stretch.count(b'"', 0, length)
+        while quotes % 2:  # That comma is inside a string.
+            end, length = length, stretch.rfind(b",", 0, stretch.rfind(b'"', 0, length))
+            quotes -= stretch.count(b'"', length, end)
         if length <= 0:
             return False
-        still_open = self.open + structure_of(stretch[:length]).replace(b",", b"")
+        still_open = self.open + structure_of(stretch[:length]).translate(None, b",")
         for _ in range(MAX_DEPTH):
-            still_open = still_open.replace(b"[]", b"").replace(b"{}", b"")
+            before, still_open = still_open, still_open.replace(b"[]", b"").replace(b"{}", b"")
+            if still_open == before:
+                break
         if not still_open or still_open.strip(b"[{"):
             return False
         opening = self.open.replace(b"{", b'{"":') + b"null"
