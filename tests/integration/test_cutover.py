@@ -7,7 +7,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 
 import pytest
 import redis
@@ -16,6 +16,11 @@ from tests.support.import_sources import LIBRARY, contents, fill, raw_client, so
 from tests.support.real_nodes import running_node
 from tests.support.reference_server import server_program
 from tests.support.waiting import until
+
+from comity.ops.follow import choice
+from comity.ops.follow.cutover_record import CutoverRecord
+from comity.ops.importer.servers import source_options
+from comity.ops.importer.target import Target
 
 REDIS = server_program()
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")]
@@ -65,6 +70,14 @@ def printed_commands(output):
 
 
 def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys, monkeypatch):
+    def refusal_on_another_machine(*words):
+        with monkeypatch.context() as patch:
+            patch.setenv("XDG_STATE_HOME", str(tmp_path / "elsewhere"))
+            patch.setattr(choice, "open_follower", lambda *_: pytest.fail("the import has started"))
+            code, _, errors = run_cli(capsys, *words)
+        assert code == 2
+        return errors
+
     with source_server(REDIS, "repl-diskless-sync-delay 0") as old_port, running_node(tmp_path) as node:
         new_port = node.start().ready().port
         old, new = raw_client(port=old_port), raw_client(port=new_port)
@@ -89,6 +102,7 @@ def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys, monke
 
         code, _, errors = run_cli(capsys, *forward, "--replace-all")
         assert (code, "has finished" in errors) == (2, True)
+        assert "has finished" in refusal_on_another_machine(*forward, "--replace-all")
         lift, way_back = printed_commands(output)
         code, _, errors = run_cli(capsys, *way_back)
         assert (code, f"--lift {old_url}" in errors) == (2, True)
@@ -99,6 +113,9 @@ def test_cutover_and_way_back_lose_no_acknowledged_write(tmp_path, capsys, monke
             assert (run_cli(capsys, "cutover")[0], process.wait(10)) == (0, 0)
         assert contents(old) == contents(new)
         assert old.llen("jobs") == len(written)
+        assert "has blocked the source" in refusal_on_another_machine(*way_back)
+        with closing(Target(source_options(new_url))) as target:
+            CutoverRecord(target).require_none()  # The cutover back has outdated it.
         assert not list((tmp_path / "tmp").glob("comity-follow-*"))
 
 

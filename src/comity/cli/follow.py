@@ -26,6 +26,7 @@ from comity.ops.errors import CommandError
 from comity.ops.follow import choice, markers
 from comity.ops.follow.choice import FollowOptions
 from comity.ops.follow.control import ControlServer
+from comity.ops.follow.cutover_record import CutoverRecord
 from comity.ops.follow.follower import Follower
 from comity.ops.follow.markers import Claim, Marker, Side
 from comity.ops.follow.requests import Status
@@ -79,6 +80,9 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
         claim = stack.enter_context(closing(Claim(_marker(options, servers, target))))
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
         tempfile.tempdir = claim.temporary_directory
+        record = CutoverRecord(target) if target.limits.is_comity and not options.standby else None
+        if record:
+            record.require_none()
         _check_destination(options, servers, target, claim.is_resuming)
         follower = stack.enter_context(choice.open_follower(options, servers, target, _tell))
         server = stack.enter_context(ControlServer(markers.socket_of(claim.path), follower))
@@ -94,6 +98,8 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
             claim.finish(has_source_lost_keys=True)
             raise
         claim.finish()
+        if record and (error := record.write()):
+            _tell(f"warning: only this machine will refuse to repeat the import, because of: {error}")
         report = target.report
         is_complete = has_all_arrived(report, options.database)
         result = report_fields(report, time.monotonic() - began_s, dry_run=False)
@@ -196,13 +202,21 @@ def _check_destination(
     if servers is not None:
         require_other_data(servers, target)
     is_source_empty = servers is not None and _is_known_empty(servers)
-    if (is_resuming or options.replace_all) and not is_source_empty:
+    # Only comity records a cutover. For any other destination, the source's block is the sign of one.
+    was_cut_over = not (is_resuming or target.limits.is_comity) and servers and choice.is_blocked(servers)
+    if (is_resuming or options.replace_all) and not (is_source_empty or was_cut_over):
         return
     has_keys = any(keys for database in target.key_databases() for keys in target.keys(database))
     if has_keys and is_source_empty:
         raise CommandError(
             f"the source is empty, so --follow would delete the keys of {url}; the source comes first, "
             "and --url names the destination. If they are right, delete those keys yourself",
+            2,
+        )
+    if has_keys and was_cut_over:
+        raise CommandError(
+            f"a cutover has blocked the source's writes, so following it would undo later writes to {url}; "
+            f"if you want that, run `{_lift_command(redact_url(options.source), options.master)}` first",
             2,
         )
     if is_resuming or options.replace_all:

@@ -3,6 +3,7 @@
 Each destination and selection has a marker, a lock and a control socket. The marker of a finished import
 stays until a cutover back, so that a follower that is started again by mistake cannot undo the writes that
 were made after the cutover. A standby needs no such marker, because its nodes remember the promotion.
+See `cutover_record` for what protects a destination from other machines.
 """
 
 from __future__ import annotations

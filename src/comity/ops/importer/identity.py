@@ -38,6 +38,11 @@ def first_selected_database(target: Target) -> int:
     return next(number for number in count() if target.database_for(number) is not None)
 
 
+def selected_prefix(match: bytes) -> bytes:
+    """Return what all keys that match a pattern begin with. A user may be limited to such keys."""
+    return re.split(rb"[*?\[\\]", match)[0]
+
+
 def require_other_data(servers: SourceServers, target: Target) -> None:
     """Raise `ValueError` unless the source's selected data is known to be other than the destination's.
 
@@ -76,8 +81,7 @@ def _shows_marker(
 ) -> bool | None:
     """Return whether a key that is written to the destination appears in the source, or None if unknown."""
     stem = b"comity-import-" + secrets.token_hex(8).encode()
-    selected_prefix = re.split(rb"[*?\[\\]", match)[0]  # A user may be limited to the selected keys.
-    for prefix in dict.fromkeys((b"", selected_prefix)):
+    for prefix in dict.fromkeys((b"", selected_prefix(match))):
         key = make_probe_key(prefix + stem)
         if is_error(destination(b"SET", key, stem, b"PX", MARKER_TTL_MS)):
             continue

@@ -1,0 +1,55 @@
+"""The hidden key by which a comity destination remembers a cutover, whoever connects and at which address.
+
+A marker file protects only on its own machine, and recognizes servers by their addresses. But a service that
+restarts the import may do so anywhere, and passes `--replace-all` every time.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+import redis
+
+from comity.ops.errors import CommandError
+from comity.ops.follow.comity_block import write_state
+from comity.ops.importer.connection import is_error
+from comity.ops.importer.identity import first_selected_database, selected_prefix
+from comity.ops.importer.target import Target
+from comity.store.state.probe_keys import make_probe_key
+
+TTL_S = b"%d" % (100 * 365 * 86_400)
+"""Nodes count on every probe key to have a TTL."""
+UNKNOWN = b"unknown"
+"""Stands for the last write block if the user may not ask for it."""
+
+
+class CutoverRecord:
+    """The record for one selection of keys. A write block, as in a cutover back, outdates it."""
+
+    def __init__(self, target: Target) -> None:
+        database = first_selected_database(target)
+        self._call, self._number = partial(target.call, database), target.database_for(database)
+        stem = b"%bcomity-cutover-%b" % (selected_prefix(target.match), target.match.hex().encode())
+        self._key = make_probe_key(stem)
+
+    def require_none(self) -> None:
+        """Raise `CommandError` if the keys have had a cutover, and have accepted writes ever since."""
+        recorded, present = self._call(b"GET", self._key), self._last_block()
+        if isinstance(recorded, bytes) and (recorded == present or UNKNOWN in (recorded, present)):
+            raise CommandError(
+                "an import into these keys has finished with a cutover, and following a source would undo "
+                f"their later writes; if you want that, delete the key {self._key.decode(errors='replace')} "
+                f"in the destination's database {self._number}, and pass --replace-all",
+                2,
+            )
+
+    def write(self) -> str:
+        """Record a cutover. Return why that has failed, or ""."""
+        reply = self._call(b"SET", self._key, self._last_block(), b"EX", TTL_S)
+        return str(reply) if is_error(reply) else ""
+
+    def _last_block(self) -> bytes:
+        try:
+            return b"%d" % write_state(self._call).since
+        except redis.ResponseError:
+            return UNKNOWN
