@@ -90,7 +90,7 @@ class _Json:
             raise over_limit(b"the number of values that the paths visit in one document", MAX_PATH_VISITS)
 
     def select(self, identifier: bytes) -> list[Any]:
-        return [match.value for match in paths.parse(identifier).find(self._document(), self._charge)]
+        return paths.parse(identifier).find(self._document(), self._charge).values
 
     def returned(self, identifier: bytes, dialect: int) -> list[bytes | None]:
         if not identifier.startswith(b"$"):

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice, zip_longest
 from math import isinf
 from operator import add
-from typing import Any
+from typing import Any, TypeVar
 
 from xxhash import xxh3_64_digest
 
@@ -21,6 +21,8 @@ from comity.store.limits import REPLY_BYTES_PER_SCANNED_KEY
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
 from comity.store.values.field_ttl import UnexpiredFields
 from comity.store.values.tree import Tree
+
+T = TypeVar("T")
 
 Span = tuple[list[bytes], list[Any]]
 """Tree keys and their values, of which a set has none."""
@@ -93,7 +95,7 @@ def check_decoded(ctx: CommandContext, count: int, size: int) -> None:
             raise LimitError(COMMAND_OUTPUT_EXCEEDED % ctx.limits.written_bytes)
 
 
-def stepwise(ctx: CommandContext, elements: list[bytes]) -> Iterator[bytes]:
+def stepwise(ctx: CommandContext, elements: Sequence[T]) -> Iterator[T]:
     """Iterate over elements that are in memory, and report progress as if their leaves were loaded."""
     size = ctx.rows.leaf_entries
     for at in range(0, len(elements), size):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import decimal
 import json
 import random
+import sys
 from operator import attrgetter
 
 import jsonpath_rfc9535
@@ -14,6 +15,7 @@ from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, ReplicatedLimits, StoreLimits
 from comity.store.types.json import DATA_TYPE, documents, stored
+from comity.store.values import rows
 from comity.store.values.value import Value, new_value
 
 DOCUMENT = b'{"n":1,"s":"\xc3\xa9","t":true,"a":[1,1.0,true,[2]],"o":{"n":2.5,"a":[],"s":null}}'
@@ -47,6 +49,8 @@ REPLIES = {
     "MSET j $ {} j $.a 1 k n 7|MGET j k $.*|MSET k $.x.y 1": [
         OK, [b"[1]", b'[7,"\xc3\xa9",true,[1,1.0,true,[2]],{"n":2.5,"a":[],"s":null}]'], None,
     ],
+    "MSET j $ [1,2] j $[*] {} j $[0].a 1 j $[1].b 2 j $.x.y 3|GET j": [None, b'[{"a":1},{"b":2}]'],
+    "MSET j $ [1] j $[0] 3 j $ [4,4] j $[0] 5 k n 6|GET j|GET k n": [OK, b"[5,4]", b"6"],
     'MERGE k $ {"n":null,"a":{"x":null},"s":[null],"t":null,"o":{"a":null,"y":1}}|GET k': [
         OK, b'{"s":[null],"a":{},"o":{"n":2.5,"s":null,"y":1}}',
     ],
@@ -240,11 +244,11 @@ def test_work_of_one_command_is_limited_across_paths_and_documents():
     replica = Replica(Log(), limits=StoreLimits(encodings={**ENCODING_LIMITS, ELEMENTS_SETTING: 10_000}))
     run(replica, f'JSON.SET k $ {{"a":"{"x" * 64_000}"}}')
     context = replica.machine.context
-    for count, fits in ((5, True), (20, False)):
+    for count, fits in ((4, True), (20, False)):
         context.reset_work_counters()
         reply = context.execute(context, words("JSON.MGET" + " k" * count + " $.b"))
         assert reply.startswith(b"*") == fits
-        assert context.scanned_count >= 5000
+        assert context.scanned_count >= 8000
 
 
 @pytest.mark.parametrize(
@@ -293,6 +297,58 @@ def test_long_command_reports_its_progress_as_it_goes(document, text, reports):
     replica.machine.on_progress = seen.append
     run(replica, text)
     assert len(list(filter(None, seen))) >= reports
+
+
+WILDCARDS = {
+    "SET k $[*] 2": ("1", 1),
+    "SET k $[*].n 2": ('{"n":1}', 2),
+    "DEL k $[1:]": ("1", 1),
+    "CLEAR k $[*]": ("1", 1),
+    "NUMINCRBY k $[*] 1": ("1", 2),
+    "NUMINCRBY k $..n 1": ('{"n":1}', 4),
+    "TOGGLE k $[*]": ("true", 2),
+    "ARRAPPEND k $[*] 1": ("[]", 3),
+    "GET k $[*]": ("1", 1),
+    "ARRLEN k $[*]": ("[]", 4),
+}
+"""The elements of the document, and a bound on the Python calls for each."""
+
+
+@pytest.mark.parametrize("text", WILDCARDS)
+def test_wildcard_makes_few_calls_for_each_match(text):
+    (element, bound), replica, events = WILDCARDS[text], Replica(Log()), []
+    run(replica, f"JSON.SET k $ [{','.join([element] * 500)}]")
+    context, profiler = replica.machine.context, sys.getprofile()
+    sys.setprofile(lambda _frame, event, _argument: events.append(event))
+    try:
+        reply = context.execute(context, words(f"JSON.{text}"))
+    finally:
+        sys.setprofile(profiler)
+    assert not reply.startswith(b"-")
+    assert events.count("call") < (bound + 0.5) * 500
+
+
+@pytest.mark.parametrize(
+    "text", ["SET k $[*] 2", "DEL k $[1:]", "NUMINCRBY k $[*] 1", "ARRPOP k $[*]", "TYPE k $[*]"]
+)
+def test_command_reports_its_progress_while_it_handles_the_matches(text, monkeypatch):
+    monkeypatch.setattr(rows, "STEPS_PER_REPORT", 2)
+    replica, seen = Replica(Log()), []
+    run(replica, "JSON.SET k $ [" + ",".join(["1,[]"] * 500) + "]")
+    context = replica.machine.context
+    context.rows.on_progress, context.rows.steps_left = seen.append, 0
+    context.execute(context, words(f"JSON.{text}"))
+    assert len(seen) >= 7
+
+
+@pytest.mark.parametrize(
+    "text", ["NUMPOWBY k $.a[*] 2", "MSET" + " k $.b 1" * 100], ids=["powers of integers", "paths of one key"]
+)
+def test_cheap_work_is_not_counted_as_costly(text):
+    replica = Replica(Log(), limits=StoreLimits(encodings={**ENCODING_LIMITS, ELEMENTS_SETTING: 10_000}))
+    run(replica, f'JSON.SET k $ {{"a":[{"2," * 100}"{"x" * 10_000}"]}}')
+    context = replica.machine.context
+    assert not context.execute(context, words(f"JSON.{text}")).startswith(b"-")
 
 
 def random_value(generator, depth):

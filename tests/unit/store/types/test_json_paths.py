@@ -20,7 +20,7 @@ def find(path, document=DOCUMENT, charge=lambda _: None):
 
 
 def values(path, document=DOCUMENT):
-    return [match.value for match in find(path, document)]
+    return find(path, document).values
 
 
 # -- the comparison with the library
@@ -119,10 +119,11 @@ def compare_with_library(source):
             location.append(step % len(value) if isinstance(step, int) else step)
             value = value[step]
         expected.append(tuple(location))
-    assert [(*place_of[id(match.parent)], match.step) for match in found] == expected, (path, document)
-    assert [match.depth for match in found] == list(map(len, expected))
-    assert all(match.parent[match.step] is match.value for match in found)
-    return bool(found)
+    steps = list(zip(found.parents, found.steps, strict=True))
+    assert [(*place_of[id(parent)], step) for parent, step in steps] == expected, (path, document)
+    assert found.depths == list(map(len, expected))
+    assert [id(parent[step]) for parent, step in steps] == list(map(id, found.values))
+    return bool(steps)
 
 
 @pytest.mark.slow
@@ -299,6 +300,6 @@ def test_mutated_path_is_evaluated_or_gets_a_position(rounds):
         except CommandError as error:
             position = int(re.fullmatch(r"ERR .* at position (\d+)", str(error))[1])
         else:
-            documents.render([match.value for match in path.find(DOCUMENT, lambda _: None)])
+            documents.render(path.find(DOCUMENT, lambda _: None).values)
             continue
         assert 1 <= position <= len(text) + 1, text

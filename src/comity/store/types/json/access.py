@@ -5,8 +5,9 @@ A command edits its own decoded copy of a document, and stores it last. So a fai
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import compress
 from typing import Any
 
 from comity.formats.versions import WITH_JSON
@@ -14,16 +15,16 @@ from comity.store.command import ONE_KEY, command
 from comity.store.compat.arguments import arity_error
 from comity.store.errors import CommandError, LimitError
 from comity.store.state.context import COMMAND_OUTPUT_EXCEEDED, CommandContext
-from comity.store.types.elements import check_count
+from comity.store.types.elements import check_count, stepwise
 from comity.store.types.json import documents, paths, stored
-from comity.store.types.json.paths import Match, Path
+from comity.store.types.json.paths import Matches, Path
 from comity.store.values.value import JSON_DOCUMENT, Value
 
 LEGACY_ROOT = b"."
 """The default path."""
 ROOT_PATHS = (b"$", LEGACY_ROOT)
-TEXT_BYTES_PER_VISIT = 64
-"""Decoding or encoding this much text counts as visiting one element."""
+ENCODED_BYTES_PER_VISIT, DECODED_BYTES_PER_VISIT = 64, 32
+"""Encoding or decoding this much text counts as visiting one element."""
 SHORT_TEXT_BYTES = 4 << 10
 """Decoding a single argument of this length is not worth counting."""
 LONG_TEXT_BYTES = 512 << 10
@@ -31,6 +32,8 @@ DENSE_BYTES_PER_ELEMENT = 16
 """At worst, decoding this much text takes as long as a command takes for one element of a collection."""
 VISITS_PER_PATH_BYTE = 4
 """Parsing one byte of a path counts as visiting this many elements, also if the path is cached."""
+MOVES_PER_VISIT = 256
+"""Shifting or copying this many elements of an array counts as visiting one."""
 VISITS_PER_CHECK = 4096
 """A command checks its limit and reports its progress after this many visits."""
 
@@ -119,13 +122,14 @@ class Work:
             self._next_check = check_count(self.ctx, self._visits) + VISITS_PER_CHECK
         self.ctx.charge_visits(count)
 
-    def convert(self, size: int) -> None:
-        """Count the decoding or encoding of `size` bytes of text."""
-        self.visit(size // TEXT_BYTES_PER_VISIT)
+    def encode(self, size: int) -> None:
+        """Count the encoding of `size` bytes of text."""
+        if size >= ENCODED_BYTES_PER_VISIT:
+            self.visit(size // ENCODED_BYTES_PER_VISIT)
 
     def decode(self, size: int) -> None:
         """Count text that is about to be decoded. Announce a long one, because nothing interrupts that."""
-        self.convert(size)
+        self.visit(size // DECODED_BYTES_PER_VISIT)
         if size > LONG_TEXT_BYTES:
             self.ctx.rows.report_progress(size // DENSE_BYTES_PER_ELEMENT)
 
@@ -144,7 +148,7 @@ class Work:
         """Return the compact text of a value for the reply."""
         text = documents.render(value)
         self.add_to_reply(len(text))
-        self.convert(len(text))
+        self.encode(len(text))
         return text
 
 
@@ -163,29 +167,40 @@ class Document:
         """The whole document."""
         return self._holder[0]
 
-    def find(self, path: Path) -> list[Match]:
+    def find(self, path: Path) -> Matches:
         """Return the matches of a path. The root has a parent too, so that it is replaced like any value."""
         if path.is_root:
-            return [Match(self._holder, 0, self.root, 0)]
+            return Matches([self._holder], [0], [self.root], [0])
         return path.find(self.root, self.work.visit)
 
-    def outermost(self, matches: list[Match]) -> list[Match]:
-        """Return the matches without those that repeat another, or lie inside another."""
-        if len(matches) < 2:
+    def places(self, matches: Matches) -> Iterator[tuple[Any, Any]]:
+        """Iterate over the parent and the step of each match, and report the progress."""
+        return zip(matches.parents, stepwise(self.work.ctx, matches.steps), strict=True)
+
+    def outermost(self, path: Path, matches: Matches) -> Matches:
+        """Return matches of a path without those that repeat another, or lie inside another."""
+        parents, _, values, depths = matches
+        if not path.may_overlap or len(values) < 2:
             return matches
-        distinct = list({(id(match.parent), match.step): match for match in matches}.values())
-        deepest = max([match.depth for match in distinct])
-        covered: set[int] = set()
-        for match in sorted(distinct, key=lambda match: match.depth):
-            if match.depth < deepest and id(match.parent) not in covered:
-                self._cover(match.value, covered)
-        return [match for match in distinct if id(match.parent) not in covered]
+        deepest, covered = max(depths), set[int]()
+        outer = [
+            at for at, each in enumerate(values) if isinstance(each, (list, dict)) and depths[at] < deepest
+        ]
+        for at in stepwise(self.work.ctx, sorted(outer, key=depths.__getitem__)):
+            if id(values[at]) not in covered:
+                self._cover(values[at], covered)
+        matches = matches.where([id(parent) not in covered for parent in parents])
+        firsts: dict[tuple[int, Any], int] = {}
+        places = enumerate(self.places(matches))
+        return matches.where(
+            [firsts.setdefault((id(parent), step), at) == at for at, (parent, step) in places]
+        )
 
     def _cover(self, value: Any, covered: set[int]) -> None:
         """Add the identities of all arrays and objects in a value to a set."""
         pending = [value]
         while pending:
-            if isinstance(each := pending.pop(), list | dict):
+            if isinstance(each := pending.pop(), (list, dict)):
                 self.work.visit(len(each))
                 covered.add(id(each))
                 pending += each if isinstance(each, list) else each.values()
@@ -205,7 +220,7 @@ class Document:
         """Return the text to store, or raise `LimitError`."""
         text = documents.render(self.root)
         documents.check_size(text)
-        self.work.convert(len(text))
+        self.work.encode(len(text))
         self.work.ctx.charge_bytes(len(text))
         return text
 
@@ -235,28 +250,44 @@ class Targets:
         self.document = open_existing(ctx, key)
         self._key = key
         self._matches = self.document.find(path)
-        self._positions = [at for at, match in enumerate(self._matches) if match.value.__class__ in types]
-        self.suitable = [self._matches[at] for at in self._positions]
+        is_suitable = [value.__class__ in types for value in self._matches.values]
+        self._positions = list(compress(range(len(is_suitable)), is_suitable))
+        self.suitable = self._matches.where(is_suitable)
 
     def require_one(self, problem: bytes) -> None:
         """Raise `CommandError` if no match has a suitable type, as a command with a legacy path does."""
-        if not self.suitable:
+        if not self._positions:
             raise CommandError(NO_MATCH % problem)
 
-    def change(self, edit: Callable[[Match], bytes], skipped: bytes) -> list[bytes]:
-        """Edit the suitable matches, inner ones first. Return the result of each, and `skipped` for the other
-        matches.
+    def replace(
+        self, compute: Callable[[Any], Any], summary: Callable[[Any], Any] | None = None
+    ) -> list[Any]:
+        """Replace each suitable scalar by a function of it. Return the new values or a summary of each, and
+        None for the other matches.
         """
-        results = [skipped] * len(self._matches)
-        for at in sorted(self._positions, key=lambda at: -self._matches[at].depth):
-            results[at] = edit(self._matches[at])
+        parents, steps, values, _ = self._matches
+        results = [None] * len(values)
+        for at in stepwise(self.document.work.ctx, self._positions):
+            parent, step = parents[at], steps[at]
+            new = parent[step] = compute(parent[step])
+            results[at] = summary(new) if summary else new
         return results
 
-    def last(self, results: list[bytes]) -> bytes:
+    def edit(self, change: Callable[[list[Any]], bytes]) -> list[bytes]:
+        """Change the suitable arrays in place, inner ones first. Return the reply for each match."""
+        work, (_, _, values, depths) = self.document.work, self._matches
+        results = [work.ctx.null] * len(values)
+        for at in stepwise(work.ctx, sorted(self._positions, key=depths.__getitem__, reverse=True)):
+            if len(elements := values[at]) >= MOVES_PER_VISIT:
+                work.visit(len(elements) // MOVES_PER_VISIT)
+            results[at] = change(elements)
+        return results
+
+    def last(self, results: list[Any]) -> Any:
         """Return the result of the last suitable match, which is the reply for a legacy path."""
         return results[self._positions[-1]]
 
     def save(self) -> None:
         """Store the document, unless no match was suitable."""
-        if self.suitable:
+        if self._positions:
             self.document.save(self._key)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from comity.formats.resp import array, integer
 from comity.store.command import INSERT_ACCESS
 from comity.store.compat import arguments
@@ -19,10 +21,7 @@ from comity.store.types.json.access import (
     json_command,
     parse_path,
 )
-from comity.store.types.json.paths import Match, Path
-
-MOVES_PER_VISIT = 256
-"""Shifting or copying this many elements of an array counts as visiting one."""
+from comity.store.types.json.paths import Path
 
 
 def _arrays(ctx: CommandContext, key: bytes, path: Path) -> Targets:
@@ -36,18 +35,16 @@ def _insert(ctx: CommandContext, args: list[bytes], index: int | None, texts: li
     """Insert values before `index`, or at the end, and return the new lengths."""
     path, values = parse_path(ctx, args[2]), json_arguments(ctx, texts)
     targets = _arrays(ctx, args[1], path)
-    targets.document.check_insertion([match.depth + 1 for match in targets.suitable], values)
+    targets.document.check_insertion([depth + 1 for depth in targets.suitable.depths], values)
 
-    def edit(match: Match) -> bytes:
-        elements = match.value
+    def insert(elements: list[Any]) -> bytes:
         at = len(elements) if index is None else index
         if not -len(elements) <= at <= len(elements):
             raise CommandError(b"ERR index out of bounds")
-        targets.document.work.visit(len(elements) // MOVES_PER_VISIT)
         elements[at:at] = values
         return integer(len(elements))
 
-    results = targets.change(edit, ctx.null)
+    results = targets.edit(insert)
     targets.save()
     return targets.last(results) if path.is_legacy else array(results)
 
@@ -76,17 +73,15 @@ def arrpop(ctx: CommandContext, args: list[bytes]) -> bytes:
     if reply_format and path.is_legacy:
         raise CommandError(b"ERR Legacy paths are supported only with FORMAT STRINGS")
     targets = _arrays(ctx, args[1], path)
-    work, has_elements = targets.document.work, any(match.value for match in targets.suitable)
+    work, has_elements = targets.document.work, any(targets.suitable.values)
 
-    def edit(match: Match) -> bytes:
-        elements = match.value
+    def pop(elements: list[Any]) -> bytes:
         if not elements:
             return ctx.null
-        work.visit(len(elements) // MOVES_PER_VISIT)
         popped = elements.pop(max(-len(elements), min(index, len(elements) - 1)))
         return replies.expanded(work, popped, reply_format) if reply_format else bulk(work.text(popped))
 
-    results = targets.change(edit, ctx.null)
+    results = targets.edit(pop)
     if has_elements:
         targets.save()
     return targets.last(results) if path.is_legacy else array(results)
@@ -97,15 +92,13 @@ def arrtrim(ctx: CommandContext, args: list[bytes]) -> bytes:
     path, start, stop = parse_path(ctx, args[2]), arguments.integer(args[3]), arguments.integer(args[4])
     targets = _arrays(ctx, args[1], path)
 
-    def edit(match: Match) -> bytes:
-        elements = match.value
-        targets.document.work.visit(len(elements) // MOVES_PER_VISIT)
+    def trim(elements: list[Any]) -> bytes:
         # Unlike in LTRIM, a stop before the first element means the first.
         last = max(0, len(elements) + stop) if stop < 0 else stop
         elements[:] = elements[start : min(last + 1, len(elements))]
         return integer(len(elements))
 
-    results = targets.change(edit, ctx.null)
+    results = targets.edit(trim)
     targets.save()
     return targets.last(results) if path.is_legacy else array(results)
 

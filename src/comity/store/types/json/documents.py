@@ -126,7 +126,7 @@ def render(document: Any, indent: bytes = b"", newline: bytes = b"", space: byte
     Raise `LimitError` if they make the text longer than `rendering.MAX_RESULT_BYTES`.
     """
     if indent or newline or space:
-        return rendering.formatted(document, indent, newline, space)
+        return rendering.formatted(document, indent, newline, space, rendering.compact)
     return rendering.compact(document)
 
 

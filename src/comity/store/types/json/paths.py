@@ -11,9 +11,9 @@ from typing import Any
 
 from comity.store.errors import LimitError
 from comity.store.types.json import path_syntax, rendering, selectors
-from comity.store.types.json.selectors import Match, Segment, Walk
+from comity.store.types.json.selectors import Matches, Segment, Walk
 
-__all__ = ["MAX_PATH_BYTES", "Match", "Path", "parse"]
+__all__ = ["MAX_PATH_BYTES", "Matches", "Path", "parse"]
 
 MAX_PATH_BYTES = 16 << 10
 PATH_TOO_LONG = b"ERR a JSON path can have at most %d bytes" % MAX_PATH_BYTES
@@ -29,7 +29,7 @@ Charge = Callable[[int], None]
 class Path:
     """A parsed path. It never changes, so threads can share it."""
 
-    __slots__ = ("_may_overlap", "is_definite", "is_legacy", "is_root", "segments")
+    __slots__ = ("is_definite", "is_legacy", "is_root", "may_overlap", "segments")
 
     def __init__(self, segments: tuple[Segment, ...], is_legacy: bool) -> None:
         self.segments = segments
@@ -38,30 +38,28 @@ class Path:
         self.is_root = not segments
         self.is_definite = all(segment.only_step is not None for segment in segments)
         """Whether it consists of single names and indexes, and so has at most one match."""
-        self._may_overlap = any(segment.descends or len(segment.selectors) > 1 for segment in segments)
+        self.may_overlap = any(segment.descends or len(segment.selectors) > 1 for segment in segments)
+        """Whether a match may repeat another, or lie inside another."""
 
-    def find(self, document: Any, charge: Charge) -> list[Match]:
+    def find(self, document: Any, charge: Charge) -> Matches:
         """Return the matches in the order of RFC 9535, or raise `LimitError`."""
-        return list(map(Match, *self._select(document, charge)))
-
-    def values(self, document: Any, charge: Charge) -> list[Any]:
-        """Return the matched values. Raise `LimitError` also if they overlap, and their texts would be longer
-        than `rendering.MAX_RESULT_BYTES` together.
-        """
-        values = self._select(document, charge)[2]
-        if self._may_overlap:
-            size = 0
-            for value in values:
-                if (size := size + len(rendering.compact(value))) > rendering.MAX_RESULT_BYTES:
-                    raise LimitError(rendering.RESULT_TOO_LARGE)
-        return values
-
-    def _select(self, document: Any, charge: Charge) -> selectors.Columns:
         walk = Walk(document, charge)
         try:
             return selectors.select(self.segments, document, walk)
         finally:
             walk.settle()
+
+    def values(self, document: Any, charge: Charge) -> list[Any]:
+        """Return the matched values. Raise `LimitError` also if they overlap, and their texts would be longer
+        than `rendering.MAX_RESULT_BYTES` together.
+        """
+        values = self.find(document, charge).values
+        if self.may_overlap:
+            size = 0
+            for value in values:
+                if (size := size + len(rendering.compact(value))) > rendering.MAX_RESULT_BYTES:
+                    raise LimitError(rendering.RESULT_TOO_LARGE)
+        return values
 
     def parent_and_name(self) -> tuple[Path, str] | None:
         """Split off the last segment if it is a single name, which a write can add to the parent."""

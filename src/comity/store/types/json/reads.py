@@ -16,6 +16,7 @@ from comity.store.compat.arguments import arity_error
 from comity.store.compat.replies import ZERO, bulk, joined_bulks
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import stepwise
 from comity.store.types.json import documents, replies
 from comity.store.types.json.access import (
     LEGACY_ROOT,
@@ -69,9 +70,9 @@ def get(ctx: CommandContext, args: list[bytes]) -> bytes:
     if document is None:
         return ctx.null
     if reply_format:
-        found = (document.find(named[text]) for text in texts)
+        found = (stepwise(ctx, document.find(named[text]).values) for text in texts)
         return array(
-            [array([replies.expanded(work, match.value, reply_format) for match in each]) for each in found]
+            [array([replies.expanded(work, value, reply_format) for value in each]) for each in found]
         )
     is_legacy = all(path.is_legacy for path in named.values())
     parts = []
@@ -105,10 +106,12 @@ def _parse_get(ctx: CommandContext, args: list[bytes]) -> tuple[list[bytes], lis
 
 def _selected_text(document: Document, path: Path, only_first: bool) -> bytes | None:
     """Return the text of an array of all matches, or that of the first match if there is one."""
-    matches = document.find(path)
+    work, values = document.work, document.find(path).values
     if only_first:
-        return document.work.text(matches[0].value) if matches else None
-    return b"[%b]" % b",".join([document.work.text(match.value) for match in matches])
+        return work.text(values[0]) if values else None
+    if path.may_overlap:  # The whole text may be too long to make.
+        return b"[%b]" % b",".join(map(work.text, stepwise(work.ctx, values)))
+    return work.text(values)
 
 
 def mget(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -141,14 +144,14 @@ def _describe(
     """Return the reply for the matches of a path. With a legacy path, an unsuitable match is the error
     `wrong_type`, and no match is an error if `needs_match`.
     """
-    work, matches = document.work, document.find(path)
+    work, values = document.work, document.find(path).values
     if not path.is_legacy:
-        return array([describe(work, match.value) or work.ctx.null for match in matches])
-    if not matches:
+        return array([describe(work, value) or work.ctx.null for value in stepwise(work.ctx, values)])
+    if not values:
         if needs_match:
             raise CommandError(NO_PATH)
         return work.ctx.null
-    reply = describe(work, matches[0].value)
+    reply = describe(work, values[0])
     if reply is None:
         raise CommandError(wrong_type)
     return reply
@@ -172,7 +175,7 @@ def type_(ctx: CommandContext, args: list[bytes]) -> bytes:
 def _string_length(work: Work, value: Any) -> bytes | None:
     if value.__class__ is not str:
         return None
-    work.convert(len(value))
+    work.encode(len(value))
     return integer(len(value.encode()))
 
 

@@ -46,7 +46,13 @@ def _scalar(value: Any) -> bytes:
     return b"null" if value is None else repr(value).encode().lower()
 
 
-def formatted(document: Any, indent: bytes = b"", newline: bytes = b"", space: bytes = b"") -> bytes:
+def formatted(
+    document: Any,
+    indent: bytes = b"",
+    newline: bytes = b"",
+    space: bytes = b"",
+    scalar: Callable[[Any], bytes] = _scalar,
+) -> bytes:
     """Return a value's text with each element on a line of its own, and `space` after each colon."""
     text = bytearray()
     limit = MAX_RESULT_BYTES if indent or newline or space else float("inf")
@@ -54,7 +60,7 @@ def formatted(document: Any, indent: bytes = b"", newline: bytes = b"", space: b
     def write(value: Any, line_start: bytes) -> None:
         is_object = isinstance(value, dict)
         if not value or not (is_object or isinstance(value, list)):
-            text.extend(_scalar(value))
+            text.extend(scalar(value))
             return
         inner_start = line_start + indent
         separator = b"{" if is_object else b"["
@@ -63,7 +69,7 @@ def formatted(document: Any, indent: bytes = b"", newline: bytes = b"", space: b
             if len(text) > limit:
                 raise LimitError(RESULT_TOO_LARGE)
             if is_object:
-                text.extend(b"%b:%b" % (_scalar(element), space))
+                text.extend(b"%b:%b" % (scalar(element), space))
             write(value[element] if is_object else element, inner_start)
             separator = b","
         text.extend(line_start + (b"}" if is_object else b"]"))

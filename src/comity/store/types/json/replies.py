@@ -56,7 +56,7 @@ def as_nested_arrays(work: Work, value: Any) -> bytes:
         return b"+true\r\n" if value else b"+false\r\n"
     if kind is not list and kind is not dict:
         return work.ctx.null if value is None else number_reply(value, work.ctx.protocol)
-    work.visit(len(value))
+    work.visit(len(value) if kind is list else 2 * len(value))
     parts = [b"+[\r\n" if kind is list else b"+{\r\n"]
     for each in value:
         parts.append(as_nested_arrays(work, each))
@@ -89,5 +89,5 @@ def formatted(work: Work, text: bytes, indent: bytes, newline: bytes, space: byt
     work.visit(visits := len(text) // FORMATTED_BYTES_PER_VISIT)
     work.visit(max(0, documents.count_values(text) - visits))
     text = documents.render(stored.decode(text), indent, newline, space)
-    work.convert(len(text))
+    work.encode(len(text))
     return text

@@ -15,6 +15,7 @@ from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN, arity_error
 from comity.store.compat.replies import bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import stepwise
 from comity.store.types.json import documents
 from comity.store.types.json.access import (
     ADDS,
@@ -26,14 +27,13 @@ from comity.store.types.json.access import (
     json_command,
     parse_path,
 )
-from comity.store.types.json.paths import Match
 from comity.store.types.json.replies import number_reply
 
 OVERFLOW = b"ERR numeric overflow"
 NOT_FINITE = b"ERR result is not a number"
 
 VISITS_PER_POWER = 250
-"""Raising a number to a power counts as visiting this many elements."""
+"""A power of doubles counts as visiting this many elements."""
 POWER_DIGITS = 40
 """The precision of a power before it is rounded to a double."""
 _MAX_INTEGER_EXPONENT = 63
@@ -54,13 +54,14 @@ def _power(base: Any, exponent: Any) -> Any:
     return float(context.power(context.create_decimal(base), context.create_decimal(exponent)))
 
 
-def _calculate(operation: Callable[[Any, Any], Any], one: Any, other: Any) -> Any:
+def _calculate(operation: Callable[[Any, Any], Any], other: Any, one: Any) -> Any:
     """Apply an operation to two integers, or else to the numbers as doubles. An integer result must fit in 64
     bits, which are signed unless an operand needs all of them.
     """
     if one.__class__ is other.__class__ is int:
         result = operation(one, other)
-        if not INTEGER_MIN <= result <= (INTEGER_MAX if max(one, other) <= INTEGER_MAX else _UNSIGNED_MAX):
+        is_signed = one <= INTEGER_MAX and other <= INTEGER_MAX
+        if not INTEGER_MIN <= result <= (INTEGER_MAX if is_signed else _UNSIGNED_MAX):
             raise CommandError(OVERFLOW)
     elif not isfinite(result := operation(float(one), float(other))):
         raise CommandError(NOT_FINITE)
@@ -76,17 +77,13 @@ def _change_numbers(operation: Callable[[Any, Any], Any], ctx: CommandContext, a
     if path.is_legacy and ctx.protocol == 2:
         targets.require_one(b"does not contains a number")  # Clients know this text.
     if operation is _power:
-        targets.document.work.visit(VISITS_PER_POWER * len(targets.suitable))
-
-    def edit(match: Match) -> bytes:
-        result = match.parent[match.step] = _calculate(operation, match.parent[match.step], operand)
-        return documents.render(result) if ctx.protocol == 2 else number_reply(result, 3)
-
-    results = targets.change(edit, b"null" if ctx.protocol == 2 else ctx.null)
+        doubles = sum(float in (each.__class__, operand.__class__) for each in targets.suitable.values)
+        targets.document.work.visit(VISITS_PER_POWER * doubles)
+    results = targets.replace(partial(_calculate, operation, operand))
     targets.save()
     if ctx.protocol == 3:
-        return array(results)
-    return bulk(targets.last(results) if path.is_legacy else b"[%b]" % b",".join(results))
+        return array([ctx.null if each is None else number_reply(each, 3) for each in stepwise(ctx, results)])
+    return bulk(documents.render(targets.last(results) if path.is_legacy else results))
 
 
 def numincrby(ctx: CommandContext, args: list[bytes]) -> bytes:
@@ -115,16 +112,15 @@ def strappend(ctx: CommandContext, args: list[bytes]) -> bytes:
     targets = Targets(ctx, args[1], path, (str,))
     if path.is_legacy:
         targets.require_one(b"not a string")
-    if targets.suitable and suffix.__class__ is not str:
+    if targets.suitable.values and suffix.__class__ is not str:
         raise CommandError(WRONG_MATCH % b"string")
 
-    def edit(match: Match) -> bytes:
-        result = match.parent[match.step] = match.parent[match.step] + suffix
-        targets.document.work.convert(len(result))
-        return integer(len(result.encode()))
+    def append(string: Any) -> Any:
+        targets.document.work.encode(len(string) + len(suffix))
+        return string + suffix
 
-    check_growth(len(targets.suitable) * (len(documents.render(suffix)) - len(b'""')))
-    results = targets.change(edit, ctx.null)
+    check_growth(len(targets.suitable.values) * (len(documents.render(suffix)) - len(b'""')))
+    results = [each or ctx.null for each in targets.replace(append, lambda new: integer(len(new.encode())))]
     targets.save()
     return targets.last(results) if path.is_legacy else array(results)
 
@@ -135,14 +131,11 @@ def toggle(ctx: CommandContext, args: list[bytes]) -> bytes:
     targets = Targets(ctx, args[1], path, (bool,))
     if path.is_legacy:
         targets.require_one(b"not a bool")
-
-    def edit(match: Match) -> bytes:
-        result = match.parent[match.step] = not match.parent[match.step]
-        return bulk(documents.render(result)) if path.is_legacy else integer(int(result))
-
-    results = targets.change(edit, ctx.null)
+    results = targets.replace(operator.not_)
     targets.save()
-    return targets.last(results) if path.is_legacy else array(results)
+    if path.is_legacy:
+        return bulk(documents.render(targets.last(results)))
+    return array([ctx.null if each is None else integer(each) for each in results])
 
 
 _update = partial(json_command, flags="write unpredictable", access=READ_UPDATE_ACCESS)

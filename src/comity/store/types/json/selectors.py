@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from operator import getitem
 from typing import Any, NamedTuple, Protocol
 
@@ -32,15 +33,22 @@ NOTHING: Any = object()
 """The value of a query that matches nothing."""
 
 
-class Match(NamedTuple):
-    """A selected value, which is `parent[step]`. The root has `None` for both."""
+class Matches(NamedTuple):
+    """Selected values, each of which is `parent[step]`. The root has `None` for both.
 
-    parent: Any
-    step: Any
-    """A member's name, or an index that is not negative."""
-    value: Any
-    depth: int
-    """The number of arrays and objects around the value."""
+    There is one list for each property, because an object for each match would cost more than the selection.
+    """
+
+    parents: list[Any]
+    steps: list[Any]
+    """Members' names, or indexes that are not negative."""
+    values: list[Any]
+    depths: list[int]
+    """The number of arrays and objects around each value."""
+
+    def where(self, flags: list[bool]) -> Matches:
+        """Return the matches whose flag is true."""
+        return self if all(flags) else Matches._make(list(compress(each, flags)) for each in self)
 
 
 class Walk:
@@ -139,33 +147,29 @@ class Segment(NamedTuple):
     @property
     def only_step(self) -> str | int | None:
         """The name or index, if the segment consists of just that."""
-        first = self.selectors[0]
-        is_plain = not self.descends and len(self.selectors) == 1
-        return first.step if is_plain and isinstance(first, Child) else None
+        return None if self.descends or len(self.selectors) > 1 else _step_of(self.selectors[0])
 
 
 def _with_descendants(values: list[Any], depths: list[int], walk: Walk) -> tuple[list[Any], list[int]]:
-    """Return each value followed by the arrays and objects inside it, in the order of the text."""
-    found, found_depths = [], []
-    values, depths = values[::-1], depths[::-1]
-    while values:
-        value, depth = values.pop(), depths.pop()
+    """Return the arrays and objects among the values, each followed by those inside it, as in the text."""
+    found: list[Any] = []
+    found_depths: list[int] = []
+    for value, depth in zip(values, depths, strict=True):
         if value.__class__ is dict or value.__class__ is list:
-            walk.visit(1 + len(value))
-            found.append(value)
-            found_depths.append(depth)
-            for child in reversed(value.values() if value.__class__ is dict else value):
-                if child.__class__ is dict or child.__class__ is list:
-                    values.append(child)
-                    depths.append(depth + 1)
+            _descend(value, depth, found, found_depths, walk)
     return found, found_depths
 
 
-Columns = tuple[list[Any], list[Any], list[Any], list[int]]
-"""Matches as one list for each field of `Match`. An object for each would keep the garbage collector busy."""
+def _descend(container: Any, depth: int, found: list[Any], depths: list[int], walk: Walk) -> None:
+    walk.visit(1 + len(container))
+    found.append(container)
+    depths.append(depth)
+    for child in container.values() if container.__class__ is dict else container:
+        if child.__class__ is dict or child.__class__ is list:
+            _descend(child, depth + 1, found, depths, walk)
 
 
-def select(segments: Iterable[Segment], start: Any, walk: Walk) -> Columns:
+def select(segments: Iterable[Segment], start: Any, walk: Walk) -> Matches:
     """Apply segments to a value, one after the other."""
     parents: list[Any] = [None]
     steps: list[Any] = [None]
@@ -176,18 +180,32 @@ def select(segments: Iterable[Segment], start: Any, walk: Walk) -> Columns:
         containers, outer_depths = _with_descendants(values, depths, walk) if descends else (values, depths)
         walk.visit(VISITS_PER_SEGMENT + len(containers) * len(selectors))
         parents, steps, depths = [], [], []
-        for container, depth in zip(containers, outer_depths, strict=True):
-            if container.__class__ is dict or container.__class__ is list:
-                for selector in selectors:
-                    if found := selector.steps(container, walk):
-                        if len(steps) + len(found) > MAX_MATCHES:
-                            raise LimitError(TOO_MANY_MATCHES)
-                        walk.visit(2 * len(found))
-                        steps += found
-                        parents += [container] * len(found)
-                        depths += [depth + 1] * len(found)
+        if len(containers) > 1 and len(selectors) == 1 and isinstance(name := _step_of(selectors[0]), str):
+            has_name = [each.__class__ is dict and name in each for each in containers]
+            parents = list(compress(containers, has_name))
+            _count_matches(0, len(parents), walk)
+            steps, depths = [name] * len(parents), [depth + 1 for depth in compress(outer_depths, has_name)]
+        else:
+            for container, depth in zip(containers, outer_depths, strict=True):
+                if container.__class__ is dict or container.__class__ is list:
+                    for selector in selectors:
+                        if found := selector.steps(container, walk):
+                            _count_matches(len(steps), count := len(found), walk)
+                            steps += found
+                            parents += [container] * count
+                            depths += [depth + 1] * count
         values = list(map(getitem, parents, steps))
-    return parents, steps, values, depths
+    return Matches(parents, steps, values, depths)
+
+
+def _step_of(selector: Selector) -> str | int | None:
+    return selector.step if isinstance(selector, Child) else None
+
+
+def _count_matches(earlier: int, count: int, walk: Walk) -> None:
+    if earlier + count > MAX_MATCHES:
+        raise LimitError(TOO_MANY_MATCHES)
+    walk.visit(2 * count)
 
 
 # -- filters
@@ -213,7 +231,7 @@ class Query:
     def values(self, current: Any, walk: Walk) -> Sequence[Any]:
         value = current if self.is_relative else walk.root
         if self.only_steps is None:
-            return select(self.segments, value, walk)[2]
+            return select(self.segments, value, walk).values
         for step in self.only_steps:
             if value.__class__ is dict:
                 if step not in value:
@@ -244,6 +262,8 @@ class Call:
 
 
 def _is_equal(left: Any, right: Any, walk: Walk) -> bool:
+    if left.__class__ is int or left.__class__ is float:
+        return right.__class__ is not bool and bool(left == right)
     return are_equal(left, right, walk.visit, mixes_numbers=True)
 
 

@@ -12,9 +12,11 @@ from comity.store.errors import CommandError
 from comity.store.payloads.batches import Normalized
 from comity.store.state.change_feed import KeyChange
 from comity.store.state.context import CommandContext
+from comity.store.types.elements import stepwise
 from comity.store.types.json import documents, stored
 from comity.store.types.json.access import (
     ADDS,
+    LONG_TEXT_BYTES,
     REMOVES,
     ROOT_PATHS,
     SHORT_TEXT_BYTES,
@@ -29,10 +31,12 @@ from comity.store.types.json.access import (
     path_argument,
     store,
 )
-from comity.store.types.json.paths import Match, Path
+from comity.store.types.json.paths import Matches, Path
 from comity.store.values.value import JSON_DOCUMENT
 
 ONLY_NEW, ONLY_EXISTING = b"NX", b"XX"
+KEPT_ELEMENTS_PER_VISIT = 16
+"""Passing this many elements of an array, to close its gaps, counts as visiting one."""
 
 NOT_AT_ROOT = b"ERR new objects must be created at the root"
 NOT_DEFINITE = b"ERR wrong static path: only a path of names and indexes can add a member"
@@ -99,14 +103,14 @@ def _parse_options(options: list[bytes], conditions: tuple[bytes, ...]) -> bytes
 
 def _set_values(document: Document, path: Path, new: Any, condition: bytes = b"") -> bool:
     """Replace the matches of a path, or add a member if there is none. Return whether anything was set."""
-    matches = document.outermost(document.find(path))
-    if not matches:
+    matches = document.outermost(path, document.find(path))
+    if not matches.values:
         return condition != ONLY_EXISTING and _add_member(document, path, new)
     if condition == ONLY_NEW:
         return False
-    document.check_insertion([match.depth for match in matches], [new])
-    for match in matches:
-        match.parent[match.step] = new
+    document.check_insertion(matches.depths, [new])
+    for parent, step in document.places(matches):
+        parent[step] = new
     return True
 
 
@@ -116,11 +120,11 @@ def _add_member(document: Document, path: Path, new: Any) -> bool:
         raise CommandError(NOT_DEFINITE)
     if (place := path.parent_and_name()) is None:
         raise CommandError(NO_SUCH_INDEX)
-    parents = document.find(place[0])
-    if not parents or parents[0].value.__class__ is not dict:
+    _, _, objects, depths = document.find(place[0])
+    if not objects or objects[0].__class__ is not dict:
         return False
-    document.check_insertion([parents[0].depth + 1], [new])
-    parents[0].value[place[1]] = new
+    document.check_insertion([depths[0] + 1], [new])
+    objects[0][place[1]] = new
     return True
 
 
@@ -131,22 +135,29 @@ def mset(ctx: CommandContext, args: list[bytes]) -> bytes:
     ctx.prefetch(args[1::3])
     work, reply = Work(ctx), OK
     changed: dict[bytes, bytes] = {}
+    document, added_bytes = None, 0
     for at in range(1, len(args), 3):
         key, path = args[at], work.path(args[at + 1])
         work.decode(len(args[at + 2]))
         value, new = lookup(ctx, key), documents.parse(args[at + 2])
         if path.is_root:
-            changed[key] = documents.render(new)
+            changed[key], document = documents.render(new), None
             documents.check_size(changed[key])
             continue
-        text = changed.get(key) or (value and stored.text_of(value))
-        if not text:
-            raise CommandError(NOT_AT_ROOT)
-        document = Document(work, text)
+        if document is None:
+            text = changed.get(key) or (value and stored.text_of(value))
+            if not text:
+                raise CommandError(NOT_AT_ROOT)
+            document, added_bytes = Document(work, text), 0
         if _set_values(document, path, new):
-            changed[key] = document.render()
+            added_bytes += len(args[at + 2])
         else:
             reply = ctx.null
+        # The next path can reuse the document, unless several places share `new`, or its size needs a check.
+        if args[at + 3 : at + 4] != [key] or not path.is_definite or added_bytes > LONG_TEXT_BYTES:
+            if added_bytes:
+                changed[key] = document.render()
+            document = None
     for key, text in changed.items():
         store(ctx, key, text)
     return reply
@@ -168,23 +179,23 @@ def merge(ctx: CommandContext, args: list[bytes]) -> bytes:
         store(ctx, key, documents.render(patch))
         return OK
     document = Document(Work(ctx), stored.text_of(value))
-    if matches := document.find(path):
-        _merge_into(document, matches, patch)
+    if (matches := document.find(path)).values:
+        _merge_into(
+            document, matches if patch.__class__ is dict else document.outermost(path, matches), patch
+        )
     elif not _add_member(document, path, patch):
         return ctx.null
     document.save(key)
     return OK
 
 
-def _merge_into(document: Document, matches: list[Match], patch: Any) -> None:
-    if patch.__class__ is not dict:
-        matches = document.outermost(matches)
+def _merge_into(document: Document, matches: Matches, patch: Any) -> None:
     work = document.work
-    document.check_insertion([match.depth for match in matches], [_merged(work, None, patch)])
-    for match in matches:
+    document.check_insertion(matches.depths, [_merged(work, None, patch)])
+    for parent, step in document.places(matches):
         # The patch of an outer match may have removed this one.
-        if match.parent.__class__ is list or match.step in match.parent:
-            match.parent[match.step] = _merged(work, match.parent[match.step], patch)
+        if parent.__class__ is list or step in parent:
+            parent[step] = _merged(work, parent[step], patch)
 
 
 def _merged(work: Work, target: Any, patch: Any) -> Any:
@@ -214,31 +225,28 @@ def delete(ctx: CommandContext, args: list[bytes]) -> bytes:
         ctx.delete(key)
         return ONE
     document = Document(Work(ctx), stored.text_of(value))
-    matches = document.outermost(document.find(path))
-    if not matches:
+    matches = document.outermost(path, document.find(path))
+    if not matches.values:
         return ZERO
-    _remove(document.work, matches)
+    _remove(document, matches)
     if document.root:
         document.save(key)
     else:
         ctx.delete(key)
-    return integer(len(matches))
+    return integer(len(matches.values))
 
 
-def _remove(work: Work, matches: list[Match]) -> None:
-    """Remove distinct matches. Each array loses its elements in one pass, so that no index shifts."""
-    arrays: dict[int, tuple[list[Any], set[Any]]] = {}
-    for match in matches:
-        if match.parent.__class__ is dict:
-            del match.parent[match.step]
+def _remove(document: Document, matches: Matches) -> None:
+    """Remove distinct matches. Elements of arrays are only marked at first, so that no index shifts."""
+    arrays, removed = dict[int, list[Any]](), object()
+    for parent, step in document.places(matches):
+        if parent.__class__ is dict:
+            del parent[step]
         else:
-            arrays.setdefault(id(match.parent), (match.parent, set()))[1].add(match.step)
-    for elements, removed in arrays.values():
-        if len(removed) == 1:
-            del elements[removed.pop()]
-        else:
-            work.visit(len(elements))
-            elements[:] = [each for at, each in enumerate(elements) if at not in removed]
+            parent[step], arrays[id(parent)] = removed, parent
+    document.work.visit(sum(map(len, arrays.values())) // KEPT_ELEMENTS_PER_VISIT)
+    for elements in stepwise(document.work.ctx, list(arrays.values())):
+        elements[:] = [each for each in elements if each is not removed]
 
 
 def _deletion_events(change: KeyChange) -> list[str]:
@@ -250,14 +258,14 @@ def clear(ctx: CommandContext, args: list[bytes]) -> bytes:
     """JSON.CLEAR: empty arrays and objects, and set numbers to 0. Return how many have changed."""
     path, document = path_argument(ctx, args), open_existing(ctx, args[1])
     empty = {list: [], dict: {}, int: 0, float: 0}
-    matches = document.outermost(
-        [match for match in document.find(path) if match.value and match.value.__class__ in empty]
-    )
-    for match in matches:
-        match.parent[match.step] = empty[match.value.__class__]
-    if matches:
+    matches = document.find(path)
+    is_clearable = [value.__class__ in empty and bool(value) for value in matches.values]
+    matches = document.outermost(path, matches.where(is_clearable))
+    for parent, step in document.places(matches):
+        parent[step] = empty[parent[step].__class__]
+    if matches.values:
         document.save(args[1])
-    return integer(len(matches))
+    return integer(len(matches.values))
 
 
 _DELETE_ACCESS = ("RW delete",)
