@@ -14,6 +14,7 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
+from comity.node.groups.peers import Peers
 from comity.ops.doctor import cluster as doctor
 from comity.ops.doctor.findings import WARNING
 
@@ -199,3 +200,19 @@ def test_restarted_nodes_do_not_evict_while_they_replay_a_limit_that_was_lifted(
         assert {host.context.catalogue_version for host in cluster.hosts.values()} == {limited}
     cluster.run(1000)
     assert keys_after_eviction(db) == 30
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("shards", [1, 2])
+def test_eviction_pauses_without_the_metadata_group_and_resumes_without_another_write(monkeypatch, shards):
+    db = cache("raft", shards)
+    fill(db, "key", 10)
+    deliver = Peers.on_core_message
+    with monkeypatch.context() as patch:
+        patch.setattr(Peers, "on_core_message", lambda *call: call[2] != 0 and deliver(*call))
+        db.cluster.run(1000)
+        fill(db, "key", 30)
+        db.cluster.run(15_000)
+        assert keys_after_eviction(db) == 30
+    db.cluster.run(2000)
+    assert keys_after_eviction(db) <= 19
