@@ -15,11 +15,11 @@ TICKS_PER_S = os.sysconf("SC_CLK_TCK")
 PAUSE_S = 0.02
 
 
-def cpu_time_s(node: NodeProcess) -> float:
+def cpu_time_s(node: NodeProcess, with_kernel: bool = True) -> float:
     """Return the CPU time that the node has used since it started."""
     assert node.process is not None
     fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
-    return (int(fields[11]) + int(fields[12])) / TICKS_PER_S
+    return (int(fields[11]) + int(fields[12]) * with_kernel) / TICKS_PER_S
 
 
 def queued_s(thread: str) -> float:
@@ -30,9 +30,9 @@ def queued_s(thread: str) -> float:
 class LatencyMonitor(threading.Thread):
     """A thread that pings a node continuously and records its worst delays.
 
-    `stalled_s` is the most CPU time that the node spent while a ping was pending, so other load on the
-    machine does not affect it. `silent_s` also includes time blocked on anything other than the CPU, such as
-    the disk.
+    `stalled_s` is the most CPU time that the node spent in user mode while a ping was pending. Neither other
+    load affects it, nor the cost of fresh memory pages, which varies widely in a virtual machine. `silent_s`
+    also includes the kernel's time, and time blocked on anything other than the CPU, such as the disk.
     """
 
     def __init__(self, node: NodeProcess) -> None:
@@ -49,12 +49,13 @@ class LatencyMonitor(threading.Thread):
         with suppress(OSError):
             connection = self.node.connect()
             while not self.over.is_set():
-                began_s, computed = time.monotonic(), cpu_time_s(self.node)
+                began_s, computed = time.monotonic(), cpu_time_s(self.node, with_kernel=False)
                 queued = sum(map(queued_s, threads))
                 if connection("PING") not in {b"PONG", "PONG"}:
                     return
                 waited_s = time.monotonic() - began_s
-                self.stalled_s = max(self.stalled_s, min(waited_s, cpu_time_s(self.node) - computed))
+                computed = cpu_time_s(self.node, with_kernel=False) - computed
+                self.stalled_s = max(self.stalled_s, min(waited_s, computed))
                 self.silent_s = max(self.silent_s, waited_s - (sum(map(queued_s, threads)) - queued))
                 time.sleep(PAUSE_S)
             connection.close()
