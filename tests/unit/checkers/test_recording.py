@@ -114,6 +114,7 @@ def test_hypothesis_shrinks_a_violating_workload() -> None:
     assert sorted(f for f, _ in smallest) == ["get", "set", "set", "set"]
 
 
+@pytest.mark.slow
 def test_plugin_fails_test_whose_history_violates_its_model(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -136,7 +137,7 @@ def test_plugin_fails_test_whose_history_violates_its_model(
             pass
         """
     )
-    result = pytester.runpytest("--comity-save", "kept", "-p", "no:xdist")
+    result = pytester.runpytest_subprocess("--comity-save", "kept", "-p", "no:xdist")
     result.assert_outcomes(passed=2, failed=1, warnings=1)
     result.stdout.fnmatch_lines(["*comity: the history is not sequential*"])
     assert result.stdout.str().count("these ordering constraints form a cycle") == 1
