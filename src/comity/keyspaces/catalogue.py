@@ -170,7 +170,7 @@ class DestructiveEvent(msgspec.Struct, frozen=True, kw_only=True):
 
     number: int = msgspec.field(name="number", default=0)
     token: str = msgspec.field(name="token")
-    """A random text that marks the event's place in the log of each affected group."""
+    """A unique text that marks the event's place in the log of each affected group."""
     at_ms: int = msgspec.field(name="at_ms")
     """When the command arrived, in Unix milliseconds."""
     user: str = msgspec.field(name="user")

@@ -11,6 +11,7 @@
 
 A retry in CLIENT ONCE takes the same steps, because the first attempt may have ended before the last one. It
 must spare newer indexes and databases, so the first attempt begins by storing which ones it would affect.
+The retry of a plain flush whose event is done empties nothing, and so skips the first three steps.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ from comity.node.dispatch.admission import is_client_once
 from comity.node.dispatch.catalogue_lease import OnCaughtUp
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.local import Commands
+from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import UNKNOWN_CLIENT_REPLY
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.runtime.errors import HELD
@@ -43,6 +45,7 @@ from comity.replica import NEVER
 from comity.store.commands.first_attempts import remember_command, remembered
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.scripts.effects import encode_effects
+from comity.store.sessions.receipts import digest_of
 from comity.units import SECOND_NS
 
 MARKER_TIMEOUT_NS = SECOND_NS
@@ -51,6 +54,10 @@ BACKUP_TIMEOUT_NS = 3 * SECOND_NS
 """Enough for the next recovery point, and for one more if the first copy of a new keyspace delays it."""
 RETRY_NS = SECOND_NS
 MAX_EDITS_PER_CHANGE = 32
+SAME_FLUSH_MS = 3600 * 1000
+"""For this long, groups certainly recognize a retry; see `ReplicatedLimits.forgotten_ms`."""
+REQUEST_DIGITS = 10
+"""In CLIENT ONCE, this many characters at the start of an event's token are the same for all attempts."""
 
 NOT_RECORDED = (
     b"-TRYAGAIN the command could not be recorded in the cluster's metadata: nothing was done; try again, or "
@@ -127,7 +134,7 @@ class DestructiveRecorder(Commands):
     def record_and_retry(self, request: ClientRequest, targets: Iterable[Target]) -> None:
         """Record a command that has left its connection's queue, and then dispatch it again."""
         connection, args = request.connection, request.commands[0]
-        once = args[2:4] if args[0].upper() == b"CLIENT" else ()
+        once = args[2:] if args[0].upper() == b"CLIENT" else ()
 
         def retry() -> None:
             connection.exec_must_catch_up = False
@@ -150,8 +157,8 @@ class DestructiveRecorder(Commands):
         once: Sequence[bytes] = (),
     ) -> None:
         """Catch up with the metadata group, and record the connection's current command. Unlike `targets`,
-        the `script_targets` come from a trial run, and the final run may leave them alone. `once` is the
-        client ID and the sequence number of CLIENT ONCE.
+        the `script_targets` come from a trial run, and the final run may leave them alone. `once` has the
+        arguments of CLIENT ONCE.
         """
         recording = _Recording(self, connection, set(targets), set(script_targets), done, once)
         if isinstance(earlier := connection.recording, _Recording):  # A script has turned out to flush more.
@@ -299,6 +306,10 @@ class _Recording:
             self._run_command()
             return
         groups = [recorder.router.serving_handle(number) for each in self._scope.values() for number in each]
+        if earlier := self._completed_attempt(self._event, groups):
+            self._event = earlier
+            self._run_command()
+            return
         is_deleted = self._event.command.endswith("DELETE")
         lost = [group.number for group in groups if is_deleted or not group.has_log]
         logs = [
@@ -329,8 +340,22 @@ class _Recording:
         # A client may count its requests to each database separately.
         flushed = sorted(database for name, database, _ in self.targets if name == "FLUSHDB")
         seen = {"indexes": self._indexes_in(self._scope), "databases": set(map(number_in_name, self._scope))}
-        commands = [remember_command([kind, self._once, flushed], numbers) for kind, numbers in seen.items()]
+        commands = [
+            remember_command([kind, self._once[:2], flushed], numbers) for kind, numbers in seen.items()
+        ]
         submit_or_fail(self.recorder.router.default, commands, on_replies)
+
+    def _completed_attempt(
+        self, event: DestructiveEvent, groups: list[GroupHandle]
+    ) -> DestructiveEvent | None:
+        """Return the event of an earlier attempt, if all groups will only repeat their replies to it."""
+        is_plain_flush = bool(self._once) and self._once[2].upper() in FLUSH_COMMANDS
+        if is_plain_flush and all(each.has_log and not each.guarantees.may_lose_writes for each in groups):
+            for each in destructive_events.log_of(self._catalogue).events:
+                is_same = each.token.startswith(event.token[:REQUEST_DIGITS])
+                if is_same and each.is_done and abs(event.at_ms - each.at_ms) < SAME_FLUSH_MS:
+                    return each
+        return None
 
     def _indexes_in(self, keyspaces: Collection[str]) -> set[int]:
         named = [name.decode(errors="surrogateescape") for name in self.recorder.router.tables[0].owners]
@@ -344,8 +369,11 @@ class _Recording:
         commands = {command for command, _, _ in self.targets | self.script_targets}
         user = connection.permissions.name if connection.permissions is not None else b""
         kept = tuple(name for name in self._scope if name in catalogue.dropped_with_keys)
+        token = context.random_bytes(12).hex()
+        if self._once:
+            token = digest_of([self._once, self._scope]).hex()[:REQUEST_DIGITS] + token[REQUEST_DIGITS:]
         return DestructiveEvent(
-            token=context.random_bytes(12).hex(),
+            token=token,
             at_ms=self._at_ms,
             user=user[:128].decode(errors="backslashreplace"),
             address=connection.address,
@@ -430,6 +458,8 @@ class _Recording:
         self.connection.recording = None
         if is_done and self._catalogue.indexes:
             self._drop_emptied_indexes(reply, has_succeeded)
+        if event.is_done:  # It is that of an earlier attempt.
+            return
         if is_done and event.number:
             self.recorder.store_outcome(event.token, is_done=True)
         self.recorder.context.log_event(

@@ -216,11 +216,12 @@ class Dispatcher:
 
         Those must have gone straight to the same group. Any other executor may retry its request, or change
         the connection's state when it ends. A retried EXEC, for example, reopens its transaction, which would
-        then swallow the commands that are retried with it.
+        then swallow the commands that are retried with it. A flush behind another would pass for recorded.
         """
         return (
             not connection.runs_alone
             and connection.original_command is None
+            and connection.recording is None
             and group.number == connection.group_id
             and group.can_pipeline(connection, info.kind)
         )

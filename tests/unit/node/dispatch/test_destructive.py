@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from unittest.mock import Mock
 
 import pytest
 from tests.support.memory_client import OK, Client
@@ -12,6 +13,7 @@ from comity.formats.versions import Formats
 from comity.keyspaces import destructive_events
 from comity.keyspaces.catalogue import EMPTY, DestructiveEvent
 from comity.keyspaces.destructive_events import MAX_EVENTS, affected_text
+from comity.node.dispatch.destructive import DestructiveRecorder
 
 ALL = "database 0, database 1, database 2"
 
@@ -65,6 +67,45 @@ def test_each_destructive_command_leaves_one_event_and_one_log_line(nodes):
         assert summary(cluster)[count - 1 :] == [(name, affected, True)], commands
         lines = [fields for _, event, fields in cluster.notes if event == "destructive command"]
         assert [(each["command"], each["affects"]) for each in lines[count - 1 :]] == [(name, affected)]
+
+
+@pytest.mark.parametrize("flush", ["CLIENT ONCE c 1 FLUSHDB", "CLIENT ONCE c 1 FLUSHALL"])
+def test_retried_flush_leaves_no_second_event(flush):
+    cluster = started(1)
+    client = Client(cluster)
+    assert client.pipeline(flush, "SET k v") == [OK, OK]
+    cluster.run(50)
+    assert client.pipeline(flush, "EXISTS k") == [OK, 1]
+    assert [each.is_done for each in cluster.events()] == [True]
+    assert [event for _, event, _ in cluster.notes].count("destructive command") == 1
+
+
+@pytest.mark.parametrize("first", ["FLUSHDB", "CLIENT ONCE c 1 FLUSHDB"])
+def test_pipelined_flushes_have_an_event_each(first):
+    cluster = started(1)
+    assert Client(cluster).pipeline(first, "SET k v", "FLUSHDB", "CLIENT ONCE c 2 FLUSHDB") == [OK] * 4
+    cluster.run(50)
+    assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 3
+
+
+def test_repeated_flush_of_other_groups_has_its_own_event():
+    cluster = started(1)
+    for database in (1, 2):
+        replies = Client(cluster, database=database).pipeline(
+            "SET k v", "CLIENT ONCE c 1 FLUSHDB", "EXISTS k"
+        )
+        assert replies == [OK, OK, 0]
+    assert summary(cluster) == [("FLUSHDB", "database 1", True), ("FLUSHDB", "database 2", True)]
+
+
+def test_retry_of_a_flush_with_an_unknown_outcome_has_its_own_event(monkeypatch):
+    cluster = started(1)
+    client = Client(cluster)
+    with monkeypatch.context() as patch:  # As if the node had crashed at this point.
+        patch.setattr(DestructiveRecorder, "store_outcome", Mock())
+        assert client("CLIENT ONCE c 1 FLUSHDB") == OK
+    assert client("CLIENT ONCE c 1 FLUSHDB") == OK
+    assert [each.is_done for each in cluster.events()] == [False, True]
 
 
 def test_commands_that_do_nothing_leave_no_event():
