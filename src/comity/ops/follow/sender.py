@@ -18,8 +18,10 @@ from comity.store.errors import CommandError
 from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.types.data_type import RdbValue
-from comity.store.types.registry import find_codec, key_pieces, open_payload
-from comity.store.values.field_ttl import has_expired
+from comity.store.types.registry import find_codec, key_pieces, open_payload, type_of
+from comity.store.values.field_ttl import first_expiry_ms, has_expired
+
+PLAIN_COLLECTIONS = frozenset({"hash", "list", "set", "zset"})
 
 
 def now_ms() -> int:
@@ -49,6 +51,11 @@ def _encode(key: bytes, stored: Stored, small_bytes: int) -> tuple[RdbFile, Entr
 
 def _commands(key: bytes, stored: Stored) -> Iterator[Command]:
     """Return the commands that build a value of any size."""
+    value = stored.cell[0]
+    if type_of(value).name in PLAIN_COLLECTIONS and not (
+        value.kind.has_field_ttls and first_expiry_ms(value)
+    ):
+        return type_of(value).rebuild(key, value)  # This spares encoding and decoding each element.
     file, entry = _encode(key, stored, 0)
     found = find_codec(entry.rdb_type, file.flavor, entry.module)
     assert found is not None, "comity reads what it writes"

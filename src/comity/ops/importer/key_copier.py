@@ -13,6 +13,7 @@ import redis
 from xxhash import xxh3_128, xxh3_128_digest
 
 from comity.ops.importer.connection import Command, is_error, is_unknown_command
+from comity.ops.importer.hash_order import in_hash_order
 from comity.ops.importer.ledger import Copied, CopyLedger
 from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.sizes import MAX_REPLY_BYTES, ValueSizes
@@ -207,7 +208,7 @@ class KeyCopier:
         self.ledger.record(self.database, key, Copied(b"", 0, self.scan))
         digest = xxh3_128()
         commands = _hashed(reader.commands(self, key), digest)
-        self.target.put_commands(self.database, key, self._expiry[key], commands)
+        self.target.put_commands(self.database, key, self._expiry[key], in_hash_order(commands))
         for _ in commands:  # The target stops reading a value that it rejects.
             pass
         self._record(key, digest.digest())

@@ -12,6 +12,7 @@ from typing import Protocol
 
 from comity.formats.errors import FormatError
 from comity.ops.importer.connection import Command
+from comity.ops.importer.hash_order import in_hash_order
 from comity.ops.importer.payloads import spool
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, Entry, RdbFile
@@ -72,7 +73,7 @@ def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
     reader = Reader(dump[1:-FOOTER_BYTES]) if dump else file.reader
     commands = codec.commands(RdbValue(key, reader, file.version_of(rdb_type), now_ms, spool))
     if first := next(commands, None):
-        sink.put_commands(database, key, expires_ms, chain([first], commands))
+        sink.put_commands(database, key, expires_ms, in_hash_order(chain([first], commands)))
     deque(commands, maxlen=0)  # The sink stops reading a value that it rejects.
 
 
