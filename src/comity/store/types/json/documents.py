@@ -10,14 +10,13 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
-from itertools import accumulate
 from typing import Any
 
 import msgspec
 
 from comity.store.errors import CommandError, LimitError
 from comity.store.types.json import rendering, text_errors
-from comity.store.types.json.text_errors import MAX_DEPTH, structure_of
+from comity.store.types.json.text_errors import MAX_DEPTH, depths_in, structure_of
 from comity.units import MIB
 
 __all__ = [
@@ -50,7 +49,6 @@ _SHAPES = bytes.maketrans(b"123456789{,: \t\r\n", b"000000000[[[[[[[")
 """Makes all digits alike, and everything that may precede a number, except a minus."""
 _DIGITS = b"0" * 19
 _ALL_BUT_OPENERS = bytes(range(256)).translate(None, b"[{")
-_NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
 def parse(text: bytes) -> Any:
@@ -69,10 +67,9 @@ def parse(text: bytes) -> Any:
 
 def _value_of(text: bytes) -> Any:
     """Like `parse`, but raise a `ValueError` whose message is of no use."""
-    if len(text.translate(None, _ALL_BUT_OPENERS)) > MAX_DEPTH:
-        nesting = memoryview(structure_of(text).translate(_NESTING, b",")).cast("b")
-        if max(accumulate(nesting), default=0) > MAX_DEPTH:
-            raise ValueError("too deep")
+    may_be_too_deep = len(text.translate(None, _ALL_BUT_OPENERS)) > MAX_DEPTH
+    if may_be_too_deep and max(depths_in(structure_of(text))) > MAX_DEPTH:
+        raise ValueError("too deep")
     try:
         if len(text) > SKIMMED_BYTES:
             _skim(text if text.isascii() else text.decode())

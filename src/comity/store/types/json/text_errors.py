@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from itertools import accumulate
 
 MAX_DEPTH = 128
 """How deep arrays and objects may be nested."""
@@ -25,6 +26,7 @@ _CHARACTERS = re.compile(
 )
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _CLOSING = bytes.maketrans(b"[{", b"]}")
+_NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
 
 
 def _without_escaped_quotes(text: bytes) -> bytes:
@@ -36,6 +38,11 @@ def structure_of(text: bytes) -> bytes:
     """Return the brackets, braces and commas outside strings. This is exact up to a text's first error."""
     marks = _without_escaped_quotes(text).translate(None, _NOT_STRUCTURE).replace(b'""', b"")
     return b"".join(marks.split(b'"')[::2])
+
+
+def depths_in(structure: bytes) -> Iterator[int]:
+    """Yield the depth before each bracket or brace of a structure, and that at its end."""
+    return accumulate(memoryview(structure.translate(_NESTING, b",")).cast("b"), initial=0)
 
 
 class _MalformedError(Exception):
@@ -139,12 +146,12 @@ class _Reader:
             quotes -= stretch.count(b'"', length, end)
         if length <= 0:
             return False
-        still_open = self.open + structure_of(stretch[:length]).translate(None, b",")
-        for _ in range(MAX_DEPTH):
-            before, still_open = still_open, still_open.replace(b"[]", b"").replace(b"{}", b"")
-            if still_open == before:
-                break
-        if not still_open or still_open.strip(b"[{"):
+        brackets = self.open + structure_of(stretch[:length]).translate(None, b",")
+        try:
+            depths = bytes(depths_in(brackets))
+        except ValueError:  # A depth is negative, or far too large.
+            return False
+        if not (still_open := bytes(brackets[depths.rfind(depth)] for depth in range(depths[-1]))):
             return False
         opening = self.open.replace(b"{", b'{"":') + b"null"
         closing = (b",0" if still_open.endswith(b"[") else b',"":0') + still_open[::-1].translate(_CLOSING)
