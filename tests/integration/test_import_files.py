@@ -214,6 +214,7 @@ TIED = "RPUSH l b a;SORT l BY w* ALPHA STORE d"
 STREAM = "XADD d 1 f v;XADD d 2 f v"
 HASH = f"HSET h a 1 b 2;HPEXPIREAT h {PAST_MS} FIELDS 1 a"
 PLACES = "GEOADD g 1 1 a 1 1 b;GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 km"
+TOWNS = "GEOADD g 1 1 count 1 2 b 1 3 c 1 3 e"
 
 
 @pytest.mark.parametrize(
@@ -227,16 +228,34 @@ PLACES = "GEOADD g 1 1 a 1 1 b;GEOSEARCHSTORE d g FROMMEMBER a BYRADIUS 1 km"
         (f"{STREAM};XADD d ACKED MINID = 1-0 3 f v", "d0"),
         (f"{STREAM};XTRIM d MINID = 1-0;XTRIM d MINID 2 DELREF;XTRIM d MAXLEN = 1 ACKED", ""),
         (f"{HASH};COPY h d;COPY h e DB 1;RPUSH l h;SORT l BY no GET *->a STORE f", "d0 e1 f0"),
-        (f"{HASH};HPERSIST h FIELDS 2 a b", "h0"),
+        (f"{HASH};HPEXPIREAT h {FAR_MS} FIELDS 1 b;HPERSIST h FIELDS 2 a b", "h0"),
+        (f"{HASH};HPERSIST h FIELDS 2 a b", ""),
         (f"{HASH};HPEXPIREAT h {FAR_MS} FIELDS 1 a;COPY h d;HPERSIST h FIELDS 2 a b", ""),
         (f"{PLACES} COUNT 1", "d0"),
         (PLACES, ""),
+        (f"{PLACES} COUNT 2 ANY", ""),
+        (f"{TOWNS};GEOSEARCHSTORE d g FROMMEMBER count BYRADIUS 500 km COUNT 2 STOREDIST", ""),
+        (f"{TOWNS};GEORADIUS g 1 1 500 km COUNT 2 STORE d;GEORADIUS g 1 1 500 km COUNT 2 ANY STORE e", "e0"),
+        (f"{TOWNS};GEORADIUSBYMEMBER g count 500 km STOREDIST count COUNT 2 DESC", ""),
+        (f"{TOWNS};GEORADIUSBYMEMBER g count 500 km STOREDIST d COUNT 3", "d0"),
+        (f"{TIED};COPY d e;COPY d f;SORT l ALPHA STORE d;RENAME l e;SADD s a;SUNIONSTORE f s", ""),
+        (f"{PLACES} COUNT 1;ZUNIONSTORE d 2 g d;RENAME d d", "d0"),
+        (f"{HASH};COPY h d;COPY h e;HDEL d a b;HDEL e b", "e0"),
+        (f"{HASH};COPY h d;HDEL d b;HSET h a 3;COPY h d;HDEL d a", "d0"),
+        (f"{HASH};HPEXPIREAT h {FAR_MS} FIELDS 2 a b", "h0"),
         ("ZADD z 1 b 2 a;ZRANGESTORE d z [a [a BYLEX;ZADD y 1 a 1 b;ZREMRANGEBYLEX y [a [a", "d0"),
     ],
 )
 def test_result_that_the_aof_does_not_determine_is_listed(destination, saved, text, listed):
     names = [f"{name[0]} in database {name[1]}".encode() for name in listed.split()]
     assert sorted(destination.load(saved(aof(text)))) == names
+
+
+def test_expired_fields_make_only_hpersist_uncertain_in_redis_8(destination, saved):
+    start = rdb(b"\xfa" + string(b"redis-ver") + string(b"8.8.0"))
+    text = f"{HASH};COPY h d;RPUSH l h;SORT l BY no GET *->a STORE e;HPEXPIREAT h {FAR_MS} FIELDS 2 a b"
+    text += f";HPEXPIREAT d {FAR_MS} FIELDS 1 b;HPERSIST d FIELDS 2 a b"
+    assert list(destination.load(saved(start + aof(text)))) == [b"d in database 0"]
 
 
 def test_bit_commands_do_not_hide_a_rejection(destination, saved):

@@ -24,13 +24,15 @@ APPROXIMATE_TRIM = "the server does not log exactly how far it trimmed"
 EXPIRED_FIELD = "the server does not log whether a hash field had expired"
 
 
-def doubt_about(database: ScratchDatabase, args: list[bytes], now_ms: int) -> str:
+def doubt_about(database: ScratchDatabase, args: list[bytes], now_ms: int, redis_version: int) -> str:
     """Return why a command that is about to be replayed may get another result, or "".
 
     The command has the right number of arguments, and was logged at `now_ms` or earlier.
     """
     rule = RULES.get(args[0])
-    return rule(database, args, now_ms + CLOCK_TOLERANCE_MS) if rule else ""
+    # Except in HPERSIST, Redis treats an expired field like any other until it logs the field's deletion.
+    may_skip_fields = redis_version < 8 or args[0] == b"HPERSIST"
+    return rule(database, args, now_ms + CLOCK_TOLERANCE_MS if may_skip_fields else 0) if rule else ""
 
 
 def _sort(database: ScratchDatabase, args: list[bytes], horizon_ms: int) -> str:
@@ -67,7 +69,26 @@ def _sort_options(args: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
 
 def _search_places(database: ScratchDatabase, args: list[bytes], horizon_ms: int) -> str:
     """COUNT cuts between places at the same distance, and with ANY wherever the search has got to."""
-    return TIES if b"COUNT" in map(bytes.upper, args[5:]) else ""
+    is_old = args[0] != b"GEOSEARCHSTORE"
+    start = {b"GEORADIUS": 6, b"GEORADIUSBYMEMBER": 5}.get(args[0], 3)
+    read = [args[0] + b"_RO", *args[1:start]] if is_old else [b"GEOSEARCH", args[2]]
+    words, count = iter(args[start:]), 0
+    for word in map(bytes.upper, words):
+        if word == b"COUNT":
+            count = int(text) if (text := next(words, b"")).isdigit() and len(text) < 20 else 0
+            read += word, b"%d" % (count + 1)
+        elif word == b"FROMMEMBER":
+            read += word, next(words, b"")
+        elif word not in (b"STORE", b"STOREDIST"):
+            read.append(word)
+        elif is_old:
+            next(words, None)
+    if not count:
+        return ""
+    if not isinstance(places := database.query(*read, b"WITHDIST"), list):
+        return TIES  # There are too many to check.
+    is_cut = len(places) > count
+    return TIES if is_cut and (b"ANY" in read[2:] or places[-1][1] == places[-2][1]) else ""
 
 
 def _range_by_name(database: ScratchDatabase, args: list[bytes], horizon_ms: int) -> str:
@@ -102,6 +123,8 @@ def _change_field_ttls(database: ScratchDatabase, args: list[bytes], horizon_ms:
     """A server skips the expired fields, but logs them too if it changes any other."""
     at = next((at for at in range(2, len(args)) if args[at].upper() == b"FIELDS"), len(args))
     deadlines = _deadlines(database, args[1], args[at + 2 :])
+    if args[0] == b"HPERSIST":
+        deadlines.discard(0)  # Such a field cannot be the one that has changed.
     return EXPIRED_FIELD if len(deadlines) > 1 and any(0 < each <= horizon_ms for each in deadlines) else ""
 
 

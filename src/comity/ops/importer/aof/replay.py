@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK, integer
-from comity.ops.importer.aof.doubts import RULES, doubt_about
+from comity.ops.importer.aof.doubts import EXPIRED_FIELD, RULES, doubt_about
 from comity.ops.importer.aof.expiry import with_absolute_expiry
 from comity.ops.importer.aof.forms import in_standard_form, without_producer
 from comity.ops.importer.aof.scratch import ScratchDatabase, ScratchStore
@@ -23,7 +23,7 @@ COMMANDS_WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCON
 """Commands that change nothing that comity stores."""
 COMMANDS_WRITING_LATER_KEYS = frozenset({b"SORT", b"GEORADIUS", b"GEORADIUSBYMEMBER", b"COPY"})
 """Commands that only read their first key, and write any later one."""
-COMMANDS_ENDING_DOUBT = frozenset({b"DEL", b"UNLINK", b"MSET", b"SET"})
+COMMANDS_IGNORING_VALUES = frozenset({b"DEL", b"UNLINK", b"MSET", b"SET"})
 """Commands whose effect does not depend on what their keys hold."""
 COMMANDS_READING_BITS = frozenset({b"BITOP", b"BITFIELD", b"SETBIT", b"SETRANGE"})
 """Commands that would turn the string that stands for a rejected key into an ordinary one."""
@@ -150,22 +150,29 @@ class Replay:
             self._track_doubt(database, args, keys)
         if entry.group == "stream" and keys:
             return execute_at(database, args, keys[0], max(self._start_ms, self._now_ms))
-        return database.execute(with_absolute_expiry(args, self._now_ms))
+        reply = database.execute(with_absolute_expiry(args, self._now_ms))
+        # Such a hash can only have too many fields here, so it is gone on the server too.
+        is_reduced = self._doubt == EXPIRED_FIELD and args[0] == b"HDEL" and reply != integer(0)
+        if is_reduced and keys and not database.cell(keys[0]):
+            del database.doubts[keys[0]]
+        return reply
 
     def _track_doubt(self, database: ScratchDatabase, args: list[bytes], keys: list[bytes]) -> None:
         """Update the doubts about the keys that a command is going to write."""
         doubts = database.doubts
-        is_conditional = args[0] == b"SET" and not {b"NX", b"KEEPTTL"}.isdisjoint(map(bytes.upper, args[3:]))
-        if args[0] in COMMANDS_ENDING_DOUBT and not (self._doubt or is_conditional):
-            for key in keys:
+        if args[0] in (b"COPY", b"RENAMENX") and args[2] in doubts and args[1] != args[2]:
+            database.execute([b"DEL", args[2]])  # A logged command has succeeded, so nothing was in its way.
+        inherited = next(filter(None, map(doubts.get, _keys_read(args, keys))), "")
+        self._doubt = self._doubt or inherited or self._doubt_about(args)
+        for key in self._written_keys(args):
+            if self._doubt and not (args[0] == b"RENAME" and key != args[2]):
+                doubts[key] = self._doubt
+            else:
                 doubts.pop(key, None)
-            return
-        inherited = next(filter(None, map(doubts.get, keys)), "")
-        self._doubt = self._doubt or inherited or doubt_about(database, args, self._now_ms)
-        if self._doubt:
-            doubts.update(dict.fromkeys(self._written_keys(args), self._doubt))
-            if args[0] == b"RENAME" and args[1] != args[2]:
-                del doubts[args[1]]
+
+    def _doubt_about(self, args: list[bytes]) -> str:
+        database = self.store.database(self._selected_database)
+        return doubt_about(database, args, self._now_ms, self.redis_version)
 
     # -- databases
 
@@ -197,9 +204,7 @@ class Replay:
         )
         if number == self._selected_database:
             return self._run_in_database([*args[:3], *([b"REPLACE"] if b"REPLACE" in options else [])])
-        self._doubt = self._doubt or doubt_about(
-            self.store.database(self._selected_database), args, self._now_ms
-        )
+        self._doubt = self._doubt or self._doubt_about(args)
         return integer(int(self._copy_key(args[1], number, args[2], replaces=b"REPLACE" in options)))
 
     def _copy_key(self, key: bytes, number: int, new_key: bytes, *, replaces: bool) -> bool:
@@ -306,6 +311,17 @@ class Replay:
         """Report that a stream's idempotent producers are lost, because comity does not store them."""
         self._report_loss(self._selected_database, args[1], LOST_PRODUCERS)
         return OK
+
+
+def _keys_read(args: list[bytes], keys: list[bytes]) -> list[bytes]:
+    """Return the keys on whose values the effect of a command depends. It replaces or deletes the others."""
+    name = args[0]
+    if name in COMMANDS_IGNORING_VALUES:
+        is_conditional = name == b"SET" and not {b"NX", b"KEEPTTL"}.isdisjoint(map(bytes.upper, args[3:]))
+        return keys if is_conditional else []
+    if name == b"RENAME" or (name in COMMANDS_WRITING_LATER_KEYS and name != b"COPY"):
+        return keys[:1]
+    return keys[1:] if name.endswith((b"STORE", b"BITOP")) else keys
 
 
 def _database_number(text: bytes) -> int:
