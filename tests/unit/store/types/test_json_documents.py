@@ -139,6 +139,12 @@ def test_an_error_in_a_long_text_is_found_without_building_it_or_reading_every_t
     assert sum(len(call.args[0]) for call in decode.call_args_list) < 1.5 * len(text)
 
 
+def test_errors_do_not_depend_on_possessive_groups_which_early_python_3_11_gets_wrong():
+    patterns = [each.pattern for each in vars(text_errors).values() if isinstance(each, re.Pattern)]
+    assert patterns
+    assert not [each for each in patterns if re.search(rb"\)([*+?]|\{[0-9,]+\})\+", each)]
+
+
 def test_limits_on_bytes_and_values_are_exact(monkeypatch):
     assert len(parse(b'"%b"' % (b"a" * (documents.MAX_BYTES - 2)))) == documents.MAX_BYTES - 2
     with pytest.raises(LimitError, match="16777216 bytes"):

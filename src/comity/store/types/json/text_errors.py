@@ -21,9 +21,10 @@ _NOT_STRUCTURE = bytes(set(range(256)) - set(b'"[]{},'))
 _SPACE = re.compile(rb"[ \t\r\n]*")
 _SCALAR = re.compile(rb"true|false|null|(-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?)")
 _CHARACTERS = re.compile(
-    rb'[ !#-\[\]-\xff]*+(?:\\(?:["\\/bfnrt]|u(?![dD][89a-fA-F])[0-9a-fA-F]{4}'
-    rb"|u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2})[ !#-\[\]-\xff]*+)*+"
+    rb'(?:[ !#-\[\]-\xff]+|\\["\\/bfnrt]|\\u(?![dD][89a-fA-F])[0-9a-fA-F]{4}'
+    rb"|\\u[dD][89abAB][0-9a-fA-F]{2}\\u[dD][c-fC-F][0-9a-fA-F]{2}){1,1000}"
 )
+"""The bound saves memory. A possessive repeat would too, but ends at a wrong position in Python 3.11.2."""
 _SURROGATE = re.compile(rb"\\u[dD][89a-fA-F][0-9a-fA-F]{2}")
 _CLOSING = bytes.maketrans(b"[{", b"]}")
 _NESTING = bytes.maketrans(b"[{]}", b"\x01\x01\xff\xff")
@@ -122,7 +123,8 @@ class _Reader:
 
     def read_string(self) -> None:
         self.position = start = self.position + 1
-        self.take(_CHARACTERS)
+        while self.take(_CHARACTERS):
+            pass
         try:
             self.text[start : self.position].decode()
         except UnicodeDecodeError as error:
