@@ -362,7 +362,10 @@ class _Recording:
         return indexes.emptied_indexes(self._catalogue, keyspaces, named)
 
     def _scope_in(self, catalogue: Catalogue) -> dict[str, tuple[int, ...]]:
-        return self.recorder.scope_of(catalogue, self.targets | self.script_targets)
+        scope = self.recorder.scope_of(catalogue, self.targets | self.script_targets)
+        if self.first_databases is None or self._once[2].upper() != b"FLUSHALL":
+            return scope
+        return {name: scope[name] for name in scope if number_in_name(name) in self.first_databases}
 
     def _describe(self, catalogue: Catalogue) -> DestructiveEvent:
         connection, context = self.connection, self.recorder.context

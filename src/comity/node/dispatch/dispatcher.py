@@ -381,9 +381,9 @@ class Dispatcher:
 
 
 def _all_same_command(queue: Collection[list[bytes]], info: CommandInfo) -> bool:
-    """Return whether all queued commands have the same name and a valid number of arguments."""
+    """Return whether all queued commands have one name, which allows a batch, and a valid arity."""
     names = list(map(_name, queue))
-    if info.node_subcommands or info.may_name_database or names.count(names[0]) < len(names):
+    if info.node_subcommands or info.may_name_database or info.is_flush or names.count(names[0]) < len(names):
         return False
     lengths = set(map(len, queue))
     return info.min_args <= min(lengths) and max(lengths) <= info.max_args

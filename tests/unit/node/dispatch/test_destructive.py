@@ -88,6 +88,21 @@ def test_pipelined_flushes_have_an_event_each(first):
     assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 3
 
 
+def test_run_of_flushes_is_not_executed_as_one_batch():
+    cluster = started(1)
+    assert Client(cluster).pipeline("FLUSHDB typo", *["FLUSHDB"] * 4)[1:] == [OK] * 4
+    assert summary(cluster) == [("FLUSHDB", "database 0", True)] * 4
+
+
+def test_retried_flushall_has_no_event_for_a_database_that_it_spares():
+    cluster = started(1)
+    client, flush = Client(cluster), "CLIENT ONCE c 1 FLUSHALL"
+    assert client.pipeline(flush, "SELECT 1", "SET k v") == [OK] * 3
+    cluster.run(50)
+    assert client.pipeline(flush, "EXISTS k") == [OK, 1]
+    assert summary(cluster) == [("FLUSHALL", "database 0", True)]
+
+
 def test_repeated_flush_of_other_groups_has_its_own_event():
     cluster = started(1)
     for database in (1, 2):
