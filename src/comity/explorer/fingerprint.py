@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import marshal
 from collections import deque
 from collections.abc import Iterable
 from enum import Enum
@@ -35,7 +36,7 @@ class Fingerprints:
         """
         names, met = self.object_ids, dict[int, tuple[int, object]]()
 
-        def plain(value: Any) -> object:
+        def plain(value: Any) -> list[Any]:
             """Convert a value to nested lists of atomic values. A mutable object that was met before becomes
             a back reference.
             """
@@ -59,7 +60,8 @@ class Fingerprints:
             number = names.setdefault(kind, len(names))
             return [number, *[each if type(each) in ATOMIC_TYPES else plain(each) for each in parts]]
 
-        return blake2b(repr(plain(root)).encode(), digest_size=16).digest()
+        # Later versions of the format also record which equal values are the same object.
+        return blake2b(marshal.dumps(plain(root), 2), digest_size=16).digest()
 
     def _referenced_values(self, value: Any) -> Iterable[Any]:
         kind = type(value)
