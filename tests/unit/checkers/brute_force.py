@@ -23,44 +23,47 @@ class CommandFailed(Exception):
 
 def is_linearizable(history: History, initial: Any, specification: Specification) -> bool:
     """Return True if the operations on every key have a valid linearization."""
+    possible = [o for o in history.operations if o.outcome is not Outcome.FAIL]
     return all(
-        _has_order(initial, [o for o in history.operations if o.key == key], specification, set())
+        _has_order(initial, [o for o in possible if o.key == key], specification)
         for key in history.all_keys()
     )
 
 
-def _has_order(
-    state: Any,
-    remaining: list[Operation],
-    specification: Specification,
-    failed: set[tuple[Any, frozenset[int]]],
-) -> bool:
-    """Return True if the operations in `left` can be linearized, starting from `state`.
+def _has_order(initial: Any, operations: list[Operation], specification: Specification) -> bool:
+    """Return True if the operations can be linearized, starting from `initial`.
 
-    The order must include every successful operation and may include any of unknown outcome. `failed` caches
-    the (state, remaining operations) pairs already tried.
+    The order must include every successful operation and may include any of unknown outcome. Sets of
+    operations are bitmasks.
     """
-    tried = (state, frozenset(operation.index for operation in remaining))
-    if tried in failed:
-        return False
-    happened = [o for o in remaining if o.outcome is Outcome.OK]
-    if not happened:
-        return True
-    for operation in remaining:
-        if operation.outcome is Outcome.FAIL:
-            continue
-        if any(other.completed < operation.invoked for other in happened):  # type: ignore[operator]
-            continue
-        try:
-            after, result = specification(state, operation.f, operation.value)
-        except CommandFailed:
-            after, result = state, ERROR
-        if operation.outcome is Outcome.OK and result != expected_result(operation):
-            continue
-        if _has_order(after, [other for other in remaining if other is not operation], specification, failed):
+    bits = [(1 << place, operation) for place, operation in enumerate(operations)]
+    happened = sum(bit for bit, o in bits if o.outcome is Outcome.OK)
+    choices = [
+        (bit, o, sum(b for b, other in bits if b & happened and other.completed < o.invoked))  # type: ignore[operator]
+        for bit, o in bits
+    ]
+    tried: set[tuple[Any, int]] = set()
+
+    def extend(state: Any, remaining: int) -> bool:
+        if not remaining & happened:
             return True
-    failed.add(tried)
-    return False
+        if (state, remaining) in tried:
+            return False
+        tried.add((state, remaining))
+        for bit, operation, earlier in choices:
+            if not remaining & bit or remaining & earlier:
+                continue
+            try:
+                after, result = specification(state, operation.f, operation.value)
+            except CommandFailed:
+                after, result = state, ERROR
+            if bit & happened and result != expected_result(operation):
+                continue
+            if extend(after, remaining ^ bit):
+                return True
+        return False
+
+    return extend(initial, (1 << len(operations)) - 1)
 
 
 def expected_result(operation: Operation) -> Any:

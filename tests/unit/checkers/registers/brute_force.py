@@ -6,6 +6,7 @@ They follow the definitions literally and share only the history type with the r
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import chain, combinations
 from typing import Any
 
@@ -54,13 +55,16 @@ class Execution:
         """
         members = list(members)
         inside = {o.index for o in members}
-        first = {b: {a for a, c in before if c == b and a in inside} for b in inside}
-        dead: set[tuple[frozenset[int], tuple[tuple[Any, Any], ...]]] = set()
+        first: dict[int, set[int]] = {index: set() for index in inside}
+        for a, b in before:
+            if a in inside and b in inside:
+                first[b].add(a)
+        dead: set[tuple[frozenset[int], frozenset[tuple[Any, Any]]]] = set()
 
         def extend(left: frozenset[int], values: dict[Any, Any]) -> bool:
             if not left:
                 return True
-            state = (left, tuple(sorted(values.items(), key=repr)))
+            state = (left, frozenset(values.items()))
             if state in dead:
                 return False
             for index in left:
@@ -256,12 +260,13 @@ MODELS: dict[str, Callable[[Execution], bool]] = {
 }
 
 
-def executions(history: History) -> Iterator[Execution]:
-    """Yield an execution for each subset of the writes of unknown outcome. Unanswered reads are ignored."""
+@lru_cache(maxsize=1)  # Tests ask about one history for each model in turn.
+def executions(history: History) -> list[Execution]:
+    """Return an execution for each subset of the writes of unknown outcome. Unanswered reads are ignored."""
     sure = [o for o in history.operations if o.outcome is Outcome.OK]
     maybe = [o for o in history.operations if o.outcome is Outcome.INFO and o.f == "write"]
-    for happened in chain.from_iterable(combinations(maybe, size) for size in range(len(maybe) + 1)):
-        yield Execution(sorted([*sure, *happened], key=lambda o: o.index), history)
+    subsets = chain.from_iterable(combinations(maybe, size) for size in range(len(maybe) + 1))
+    return [Execution(sorted([*sure, *happened], key=lambda o: o.index), history) for happened in subsets]
 
 
 def holds(history: History, model: str) -> bool:

@@ -7,7 +7,10 @@ number of its operation, so it is unique.
 from __future__ import annotations
 
 import random
+from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Callable
+from itertools import takewhile
 
 from comity.checkers import Event, EventType, History
 
@@ -191,15 +194,19 @@ class MonotonicWrites(WeakStore):
 
     def prepare(self) -> None:
         self.frontier = [[-1] * PROCESSES for _ in range(PROCESSES)]
+        self.sequence_numbers: dict[tuple[int, str], list[int]] = defaultdict(lambda: [-1])
+
+    def on_write(self, write: Write) -> None:
+        process, number, key, _ = write
+        self.sequence_numbers[process, key].append(number)
 
     def read(self, process: int, key: str) -> Write | None:
         frontier = self.frontier[process]
 
         def newest_known(author: int) -> int:
             """Return the sequence number of `author`'s last write to the key within the frontier, or -1."""
-            return next(
-                (w[1] for w in reversed(self.writes[key]) if w[0] == author and w[1] <= frontier[author]), -1
-            )
+            numbers = self.sequence_numbers[author, key]
+            return numbers[bisect_right(numbers, frontier[author]) - 1]
 
         def allowed(found: Write | None) -> bool:
             if found is None:
@@ -235,10 +242,9 @@ class WritesFollowReads(WeakStore):
             if found is None:
                 return not self.required[process] & self.key_bits.get(key, 0)
             known = self.required[process] | self.shown[process]
+            later = takewhile(lambda w: w != found, reversed(self.writes[key]))
             return not any(
-                known >> w[3] & 1
-                and ((w[0] == found[0] and w[1] > found[1]) or self.follows[w[3]] >> found[3] & 1)
-                for w in self.writes[key]
+                known >> w[3] & 1 and (w[0] == found[0] or self.follows[w[3]] >> found[3] & 1) for w in later
             )
 
         found = self.one_of(key, allowed)

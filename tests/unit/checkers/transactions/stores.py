@@ -11,7 +11,7 @@ from bisect import bisect_right
 from dataclasses import dataclass, field
 from typing import Any
 
-from comity.checkers import Event, EventType, History, freeze
+from comity.checkers import Event, EventType, History
 
 PROCESSES = 8
 LAG = 12
@@ -219,10 +219,9 @@ class LevelStore:
         return not aborted
 
     def _event(self, process: int, kind: EventType, steps: list[list[Any]]) -> None:
-        recorded = [
-            [f, key, None if f == "r" and kind is not EventType.OK else value] for f, key, value in steps
-        ]
-        self.events.append(Event(process, kind, "txn", None, freeze(recorded)))
+        answered = kind is EventType.OK
+        recorded = [(f, key, value if answered or f != "r" else None) for f, key, value in steps]
+        self.events.append(Event(process, kind, "txn", None, tuple(recorded)))
 
     # -- injecting anomalies
 
