@@ -280,13 +280,18 @@ class Cluster(Generic[C]):
         deadline_ns: int = node.core.deadline_ns
         if deadline_ns == NEVER:
             return NEVER
-        wait_ns = max(deadline_ns - self.clock(node), 0)
-        return self.now_ns - (-wait_ns * MILLION // (MILLION + node.rate_ppm))
+        if node.rate_ppm:
+            wait_ns = -((self.clock(node) - deadline_ns) * MILLION // (MILLION + node.rate_ppm))
+        else:
+            wait_ns = deadline_ns - node.ahead_ns - self.now_ns
+        return self.now_ns + wait_ns if wait_ns > 0 else self.now_ns
 
     def step(self) -> None:
         """Run the next event: a message, an fsync, a client action or a core's timer."""
-        alive = [(self.due(node), node.number) for node in self.nodes.values() if node.alive]
-        due, number = min(alive, default=(NEVER, 0))
+        due, number = NEVER, 0
+        for node in self.nodes.values():
+            if node.alive and (at := self.due(node)) <= due and (at < due or node.number < number):
+                due, number = at, node.number
         if self.events and self.events[0][0] <= due:
             self.now_ns, _, do = heapq.heappop(self.events)
             do()
