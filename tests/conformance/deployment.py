@@ -125,7 +125,10 @@ class Deployment:
         return Client(self.cluster, node or self.node, self.database)
 
     def __call__(self, command):
-        return self.connect()(command)
+        client = self.connect()
+        reply = client(command)
+        self.cluster.finish_with(client.node, client.connection)
+        return reply
 
     def json(self, command):
         return json.loads(self(command))

@@ -17,6 +17,8 @@ from comity.store.errors import EngineError
 from comity.store.limits import StoreLimits
 
 MILLISECOND_NS = 1_000_000
+LINGERING_CONNECTIONS = 16
+"""How many finished connections stay open. Every turn checks all connections, so they must not pile up."""
 
 
 class Cluster:
@@ -62,6 +64,7 @@ class Cluster:
         self.disk_full: set[int] = set()
         self.work: deque[tuple[int, object]] = deque()
         self.connections = 0
+        self.finished_connections: deque[tuple[int, int]] = deque()
         for node in range(1, count + 1):
             self.start(node)
 
@@ -241,7 +244,23 @@ class Cluster:
             if (node, connection) in self.replies:
                 break
             self.run(1)
+        self.finish_with(node, connection)
         return self.received(node, connection)
+
+    def finish_with(self, node: int, connection: int) -> None:
+        """Declare that a test will send nothing more on a connection, and close an older such connection.
+
+        That one stays open if it is still waiting, has unread output, or uses a feature such as Pub/Sub.
+        """
+        self.finished_connections.append((node, connection))
+        if len(self.finished_connections) <= LINGERING_CONNECTIONS:
+            return
+        node, connection = oldest = self.finished_connections.popleft()
+        if (host := self.hosts.get(node)) is None or oldest in self.replies:
+            return
+        client = host.clients.connections.get(connection)
+        if client is not None and not client.outstanding and client.uses_no_features():
+            host.client_input.on_disconnect(connection)
 
 
 def encode(command: tuple[bytes | str | int, ...]) -> bytes:
