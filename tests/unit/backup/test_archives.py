@@ -6,6 +6,7 @@ import random
 import re
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,7 @@ from comity.backup.archive import PREFETCH_PACKS, Archive, expired_packs
 from comity.backup.errors import BackupError, DamageError
 from comity.backup.format import DATA, PARTIAL, WHOLE, DigestSample, Pack, PackName
 from comity.backup.spool import Spool
+from comity.system.limits import scaled_cache_bytes
 
 KEY = bytes(range(32))
 
@@ -33,7 +35,8 @@ def three_recovery_points(key: bytes) -> tuple[BackupHarness, list[PackName]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("key", [b"", KEY], ids=["plain", "encrypted"])
-def test_any_flipped_byte_raises_an_error_that_names_the_segment(key: bytes) -> None:
+def test_any_flipped_byte_raises_an_error_that_names_the_segment(monkeypatch, key: bytes) -> None:
+    monkeypatch.setattr("comity.backup.replay.scaled_cache_bytes", cache(scaled_cache_bytes))  # Reads /proc.
     backup, names = three_recovery_points(key)
     objects, rng = backup.shelf.objects, random.Random(1)
     expected = image_contents(backup.image(names[-1]))

@@ -189,13 +189,17 @@ def with_net_writes(context, overlay):
     ],
 )
 def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templates):
-    def prepared(seed):
-        draw, context = random.Random(seed), new_context(WITH_DATABASES)
-        context.index = 1
+    def preparation(draw):
         for key in "sh":
             for _ in range(draw.choice([0, 1, 3, 40, 300])):
-                execute(context, command(templates.partition(";")[0], draw, key))
-            execute(context, [b"PEXPIRE", key.encode(), draw.choice([b"5", b"500", b"500"])])
+                yield command(templates.partition(";")[0], draw, key)
+            yield [b"PEXPIRE", key.encode(), draw.choice([b"5", b"500", b"500"])]
+
+    def prepared(commands):
+        context = new_context(WITH_DATABASES)
+        context.index = 1
+        for args in commands:
+            execute(context, list(args))
         context.index, context.now_ms = 2, context.now_ms + 10
         return context
 
@@ -205,8 +209,9 @@ def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templa
 
     saved = 0
     for seed in range(150):
-        draw, context = random.Random(seed), prepared(seed)
-        overlay, expected = Overlay(context), prepared(seed)
+        setup = list(preparation(random.Random(seed)))
+        draw, context = random.Random(seed), prepared(setup)
+        overlay, expected = Overlay(context), prepared(setup)
         call = with_fast_path(overlay.call, overlay, 1 << 30, None)
         for _ in range(draw.choice([3, 10, 60])):
             is_other = draw.random() < 0.03
@@ -215,11 +220,11 @@ def test_net_writes_give_the_same_values_and_ttls_and_touch_the_same_keys(templa
             call(args)
             execute(expected, args)
         saved += len(overlay.effects) - len(net_writes(overlay.effects, overlay.drafts))
-        unmerged = prepared(seed)
+        unmerged, untouched = prepared(setup), prepared(setup)
         assert effects(unmerged, encode_effects([], overlay.effects, overlay.now_ms)) == b"+OK\r\n"
         assert dump(with_net_writes(context, overlay)) == dump(expected), seed
         for key in (b"s", b"h"):
-            watched = prepared(seed).version(key)
+            watched = untouched.version(key)
             assert context.unchanged(key, *watched) == unmerged.unchanged(key, *watched), seed
     assert saved > 100
 

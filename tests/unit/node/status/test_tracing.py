@@ -159,6 +159,7 @@ def test_hot_and_large_keys_are_reported(cluster: Cluster, monkeypatch: pytest.M
         key = "hot" if number % 2 else "large" if number % 20 == 0 else f"cold{number}"
         cluster.send(2, connection, ("GET", key))
         cluster.run(4)
+        cluster.received(2, connection)
     found = {key.key: key for key in cluster.hosts[2].cluster_status.local_status().keys}
     assert 0.3 < found["hot"].share < 0.7
     assert found["large"].bytes >= 100_000

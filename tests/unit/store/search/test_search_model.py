@@ -4,6 +4,7 @@ import json
 import random
 import struct
 from dataclasses import dataclass, field
+from functools import cache
 
 import pytest
 from tests.support.search_shards import Shards, search_words
@@ -211,9 +212,10 @@ def test_search_gives_the_result_of_a_full_scan(seed):
     world = World(rng, "JSON" if seed % 3 == 1 else "HASH", [1, 3])
     world.write(KEY_COUNT, ttl_chance=[0.4, 0.3, 0.03][seed % 3])
     for _ in range(4):
+        visible = cache(world.visible)
         for _ in range(50 if seed else 10):
             skipped = rng.choice([(), (), (), (b"a:1", b"a:", b"d:"), (b"b:1",)])
-            args, expected = random_search(rng, world.visible(skipped))
+            args, expected = random_search(rng, visible(skipped))
             for cluster in world.clusters:
                 assert cluster.search(args, skipped) == expected, args
         assert world.clusters[1].info(skipped)[b"num_docs"] == len(world.visible(skipped))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import dataclasses
+import re
 from pathlib import Path
 
 import pytest
@@ -30,10 +31,16 @@ EXEMPT = {
 KIND_CONSTANTS = {name for name, found in vars(value).items() if isinstance(found, value.Kind)}
 AMBIGUOUS_NAMES = {"string", "hash", "list", "set"}
 """Type names with other meanings, as of partitions or operations. They count beside the registry only."""
+MENTION = re.compile(
+    "|".join([*KIND_CONSTANTS, r"kind\W+number", *(f"{name}['\"]" for name in TYPE_BY_NAME)])
+)
+"""Text without which code cannot test a type, and need not be parsed."""
 
 
 def type_tests(code):
     """Yield the lines that name a `Kind`, or compare or look up something by the name of a type."""
+    if not MENTION.search(code):
+        return
     names = TYPE_BY_NAME.keys() - (set() if "comity.store.types" in code else AMBIGUOUS_NAMES)
     names |= {name.encode() for name in TYPE_BY_NAME} - {b"set"}
     for node in ast.walk(ast.parse(code)):
