@@ -4,6 +4,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
+from comity.node import NodeLimits
 from comity.node.runtime import messages
 from comity.store.values import rows
 from comity.units import MILLISECOND_NS
@@ -118,3 +119,17 @@ def test_waiting_commands_are_rejected_if_the_acl_lease_is_not_renewed(cluster):
     cluster.cut = {pair for node in cluster.hosts for pair in ((follower, node), (node, follower))}
     cluster.run(2700)
     assert b"check permissions" in cluster.call(follower, ("SCARD", "big"), within_ms=3000)
+
+
+@pytest.mark.parametrize("command", [("GET", "a"), ("SET", "a", "1")])
+def test_overdue_request_times_out_as_soon_as_the_extension_ends(command):
+    cluster = settled_cluster(Cluster(3, bounds=NodeLimits(request_deadline_ns=100 * MILLISECOND_NS)))
+    node = leader_of(cluster) % 3 + 1
+    cluster.cut = {(node, peer) for peer in cluster.hosts}
+    cluster.hosts[node].context.timeout_extension.extend(370 * MILLISECOND_NS)
+    connection = cluster.connect(node)
+    cluster.send(node, connection, command)
+    cluster.run(360)
+    assert cluster.received(node, connection) == b""
+    cluster.run(15)
+    assert cluster.received(node, connection).startswith(b"-")

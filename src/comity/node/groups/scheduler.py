@@ -24,6 +24,7 @@ class GroupScheduler:
         self.tentative_ns = NEVER
         """One more deadline, of the group `_tentative`. Unlike an entry of the heap, it can be postponed."""
         self._tentative: ActiveGroup | None = None
+        context.timeout_extension.on_end = self._schedule_all
 
     def schedule(self, group: ActiveGroup) -> None:
         """Add a heap entry for the group if its deadline is now earlier than its existing entry."""
@@ -31,6 +32,10 @@ class GroupScheduler:
         if deadline_ns < group.scheduled_ns:
             group.scheduled_ns = deadline_ns
             heappush(self.heap, (deadline_ns, group.key))
+
+    def _schedule_all(self) -> None:
+        for group in self.router.active_groups():
+            self.schedule(group)
 
     def set_tentative(self, group: ActiveGroup, deadline_ns: int) -> None:
         """Replace the group's tentative deadline: one that usually moves before it is due. A heap entry for

@@ -62,6 +62,8 @@ class TimeoutExtension:
         """Sends an extension to all peers: at once if the second argument is true, or else after the turn."""
         self.read_clock_ns = now_ns
         """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
+        self.on_end: Callable[[], None] = lambda: None
+        """Called when an extension ends, which makes the deadlines of requests earlier."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
@@ -130,8 +132,9 @@ class TimeoutExtension:
         needed_ns = STALL_FACTOR * (now_ns - self._check_ns)
         if needed_ns >= MIN_EXTENSION_NS:
             self.extend(needed_ns)
-        elif now_ns >= self._until_ns:
+        elif self.ns and now_ns >= self._until_ns:
             self.ns = 0
+            self.on_end()
         if self._waits:
             self._expect(now_ns - next(iter(self._waits.values())))
         self._schedule_check(now_ns)
