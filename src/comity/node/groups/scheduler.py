@@ -24,7 +24,7 @@ class GroupScheduler:
         self.tentative_ns = NEVER
         """One more deadline, of the group `_tentative`. Unlike an entry of the heap, it can be postponed."""
         self._tentative: ActiveGroup | None = None
-        context.timeout_extension.on_end = self._schedule_all
+        context.timeout_extension.end_listeners.append(self._schedule_all)
 
     def schedule(self, group: ActiveGroup) -> None:
         """Add a heap entry for the group if its deadline is now earlier than its existing entry."""

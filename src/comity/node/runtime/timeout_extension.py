@@ -62,7 +62,7 @@ class TimeoutExtension:
         """Sends an extension to all peers: at once if the second argument is true, or else after the turn."""
         self.read_clock_ns = now_ns
         """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
-        self.on_end: Callable[[], None] = lambda: None
+        self.end_listeners: list[Callable[[], None]] = []
         """Called when an extension ends, which makes the deadlines of requests earlier."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
@@ -134,7 +134,8 @@ class TimeoutExtension:
             self.extend(needed_ns)
         elif self.ns and now_ns >= self._until_ns:
             self.ns = 0
-            self.on_end()
+            for listener in self.end_listeners:
+                listener()
         if self._waits:
             self._expect(now_ns - next(iter(self._waits.values())))
         self._schedule_check(now_ns)
