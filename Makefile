@@ -75,8 +75,9 @@ test-all: test test-slow test-mutants
 test-slow: setup
 	$(PYTEST) -m "slow and not soak" --ignore $(MUTANT_TESTS)
 
+# With exec, pytest also stops if .ci/run ends this target early.
 test-mutants: setup
-	$(PYTEST) -m "not soak" $(MUTANT_TESTS)
+	exec $(PYTEST) -m "not soak" $(MUTANT_TESTS)
 
 test-install: setup
 	$(BIN)/python tools/check_install.py
