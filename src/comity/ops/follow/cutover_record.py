@@ -1,4 +1,4 @@
-"""The hidden key by which a comity destination remembers a cutover, whoever connects and at which address.
+"""Records a finished cutover in a hidden key of a comity destination, so that every importer can see it.
 
 A marker file protects only on its own machine, and recognizes servers by their addresses. But a service that
 restarts the import may do so anywhere, and passes `--replace-all` every time.
@@ -18,7 +18,7 @@ from comity.ops.importer.target import Target
 from comity.store.state.probe_keys import make_probe_key
 
 TTL_S = b"%d" % (100 * 365 * 86_400)
-"""Nodes count on every probe key to have a TTL."""
+"""Nodes require every probe key to have a TTL."""
 UNKNOWN = b"unknown"
 """Stands for the last write block if the user may not ask for it."""
 

@@ -36,7 +36,7 @@ def doubt_about(database: ScratchDatabase, args: list[bytes], now_ms: int, redis
 
 
 def _sort(database: ScratchDatabase, args: list[bytes], horizon_ms: int) -> str:
-    """SORT breaks ties by the element, except in alphabetic order. Its patterns read keys that it omits."""
+    """SORT breaks ties by the element, except in alphabetic order. Its patterns also read other keys."""
     options = list(_sort_options(args))
     patterns = [word for name, word in options if name in (b"BY", b"GET") and b"*" in word]
     if not patterns:
@@ -68,7 +68,7 @@ def _sort_options(args: list[bytes]) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _search_places(database: ScratchDatabase, args: list[bytes], horizon_ms: int) -> str:
-    """COUNT cuts between places at the same distance, and with ANY wherever the search has got to."""
+    """COUNT may keep either of two members at the same distance. With ANY, it may keep any matches."""
     is_old = args[0] != b"GEOSEARCHSTORE"
     start = {b"GEORADIUS": 6, b"GEORADIUSBYMEMBER": 5}.get(args[0], 3)
     read = [args[0] + b"_RO", *args[1:start]] if is_old else [b"GEOSEARCH", args[2]]
