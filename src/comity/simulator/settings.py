@@ -174,6 +174,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """If False, the model does not follow the session, which must leave the model's keys alone."""
     last_reply: str = ""
     """For such a session, a part of its last reply in the notation of `generated.replies`."""
+    moves: bool = False
+    """Whether each step goes to the next node on a new connection, as behind a load balancer."""
 
 
 class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

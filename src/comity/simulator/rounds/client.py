@@ -48,9 +48,12 @@ class GeneratedClient(RespConnection):
                 if self.node_is_listening:
                     self._connect()
                 else:
-                    self.node = self.node % len(self.cluster.processes) + 1
+                    self._choose_next_node()
                     yield RECONNECT_NS
             yield from self._run_step(step)
+            if self._session.moves:
+                self.close()
+                self._choose_next_node()
             yield self._stream.below(self._pause_ns + 1)
         self.is_done = True
 
@@ -66,6 +69,9 @@ class GeneratedClient(RespConnection):
                 yield None
         if isinstance(step, Pause):
             yield self._stream.below(2 * step.milliseconds * MILLISECOND_NS)
+
+    def _choose_next_node(self) -> None:
+        self.node = self.node % len(self.cluster.processes) + 1
 
     def _connect(self) -> None:
         self.open(f"generated{self._number}")
