@@ -24,7 +24,8 @@ from benchmarks.load import KEYS, TIMEOUT_S, Address, Load, LoadFailed, etcdload
 from benchmarks.machine import first_line_of
 from benchmarks.programs import NotInstalled
 from comity.chaos.cluster import Cluster, Node
-from comity.chaos.network import Loopback, Network, free_ports
+from comity.chaos.network import Loopback, Network
+from comity.chaos.ports import free_ports
 from comity.chaos.targets import etcd
 from comity.ops.processes import ServerProcess, wait_until
 from comity.simulator.sim_profiles import TRIALS

@@ -19,7 +19,7 @@ from benchmarks.load import KEYS, VALUE_BYTES, Load, LoadFailed, redis_benchmark
 from benchmarks.machine import cpu_seconds, first_line_of
 from benchmarks.programs import CACHE, NotInstalled
 from benchmarks.systems import Comity, System
-from comity.chaos.network import free_ports
+from comity.chaos.ports import free_ports
 from comity.chaos.targets.postgresql import find_bin_directory
 from comity.ops.processes import ServerProcess, wait_until
 

@@ -9,8 +9,10 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
-from tests.support.real_nodes import NodeProcess, Nodes, free_ports, running_cluster, running_node
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster, running_node
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 OK = frozenset({b"OK", "OK"})
 Damage = Callable[[Path], object]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 import sys
@@ -10,7 +11,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, free_ports
+from comity.chaos.network import CannotCutLinks, Loopback, Namespaces
 
 can_cut = (
     sys.platform.startswith("linux") and os.geteuid() == 0 and all(map(shutil.which, ("ip", "iptables")))
@@ -101,7 +102,7 @@ def test_close_removes_namespaces_and_interfaces() -> None:
         commands = (["ip", "netns", "list"], ["ip", "-o", "link"])
         listed = [subprocess.run(command, capture_output=True, text=True, check=True) for command in commands]
         lines = "".join(done.stdout for done in listed).splitlines()
-        return [line for line in lines if f"{os.getpid():x}" in line and "comity" in line]
+        return [line for line in lines if re.search(rf"comity-?{os.getpid():x}[-v:]", line)]
 
     namespaces = Namespaces([1, 2])
     try:
@@ -129,7 +130,3 @@ def test_missing_programs_are_named_with_their_packages(monkeypatch: pytest.Monk
 def test_loopback_network_cannot_cut_links() -> None:
     with pytest.raises(CannotCutLinks):
         Loopback([1, 2]).cut(1, 2)
-
-
-def test_free_ports_are_all_different() -> None:
-    assert len(set(free_ports(20))) == 20

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from comity.chaos.accounting import account_for_writes
-from comity.chaos.network import free_ports
+from comity.chaos.ports import free_ports
 from comity.chaos.scenario import Workload
 from comity.checkers.history import Outcome
 from comity.checkers.inputs import read_history

@@ -16,8 +16,10 @@ from typing import Any
 import pytest
 import redis
 from redis.cluster import RedisCluster
-from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, free_ports
+from tests.support.real_nodes import NodeProcess, Nodes, RespConnection
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 IOREDIS = """
 import { Cluster } from "ioredis";
@@ -41,7 +43,7 @@ cluster.disconnect();
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     directory: Path = tmp_path_factory.mktemp("nodes")
     found = Nodes(directory, 3, engine="memory")
-    for node, port in zip(found.all, free_ports(12)[9:], strict=True):
+    for node, port in zip(found.all, free_ports(3), strict=True):
         node.flags["cluster_port"] = port
         node.start()
     try:

@@ -12,9 +12,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.local_cluster import free_base
 
 from comity.ops.local.data_dir import LOCK, supervisor_pid
-from comity.ops.local.preflight import bind_error
 
 ROOT = Path(__file__).parents[2]
 PAGE = ROOT / "docs/learning/distributed-systems-concepts.md"
@@ -51,11 +51,7 @@ class Reader:
         self.folder = folder
         for name in ("docs", "examples"):
             (folder / name).symlink_to(ROOT / name)
-        ports = [port for port in range(7000, 7300) if PORT.match(str(port))]
-        shifts = range(4000 + os.getpid() * 307 % 15_000, 25_000, 300)
-        self.shift = next(
-            by for by in shifts if not any(bind_error("127.0.0.1", port + by) for port in ports)
-        )
+        self.shift = free_base(nodes=23) - 7001  # The clusters start at 7001, 7011 and 7021.
 
     def moved(self, text: str) -> str:
         return PORT.sub(lambda port: str(int(port[0]) + self.shift), text)

@@ -22,9 +22,9 @@ import pytest
 import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
+from tests.support.local_cluster import free_base
 
 from comity.ops.local.data_dir import supervisor_pid
-from comity.ops.local.preflight import bind_error
 
 ROOT = Path(__file__).parents[2]
 QUICK_START = "docs/getting-started/quick-start.md"
@@ -58,7 +58,6 @@ NOT_RUN = {
 }
 SOURCE_PORT = 7004
 """Before redirection, the port of the Redis server that stands in for `old-host`."""
-PORTS = [SOURCE_PORT, *(base + node for base in (7000, 7100, 7200, 7300) for node in (1, 2, 3))]
 RETRY_S = 30
 PRELUDE = f"""
 python() {{ {shlex.quote(sys.executable)} "$@"; }}
@@ -100,10 +99,7 @@ class Terminal:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         (directory / "examples").symlink_to(ROOT / "examples")
-        offsets = range(4000 + os.getpid() * 401 % 15_000, 25_000, 400)
-        self.offset = next(
-            by for by in offsets if not any(bind_error("127.0.0.1", port + by) for port in PORTS)
-        )
+        self.offset = free_base() - 7001
 
     def redirect(self, text: str) -> str:
         text = text.replace("old-host:6379", f"127.0.0.1:{SOURCE_PORT}").replace("new-host", "127.0.0.1")

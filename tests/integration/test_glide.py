@@ -11,8 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.real_nodes import Nodes, RespConnection, free_ports
+from tests.support.real_nodes import Nodes, RespConnection
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 pytestmark = pytest.mark.soak
 
@@ -40,7 +42,7 @@ def glide(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
 def nodes(tmp_path: Path) -> Iterator[Nodes]:
     found = Nodes(tmp_path, 3, engine="memory")
     try:
-        for node, port in zip(found.all, free_ports(12)[9:], strict=True):
+        for node, port in zip(found.all, free_ports(3), strict=True):
             node.flags["cluster_port"] = port
             node.start()
         for node in found.all:

@@ -12,11 +12,12 @@ import pytest
 import redis
 from tests.support.cli_output import run_cli
 from tests.support.import_sources import LIBRARY, contents, fill, raw_client, source_cluster, source_server
-from tests.support.real_nodes import Nodes, free_ports, running_cluster
+from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.reference_server import server_program
 from tests.support.waiting import until
 
 import comity
+from comity.chaos.ports import free_ports
 from comity.ops.importer.change_tracker import ChangeTracker
 from comity.ops.importer.connection import BulkConnection
 from comity.security import users
@@ -175,7 +176,7 @@ def test_dry_run_lists_what_a_destination_without_modules_cannot_store(run_impor
 def test_every_port_of_comity_leads_to_all_data(run_import, new, tmp_path):
     with ExitStack() as stack:
         nodes = Nodes(tmp_path, 2)
-        others = free_ports(10)[6:]  # The nodes have the first ones.
+        others = free_ports(4)
         for node, cluster_port, sentinel_port in zip(nodes.all, others[:2], others[2:], strict=True):
             node.flags |= {"cluster_port": cluster_port, "sentinel_port": sentinel_port}
             node.start()

@@ -11,9 +11,9 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.support.local_cluster import free_base
 
 import comity
-from comity.chaos.network import free_ports
 from comity.server.listener import bind
 
 
@@ -34,7 +34,7 @@ async def get_asynchronously(url: str, authority: str) -> object:
 
 @pytest.mark.slow
 def test_secure_cluster_on_ipv6_serves_the_client_and_the_command_line(tmp_path: Path) -> None:
-    command, (port,) = [sys.executable, "-m", "comity"], free_ports(1)
+    command, port = [sys.executable, "-m", "comity"], free_base()
     options = ["--host", "::1", "--base-port", str(port), "--nodes", "2", "--data", str(tmp_path / "data")]
     with subprocess.Popen(
         [*command, "up", "--secure", *options], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True

@@ -15,8 +15,10 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
-from tests.support.real_nodes import NodeProcess, Nodes, free_ports, running_cluster
+from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 OK = {b"OK", "OK"}
 

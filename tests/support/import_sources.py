@@ -6,8 +6,9 @@ from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import redis
-from tests.support.real_nodes import free_ports
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 FAR_MS = 4_000_000_000_000
 LIBRARY = "#!lua name=l\nredis.register_function('one', function() return 1 end)"

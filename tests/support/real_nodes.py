@@ -18,27 +18,9 @@ from typing import Any
 import hiredis
 from tests.support.waiting import until
 
+from comity.chaos.ports import free_ports
+
 TIMEOUT_S = 30.0
-
-
-def free_ports(count: int) -> list[int]:
-    """Return `count` currently unused ports below the ephemeral range."""
-    found: list[int] = []
-    sockets = []
-    port = 11_000 + (os.getpid() * 131) % 18_000
-    while len(found) < count:
-        port = 11_000 + (port + 1 - 11_000) % 20_000
-        candidate = socket.socket()
-        try:
-            candidate.bind(("127.0.0.1", port))
-        except OSError:
-            candidate.close()
-            continue
-        sockets.append(candidate)
-        found.append(port)
-    for used in sockets:
-        used.close()
-    return found
 
 
 class RespConnection:

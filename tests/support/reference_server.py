@@ -13,6 +13,7 @@ from contextlib import suppress
 
 import hiredis
 
+from comity.chaos.ports import free_ports
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_batch, encode_proposal
@@ -92,9 +93,7 @@ class ComityMachine:
 
 def running(server: str, *options: str) -> Iterator[int]:
     """Start the `server` program, yield its port, and stop it when the generator resumes."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        free = int(probe.getsockname()[1])
+    (free,) = free_ports(1)
     with tempfile.TemporaryDirectory() as directory:
         process = subprocess.Popen(
             [server, "--port", str(free), "--bind", "127.0.0.1", "--save", "", "--dir", directory, *options],

@@ -17,8 +17,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import redis
-from tests.support.real_nodes import free_ports
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 PAGES = Path(__file__).parents[2] / "docs" / "operating"
 ADMINISTRATION = 0

@@ -7,10 +7,11 @@ TIMEOUT_S = 30.0
 
 def until(what, probe, timeout_s=TIMEOUT_S):
     """Call `probe` until it returns a true value, and return that value. Fail with `what` on timeout."""
-    deadline = time.monotonic() + timeout_s
+    deadline, pause_s = time.monotonic() + timeout_s, 0.01
     while not (answer := probe()):
         assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
-        time.sleep(0.01)
+        time.sleep(pause_s)
+        pause_s = min(pause_s * 1.2, 0.1)
     return answer
 
 

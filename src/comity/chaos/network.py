@@ -13,16 +13,17 @@ partitioned.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import shutil
-import socket
 import subprocess
 import sys
 from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Protocol
+
+from comity.chaos.ports import choosing_addresses
+from comity.chaos.ports import free_ports as free_ports  # noqa: PLC0414 - a released name
 
 NAME_PREFIX = "comity"
 """The name prefix of every namespace and interface. The creator's process ID follows it."""
@@ -106,24 +107,6 @@ class Loopback:
         """Do nothing, because there are no resources to release."""
 
 
-def free_ports(count: int) -> list[int]:
-    """Return distinct ports that are free on 127.0.0.1. Another program may still bind one first.
-
-    The ports are below the ephemeral range, where an outgoing connection could take the port of a node that
-    is down.
-    """
-    with contextlib.ExitStack() as held:
-        ports: list[int] = []
-        candidate = 10_000 + os.getpid() * 97 % 20_000
-        while len(ports) < count:
-            candidate = candidate + 1 if candidate < 32_000 else 10_000
-            probe = held.enter_context(socket.socket())
-            with contextlib.suppress(OSError):
-                probe.bind(("127.0.0.1", candidate))
-                ports.append(candidate)
-        return ports
-
-
 class Namespaces:
     """A network namespace for each node and a bridge between them; needs Linux, root, ip and iptables."""
 
@@ -136,10 +119,11 @@ class Namespaces:
         remove_abandoned()
         self._pid_hex = f"{os.getpid():x}"
         self._bridge = f"{NAME_PREFIX}{self._pid_hex}"
-        self._subnet = _unused_subnet()
         self._cut_links: set[tuple[int, int]] = set()
         try:
-            self._build()
+            with choosing_addresses():  # The subnet looks unused until the bridge has its address.
+                self._subnet = _unused_subnet()
+                self._build()
         except BaseException:
             self.close()
             raise

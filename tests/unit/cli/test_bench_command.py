@@ -13,7 +13,7 @@ import pytest
 import typer
 from typer.testing import CliRunner, Result
 
-from comity.chaos.network import free_ports
+from comity.chaos.ports import free_ports
 from comity.cli.bench import bench
 
 app = typer.Typer()
