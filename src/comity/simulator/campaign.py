@@ -12,7 +12,7 @@ import msgspec
 
 from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
 from comity.simulator.errors import Violation
-from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
+from comity.simulator.generate import case_of, mutant_case, run_case, with_liars, with_optional_features
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
@@ -63,9 +63,9 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     generated: Literal["no", "also", "only"] = "no"
     """Whether a seed runs the generated workload after its other case, or instead of it; see `rounds`."""
     feeds: bool = False
-    """Whether the generated workload runs with change feeds, and checks their events."""
+    """Whether every seed of the generated workload checks change feeds. Otherwise some seeds do."""
     searches: bool = False
-    """Whether the generated workload runs with search indexes, and checks searches."""
+    """The same for search indexes and searches."""
 
     @property
     def can_generate(self) -> bool:
@@ -94,6 +94,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 protocol=self.protocol,
                 mixed=self.mixed,
             )
+            if not (self.source or self.liars or self.choice.story):
+                case = with_optional_features(case)
             return self.choice.applied(with_liars(case, self.liars, self.lies))
         case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
         case = with_suitable_faults(case) if case.rounds else case
@@ -250,6 +252,8 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
             violation=second.violation,
             operations=_sum(result.operations, second.operations),
             faults=_sum(result.faults, second.faults),
+            feeds=second.feeds,
+            searches=second.searches,
             **{name: getattr(result, name) + getattr(second, name) for name in _COUNTS},
         )
     return result, time.process_time_ns() - before

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from comity.replica import SeededRng
 from comity.simulator.byzantine.simulation import BYZANTINE_FAULTS
-from comity.simulator.faults.damaged_state import DAMAGE_KINDS, SCRUB_MS
-from comity.simulator.faults.hung_disk import HUNG_DISK, SHORT_STALL_NS
+from comity.simulator.faults.damaged_state import DAMAGE_KINDS
+from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, random_fault
 from comity.simulator.faults.lost_disk import lost_disk_episode
 from comity.simulator.faults.mixed_versions import UPGRADE_FAULTS
+from comity.simulator.faults.storage_swarm import settings_for_faults
 from comity.simulator.faults.wrong_clocks import KINDS as CLOCK_KINDS
 from comity.simulator.generate import MEMBERSHIP
 from comity.simulator.runtime.topologies import Topology
@@ -157,13 +158,10 @@ def _with_random_faults(case: Case, allowed: frozenset[str]) -> Case:
     while timed and at_ms < case.duration_ms:
         faults.append(random_fault(stream, stream.pick(timed), case.nodes, at_ms))
         at_ms += 1 + stream.below(2 * gap_ms)
-    if HUNG_DISK in kinds:
-        changes["bounds"] = {**case.settings.bounds, "stall_ns": SHORT_STALL_NS}
-    if not set(DAMAGE_KINDS).isdisjoint(kinds):
-        changes |= {"repairs": True, "scrub_ms": SCRUB_MS}
     if EMPTY_DISK in kinds:
         faults += lost_disk_episode(stream, case.nodes, stream.below(1 + case.duration_ms // 2))
-    return replace(case, settings=replace(case.settings, **changes), faults=tuple(faults))
+    settings = settings_for_faults(replace(case.settings, **changes), kinds)
+    return replace(case, settings=settings, faults=tuple(faults))
 
 
 def _with_schedule(case: Case, story: Schedule) -> Case:

@@ -9,12 +9,15 @@ from comity.units import MILLISECOND_NS
 POLL_NS = 100 * MILLISECOND_NS
 
 
-def schedule_scrubs(cluster: Cluster) -> None:
-    """Have the nodes take turns to request a scrub of the cluster, during the workload and its faults."""
+def schedule_scrubs(cluster: Cluster, from_ms: int, to_ms: int) -> None:
+    """Have the nodes take turns to request the scrubs in a span of the case's time, which begins now."""
     processes, case = list(cluster.processes.values()), cluster.case
+    if not case.settings.scrub_ms:
+        return
     for turn, at_ms in enumerate(range(0, case.duration_ms, case.settings.scrub_ms)):
-        process = processes[turn % len(processes)]
-        cluster.world.after(at_ms * MILLISECOND_NS, process.send_command, "COMITY.SCRUB", "START")
+        if from_ms <= at_ms < to_ms:
+            process, delay_ns = processes[turn % len(processes)], (at_ms - from_ms) * MILLISECOND_NS
+            cluster.world.after(delay_ns, process.send_command, "COMITY.SCRUB", "START")
 
 
 def check_final_scrub(cluster: Cluster) -> None:

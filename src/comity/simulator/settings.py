@@ -10,6 +10,8 @@ from comity.simulator.generated.steps import Step
 
 FORMAT = 1
 """Format version of saved cases."""
+SERVER_SWITCHES = ("repairs", "waiters", "alerts", "records_destructive")
+"""The settings for what a server always does. They exist so that older saved cases replay."""
 
 
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
@@ -65,11 +67,15 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """
     listeners: bool = True
     """Whether to run the background clients that check client-side caching and Pub/Sub."""
-    repairs: bool = False
+    repairs: bool = True
     """Whether nodes repair their data from their peers, as servers always do."""
-    waiters: bool = False
-    """Whether nodes mind their waiting clients, as servers always do, and background clients check that."""
-    records_destructive: bool = False
+    waiters: bool = True
+    """Whether nodes mind their waiting clients, as servers always do."""
+    waiting_clients: bool = False
+    """Whether to run the background clients that check that. They keep groups awake and off the fast path."""
+    alerts: bool = True
+    """Whether nodes evaluate the alert rules, as servers always do."""
+    records_destructive: bool = True
     """Whether nodes record flushes, swaps and drops in the catalogue, as servers always do."""
     steady: bool = False
     """Whether random timing is off once the workload starts: everything takes its minimum time, and only the
@@ -241,4 +247,8 @@ def decode_case(data: bytes) -> Case:
         raise msgspec.ValidationError(
             f"the case has format {case.format}, but this version reads format {FORMAT}"
         )
-    return case
+    # A case that was saved before a switch existed ran without its feature.
+    saved = msgspec.json.decode(data).get("settings", {})
+    implied = dict.fromkeys(SERVER_SWITCHES, False) | {"waiting_clients": saved.get("waiters", False)}
+    missing = {name: value for name, value in implied.items() if name not in saved}
+    return msgspec.structs.replace(case, settings=msgspec.structs.replace(case.settings, **missing))

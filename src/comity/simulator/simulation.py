@@ -211,8 +211,7 @@ class Simulation:
             self.world.at(began_ns + round(operation.at_ms * MILLISECOND_NS), client.submit, operation)
         for fault in self.case.faults:
             self.world.at(began_ns + round(fault.at_ms * MILLISECOND_NS), self.nemesis.inject, fault)
-        if self.case.settings.scrub_ms:
-            schedule_scrubs(self.cluster)
+        schedule_scrubs(self.cluster, 0, self.case.duration_ms)
         self.world.run_until(began_ns + self.case.duration_ms * MILLISECOND_NS)
 
     def _prepare(self) -> None:
@@ -224,7 +223,7 @@ class Simulation:
             self.tracking_clients = [
                 TrackingClient(self.cluster, node) for node in sorted({honest[0], honest[-1]})
             ]
-        if self.case.settings.waiters:
+        if self.case.settings.waiting_clients:
             self.subscribers = start_waiting_clients(self.cluster)
 
     def _recover(self) -> None:
@@ -272,9 +271,11 @@ class Simulation:
         return True
 
     def _pending_repair(self) -> str | None:
-        """Describe a running node that has yet to complete a repair, or return None."""
+        """Describe a node that has yet to complete a repair, or return None."""
         for process in self.cluster.processes.values():
             host = process.host
+            if host is None and process.repair.is_due and not process.permanently_failed:
+                return f"node {process.number} has not restarted for its repair"
             if host is not None and (process.repair.is_due or host.config.is_stopped_for_repair):
                 return f"node {process.number} is not repaired: {host.repairs.status().own}"
         return None

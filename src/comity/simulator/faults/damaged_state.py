@@ -12,7 +12,9 @@ from comity.store.engines import layout
 from comity.store.persistence.meta import decode_meta
 from comity.units import MILLISECOND_NS
 
-DAMAGE_KINDS = ("bad-block", "lost-table", "wrong-value")
+CHECKSUM_DAMAGE_KINDS = ("bad-block", "lost-table")
+"""The damage that no reply can show, because a node notices it when it reads the data."""
+DAMAGE_KINDS = (*CHECKSUM_DAMAGE_KINDS, "wrong-value")
 SCRUB_MS = 1500
 """The value of `Settings.scrub_ms` for these faults."""
 PLANTED_KEY = b"planted"
@@ -60,6 +62,7 @@ def damage_state(cluster: Cluster, fault: Fault) -> None:
     else:
         engine.damage = (cells, layout.prefix_end(cells))
         found = Damage("engine", "1.sst", "checksum mismatch", (log.number,))
+    cluster.damaged_nodes.add(process.number)
     cluster.record_event(process.number, fault.kind)
     cluster.world.after(round(fault.duration_ms * MILLISECOND_NS), _report, process, found)
 
@@ -70,7 +73,8 @@ def _plant_key(process: Process, log: LogReplicaBase, cells: bytes) -> None:
     records = [record for _, record in engine.scan(cells, layout.prefix_end(cells)) if len(record) < 64]
     if records and log.number not in cluster.changed_groups and not engine.full:
         engine.write([(layout.cell_key(cells, PLANTED_KEY), records[0])])
-        cluster.changed_groups.add(log.number)
+        cluster.changed_groups[log.number] = log.name
+        cluster.damaged_nodes.add(process.number)
         cluster.record_event(process.number, "wrong-value")
 
 

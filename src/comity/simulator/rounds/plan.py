@@ -7,8 +7,11 @@ from msgspec.structs import replace
 from comity.keyspaces.feeds import MAX_BYTES, RETENTION, SWITCH
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES
 from comity.replica import SeededRng
+from comity.simulator.faults.damaged_state import CHECKSUM_DAMAGE_KINDS
+from comity.simulator.faults.hung_disk import HUNG_DISK
 from comity.simulator.faults.injector import KINDS, plan_settings_and_faults
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS, UPGRADE_FAULTS
+from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.generated.generator import Features, setup
 from comity.simulator.generated.searches import INDEXED_TYPES, Searches
@@ -26,7 +29,10 @@ ROUND_MS = 500
 MAX_FAULTS = 3
 """The most faults in eight seconds. A round with a fault costs as much as ten others."""
 MAX_FAULT_MS = 1500
-FAULT_KINDS = frozenset({*KINDS, *UPGRADE_FAULTS}) - {"rot", "remove", "replace"}
+FEED_SHARE, SEARCH_SHARE = 0.25, 0.1
+"""The shares of the default seeds that have change feeds, and search indexes."""
+_LASTING_FAULTS = {"rot", "remove", "replace"}
+FAULT_KINDS = frozenset({*KINDS, *UPGRADE_FAULTS, HUNG_DISK, *CHECKSUM_DAMAGE_KINDS}) - _LASTING_FAULTS
 """The faults after which every node is a healthy replica again, so that a round can end."""
 _NEWEST_COMMANDS = frozenset(
     name for name, entry in DATA_COMMANDS.items() if entry.min_format > PREVIOUS_FORMATS.newest
@@ -43,14 +49,19 @@ def generated_case(
 ) -> Case:
     """Return the generated part of a seed.
 
-    A tenth of the cases include a rolling upgrade. If `mixed` is true all do, and if it is None, none.
+    Some cases include a rolling upgrade. If `mixed` is true all do, and if it is None, none.
     With `feeds`, every keyspace has a change feed and migrations are frequent, but there is no upgrade.
     With `searches`, the same holds for search indexes, and most steps write or search documents.
+    Either also brings the most faults. With neither, the seed decides whether it has feeds and searches.
     """
     count = max(1, duration_ms // ROUND_MS)
     stream = SeededRng(seed, "generated workload")
+    is_harsh = feeds or searches
+    if not (is_harsh or mixed):
+        subjects = SeededRng(seed, "generated subjects")
+        feeds, searches = subjects.chance(FEED_SHARE), subjects.chance(SEARCH_SHARE)
     is_focused = feeds or searches
-    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS, is_focused)
+    settings, faults = _environment(SeededRng(seed, "generated faults"), count * ROUND_MS, is_harsh)
     thresholds = draw_thresholds(SeededRng(seed, "generated thresholds"))
     has_proxies = stream.chance(0.35)
     keyspaces, prefixes = _keyspaces(stream, protocol, has_proxies)
@@ -61,7 +72,7 @@ def generated_case(
         # the group in which the script runs.
         flushes = features.flushes and not (features.scripts or features.functions)
         features = replace(features, swaps=False, flushes=flushes)
-    if (stream.chance(0.1) or mixed) and mixed is not None and not is_focused:
+    if (stream.chance(0.15) or mixed) and mixed is not None and not is_focused:
         settings = replace(settings, earlier=tuple(range(1, NODES + 1)))
         faults = (*faults[:1], *_upgrade(stream, count))
         thresholds = {name: value for name, value in thresholds.items() if name not in WORK_BUDGETS}
@@ -75,7 +86,6 @@ def generated_case(
     if limits_memory:
         faults = tuple(fault for fault in faults if not fault.kind.startswith(("crash", "restart")))
     if searches:
-        settings = replace(settings, records_destructive=True)  # Only then does a flush drop indexes.
         # The audit of a feed has to start without keys.
         keyspaces.append(Searches(stream, features).setup(share=0 if feeds else 0.9))
     if feeds:
@@ -89,7 +99,7 @@ def generated_case(
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
     if searches:
         rounds = _with_removals(SeededRng(seed, "generated removals"), features, rounds, limits_memory, feeds)
-    return Case(
+    case = Case(
         seed=seed,
         protocol=protocol,
         nodes=NODES,
@@ -98,6 +108,7 @@ def generated_case(
         faults=tuple(sorted(faults, key=lambda fault: fault.at_ms)),
         rounds=rounds,
     )
+    return with_storage_swarm(case, () if limits_memory else CHECKSUM_DAMAGE_KINDS)  # A repair restarts.
 
 
 def with_suitable_faults(case: Case) -> Case:

@@ -31,7 +31,7 @@ from comity.simulator.rounds.consumer import Consumer
 from comity.simulator.rounds.feed_audit import FeedAudit
 from comity.simulator.rounds.indexes import SearchSteps
 from comity.simulator.rounds.observer import MODELLED_DATABASES, Observer
-from comity.simulator.scrubs import check_final_scrub
+from comity.simulator.scrubs import check_final_scrub, schedule_scrubs
 from comity.simulator.settings import Case, Fault, Round, Session
 from comity.simulator.simulation import Result, Simulation
 from comity.store.scripts.lua import sha_of
@@ -77,6 +77,7 @@ class RoundsSimulation(Simulation):
                 self._administer(step)
             if not self.histories:
                 self._start_audits()
+            schedule_scrubs(self.cluster, each.at_ms, end_ms)
             self._run_round(each, [fault for fault in self.case.faults if each.at_ms <= fault.at_ms < end_ms])
 
     def _recover(self) -> None:
@@ -179,12 +180,14 @@ class RoundsSimulation(Simulation):
                 ] += 1
 
     def _outlast(self, faults: list[Fault]) -> None:
-        """Run until the faults have ended, and start the nodes that they have left down."""
+        """Run until the faults have ended, start the nodes that they have left down, and await repairs."""
         longest_ms = max(800 if fault.kind == "flap" else fault.duration_ms for fault in faults)
         self.world.run_until(self.world.now_ns + FAULTY_PAUSE_NS + longest_ms * MILLISECOND_NS)
         for process in self.cluster.processes.values():
             process.crash_in_turn = False
             process.boot()
+        while reason := self._pending_repair():
+            self._wait(reason)
 
     def _finish(self, clients: list[GeneratedClient], quiet_ns: int) -> None:
         """Run until the clients are done and the cluster is at rest. End the waits that have no timeout."""

@@ -82,8 +82,10 @@ class Environment(ABC):
         self.network.check_sampled_frame = _check_round_trip
         self.events: list[tuple[int, int, str]] = []
         """(time_ns, node, description) of lifecycle events and faults, for diagrams and reports."""
-        self.changed_groups: set[int] = set()
-        """The groups in which a fault has changed a replica's data."""
+        self.changed_groups: dict[int, str] = {}
+        """The names of the groups in which a fault has changed a replica's data, by their numbers."""
+        self.damaged_nodes: set[int] = set()
+        """The nodes whose stored data a fault has damaged or changed."""
         self.boot_count = 0
         self.healed = False
         """Whether the fault phase is over."""
@@ -110,17 +112,21 @@ class Environment(ABC):
         """Record an event on `node` at the current time."""
         self.events.append((self.world.now_ns, node, what))
 
-    def on_log_event(self, event: str, **fields: object) -> None:
-        """Handle a node's log event: keep the reason of a failed migration, and treat a difference between
-        replicas as a violation.
+    def on_log_event(self, node: int, event: str, /, **fields: object) -> None:
+        """Handle a node's log event: keep the reason of a failed migration, and treat damage or a
+        difference between replicas as a violation, unless a fault explains it.
         """
-        is_alarm = event == "replicas differ" and not self.changed_groups
-        if is_alarm or (
-            event == "scrub found damage" and fields["kind"] == "shard" and not self.case.settings.repairs
-        ):
+        if event == "replicas differ" and fields["group"] not in self.changed_groups.values():
             raise ViolationFound("scrub", f"{event}: {fields}")
+        if event == "repair needed" or (event == "scrub found damage" and fields["kind"] == "shard"):
+            self.check_damage_was_injected(node, f"{event}: {fields}")
         if event in ("move begins anew", "move given up"):
             self.migration_failure = str(fields["reason"])
+
+    def check_damage_was_injected(self, node: int, finding: str) -> None:
+        """Raise `ViolationFound` unless a fault has damaged this node. Its repair would hide a bug."""
+        if node not in self.damaged_nodes:
+            raise ViolationFound("scrub", f"no fault has damaged the node, but: {finding}", node)
 
     def watch_replica(self, node: int, group: Replica) -> None:
         """Attach the safety oracle and the `watchers`, where they apply, to a replica that `node` has just

@@ -198,8 +198,9 @@ class Process:
             bounds=msgspec.convert(bounds, NodeLimits),
             directory=self.directory,
             checks_clock=case.checks_clocks,
+            alerts=case.settings.alerts,
             minds_waiting_clients=case.settings.waiters,
-            records_destructive=case.settings.records_destructive,
+            records_destructive=case.settings.records_destructive and not self.byzantine_only,
             formats=self.formats,
             machine=self._machine,
             charters=(write_charters([charter_of(case)]),) if self.environment.trial.chartered else (),
@@ -224,7 +225,7 @@ class Process:
             MemoryEngine() if config.is_stopped_for_repair else self.engine,
             environment.protocols,
             case.seed,
-            environment.on_log_event,
+            partial(environment.on_log_event, self.number),
             environment.limits,
             hooks,
         )
@@ -307,6 +308,7 @@ class Process:
 
     def _restart_for_repair(self, reason: str) -> None:
         """Do what a server does after its storage engine has failed a checksum."""
+        self.environment.check_damage_was_injected(self.number, reason)
         self.repair.record(RepairOrder(reason=reason, replaces_engine=True))
         self.crash("damage found")
         self.world.after(50 * MILLISECOND_NS, self.boot)

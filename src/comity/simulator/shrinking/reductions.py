@@ -31,6 +31,7 @@ MILDEST_SETTINGS = Settings(torn=False, drift_ppm=0, job_late=0.0)
 """The settings that disturb a run least."""
 SETTING_GROUPS = (
     ("earlier",),
+    ("scrub_ms",),
     ("lease", "groups", "remembered", "misdirect", "torn", "drift_ppm", "job_late"),
     ("loss", "duplicate", "reorder", "jitter_us"),
     ("options", "bounds"),
@@ -325,7 +326,7 @@ def no_listeners(case: Case, result: Result) -> Iterator[Case]:
     """Remove the background clients that check caching and Pub/Sub. This is tried early, or their writes
     could stand in for removed operations.
     """
-    yield replace(case, settings=replace(case.settings, listeners=False))
+    yield replace(case, settings=replace(case.settings, listeners=False, waiting_clients=False))
 
 
 def only_failing_key(case: Case, result: Result) -> Iterator[Case]:

@@ -1,7 +1,7 @@
 """Background clients that check that a node never leaves a waiting client in the dark.
 
 A blocked client or a subscriber of notifications must get an error or be disconnected if its node stays cut
-off. A subscriber that is never disconnected must see every write. They run if `Settings.waiters` is set.
+off. A subscriber that is never disconnected must see every write. See `Settings.waiting_clients`.
 """
 
 from __future__ import annotations
