@@ -8,9 +8,9 @@ import shlex
 
 import hiredis
 from msgspec.structs import replace
-from tests.support.backup_cluster import parse_replies
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 from comity.formats.versions import SUPPORTED
 from comity.node.groups.local import LocalReplica

@@ -8,7 +8,8 @@ It raises `UnsupportedError` or `IneffectiveError` if the server reports that it
 from __future__ import annotations
 
 from tests.conformance.deployment import NAME, Client
-from tests.support.backup_cluster import BackupHarness, parse_replies
+from tests.support.backup_cluster import BackupHarness
+from tests.support.replies import parse_replies
 
 from comity.backup.restore_online import restore_commands
 

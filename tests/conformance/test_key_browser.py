@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 from tests.conformance.deployment import NAME, Deployment, UnsupportedError
-from tests.support.backup_cluster import parse_replies
+from tests.support.replies import parse_replies
 
 from comity.security.rights import Permissions
 from comity.security.users import DEFAULT_USER

@@ -11,7 +11,8 @@ import random
 import shutil
 
 import pytest
-from tests.support.reference_server import ComityMachine, Redis, parsed, running
+from tests.support.reference_server import ComityMachine, Redis, running
+from tests.support.replies import parse_reply
 from tests.support.type_commands import CHOICES
 
 WORDS = {
@@ -91,7 +92,7 @@ def fill(chooser, template):
 
 def comparable(args, reply):
     if args[0] == b"GEOSEARCH" and reply[:1] == b"*":  # Members at one position come in any order.
-        found = parsed(reply)
+        found = parse_reply(reply)
         return [each[1:] for each in found], sorted(found)
     return reply
 

@@ -10,13 +10,8 @@ import random
 from collections.abc import Iterator
 
 import pytest
-from tests.support.reference_server import (
-    ComityMachine,
-    Redis,
-    parsed,
-    running,
-    server_program,
-)
+from tests.support.reference_server import ComityMachine, Redis, running, server_program
+from tests.support.replies import parse_reply
 
 from comity.store.command_table import TABLE
 from comity.store.commands.transactions import encode_exec
@@ -178,7 +173,7 @@ def same(args: list[bytes], theirs: bytes, ours: bytes) -> bool:
             abs(int(theirs[1:]) - int(ours[1:])) * UNIT_MS[name] <= 2000
         )
     if name == b"KEYS" and theirs[:1] == ours[:1] == b"*":
-        return sorted(parsed(theirs)) == sorted(parsed(ours))
+        return sorted(parse_reply(theirs)) == sorted(parse_reply(ours))
     return False
 
 
@@ -247,7 +242,7 @@ def test_scan_returns_same_keys_and_errors_as_redis(port: int) -> None:
         for side in (theirs, ours):
             cursor, seen = b"0", set()
             while True:
-                cursor, some = parsed(side.run([[b"SCAN", cursor, *options]])[0])
+                cursor, some = parse_reply(side.run([[b"SCAN", cursor, *options]])[0])
                 seen |= set(some)
                 if cursor == b"0":
                     break
@@ -294,11 +289,11 @@ COMPARED_COMMANDS = [
 def test_command_info_matches_redis(port: int, protocol: int) -> None:
     theirs = Redis(port, protocol)
     for name in COMPARED_COMMANDS:
-        (left,) = parsed(theirs.run([[b"COMMAND", b"INFO", name]])[0])
+        (left,) = parse_reply(theirs.run([[b"COMMAND", b"INFO", name]])[0])
         if not left:
             assert TABLE[name].since >= "7.2", name
             continue
-        (right,) = parsed(command_reply([b"COMMAND", b"INFO", name], protocol))
+        (right,) = parse_reply(command_reply([b"COMMAND", b"INFO", name], protocol))
         assert comparable(left) == comparable(right), name
 
 

@@ -15,7 +15,8 @@ from typing import Any
 
 import pytest
 from tests.support.paged_strings import shrink_pages
-from tests.support.reference_server import ComityMachine, Redis, parsed, running
+from tests.support.reference_server import ComityMachine, Redis, running
+from tests.support.replies import parse_reply
 from tests.support.type_commands import GRAMMAR, OTHERS, fill_template, templates
 
 
@@ -42,7 +43,7 @@ def same_number(text: Any) -> Any:
 
 def comparable(args: list[bytes], reply: bytes) -> Any:
     name = args[0].upper()
-    found: Any = parsed(reply) if reply[:1] in b"*~%" else reply
+    found: Any = parse_reply(reply) if reply[:1] in b"*~%" else reply
     if isinstance(found, dict) and args[1:2] == [b"STREAM"]:
         found = [part for pair in found.items() for part in pair]
     if name[:1] == b"Z" and isinstance(found, list):
@@ -97,7 +98,7 @@ def test_dump_and_restore_interoperate_with_valkey(port: int, kind: str) -> None
     for _ in range(25):
         theirs.run([[b"FLUSHALL"]])
         theirs.run([fill_template(chooser, chooser.choice(templates(kind))) for _ in range(60)])
-        for key in parsed(theirs.run([[b"KEYS", b"*"]])[0]):
+        for key in parse_reply(theirs.run([[b"KEYS", b"*"]])[0]):
             for source, target, name in ((theirs, ours, key), (ours, theirs, b"back")):
                 dump = bulk_of(source.run([[b"DUMP", key]])[0])
                 assert target.run([[b"RESTORE", name, b"0", dump, b"REPLACE"]]) == [b"+OK\r\n"]

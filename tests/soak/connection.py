@@ -11,6 +11,7 @@ from typing import Any
 
 import hiredis
 from tests.soak.oracle import Command, Expiring, Key
+from tests.support.replies import INCOMPLETE, ReplyParser
 
 from comity.chaos.network import Endpoint
 from comity.ops.login import Login
@@ -46,7 +47,7 @@ class Connection:
     def __init__(self, endpoint: Endpoint, login: Login, timeout_s: float = TIMEOUT_S) -> None:
         """Connect and log in. Raises `Rejected`."""
         self.endpoint = endpoint
-        self._parser = hiredis.Reader(encoding="utf-8")
+        self._parser = ReplyParser(encoding="utf-8")
         self._database: int | None = 0
         try:
             plain = socket.create_connection((endpoint.host, endpoint.redis_port), timeout_s)
@@ -119,7 +120,7 @@ class Connection:
         try:
             self._socket.sendall(b"".join(map(hiredis.pack_command, words)))
             while len(replies) < len(commands):
-                if (reply := self._parser.gets()) is not False:
+                if (reply := self._parser.take()) is not INCOMPLETE:
                     replies.append(reply)
                 elif data := self._socket.recv(1 << 16):
                     self._parser.feed(data)

@@ -6,9 +6,9 @@ import random
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-import hiredis
 import msgspec
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.capture import BackupCapture
@@ -49,15 +49,6 @@ class MemoryTarget:
     def delete(self, names: Sequence[str]) -> None:
         for name in names:
             del self.objects[name]
-
-
-def parse_replies(data: bytes) -> list[Any]:
-    reader = hiredis.Reader()
-    reader.feed(data)
-    found = []
-    while (reply := reader.gets()) is not False:
-        found.append(reply)
-    return found
 
 
 class BackupHarness:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import hiredis
 import msgspec
 from msgspec.structs import replace
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import ReplyParser
 
 from comity.node import HostConfig, NodeLimits
 from comity.node.groups.log.byzantine import ByzantineReplica
@@ -72,9 +72,8 @@ class ByzantineCluster(Cluster):
             self.send(node, connection, args)
         for _ in range(300):
             for node, connection in connections.items():
-                reader = hiredis.Reader()
-                reader.feed(self.received(node, connection))
-                if isinstance(reply := reader.gets(), bytes) and (confirmed := asking.on_reply(reply)):
+                reply = ReplyParser().feed(self.received(node, connection)).take()
+                if isinstance(reply, bytes) and (confirmed := asking.on_reply(reply)):
                     return None if confirmed.replies is None else b"".join(confirmed.replies)
             self.run(10)
         return None

@@ -3,9 +3,9 @@
 import random
 import time
 
-import hiredis
 import redis
 from tests.support.import_sources import FAR_MS, contents
+from tests.support.replies import parse_reply
 from tests.support.state_machines import SMALL, Log, Replica
 
 from comity.ops.follow.edits import EditTracker
@@ -28,9 +28,7 @@ class Machine:
 
     def execute_command(self, *words):
         command = [word if isinstance(word, bytes) else str(word).encode() for word in words]
-        reader = hiredis.Reader(replyError=redis.ResponseError)
-        reader.feed(self.replica.run(command)[0])
-        return reader.gets()
+        return parse_reply(self.replica.run(command)[0], replyError=redis.ResponseError)
 
     def stored(self, key=KEY):
         context = self.replica.machine.context

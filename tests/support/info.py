@@ -1,7 +1,7 @@
 """Helpers that read decoded replies and INFO from the in-memory cluster."""
 
-from tests.support.backup_cluster import parse_replies
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 
 def started_cluster(count=3):

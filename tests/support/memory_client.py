@@ -2,19 +2,10 @@
 
 from __future__ import annotations
 
-import hiredis
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 OK = b"OK"
-
-
-def parse_all(data):
-    reader = hiredis.Reader(notEnoughData=...)
-    reader.feed(data)
-    found = []
-    while (reply := reader.gets()) is not ...:
-        found.append(str(reply) if isinstance(reply, hiredis.ReplyError) else reply)
-    return found
 
 
 class Client:
@@ -35,7 +26,7 @@ class Client:
         found = []
         for _ in range(within_ms // 2):
             self.cluster.run(2)
-            found += parse_all(self.cluster.received(self.node, self.connection))
+            found += parse_replies(self.cluster.received(self.node, self.connection), error=str)
             if len(found) >= count:
                 break
         return found

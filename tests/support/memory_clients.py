@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hiredis
+from tests.support.replies import ReplyParser
 
 
 class MemoryClient:
@@ -16,7 +16,7 @@ class MemoryClient:
         host.set_time(cluster.now_ns, cluster.wall_ms)
         host.client_input.on_connect(self.number, address, **port)
         self.connection = host.clients.connections[self.number]
-        self._reader = hiredis.Reader(encoding="utf-8")
+        self._reader = ReplyParser(encoding="utf-8")
 
     def send(self, *commands):
         """Send commands, each a string of words, as one pipeline."""
@@ -24,11 +24,7 @@ class MemoryClient:
 
     def replies(self):
         """Return the replies and pushes that have arrived since the last call."""
-        self._reader.feed(self.cluster.received(self.node, self.number))
-        found = []
-        while (reply := self._reader.gets()) is not False:
-            found.append(reply)
-        return found
+        return list(self._reader.feed(self.cluster.received(self.node, self.number)))
 
     def call(self, command):
         """Send a command whose reply needs no time to pass, and return that reply."""

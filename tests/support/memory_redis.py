@@ -3,6 +3,7 @@
 import hiredis
 import redis
 from tests.support.memory_client import Client
+from tests.support.replies import INCOMPLETE, ReplyParser
 
 import comity
 
@@ -15,7 +16,7 @@ def connect(cluster, **options):
 
         def connect(self):
             if self.client is None:
-                self.client, self.replies = Client(cluster, min(cluster.hosts), self.db), hiredis.Reader()
+                self.client, self.replies = Client(cluster, min(cluster.hosts), self.db), ReplyParser()
                 if self.username:
                     self.client(["AUTH", self.username, self.password])
                 if self.protocol == 3:
@@ -41,7 +42,7 @@ def connect(cluster, **options):
 
         def read_response(self, disable_decoding=False, **options):
             assert disable_decoding or not self.encoder.decode_responses
-            while (reply := self.replies.gets()) is False:
+            while (reply := self.replies.take()) is INCOMPLETE:
                 cluster.run(2)
                 self.replies.feed(cluster.received(self.client.node, self.client.connection))
             if isinstance(reply, hiredis.ReplyError):

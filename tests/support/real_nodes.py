@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-import hiredis
+from tests.support.replies import INCOMPLETE, ReplyParser
 from tests.support.waiting import until
 
 from comity.chaos.ports import free_ports
@@ -28,7 +28,7 @@ class RespConnection:
 
     def __init__(self, port: int, timeout_s: float = TIMEOUT_S) -> None:
         self.socket = socket.create_connection(("127.0.0.1", port), timeout_s)
-        self.reader = hiredis.Reader()
+        self.reader = ReplyParser(error=str)
 
     def raw(self, data: bytes) -> Any:
         self.socket.sendall(data)
@@ -42,14 +42,12 @@ class RespConnection:
 
     def reply(self) -> Any:
         """Return the next reply, an error reply as `str`, or b"" if the node closed the connection."""
-        while True:
-            answer = self.reader.gets()
-            if answer is not False:
-                return str(answer) if isinstance(answer, hiredis.ReplyError) else answer
+        while (answer := self.reader.take()) is INCOMPLETE:
             data = self.socket.recv(1 << 16)
             if not data:
                 return b""
             self.reader.feed(data)
+        return answer
 
     def __call__(self, *words: str | bytes) -> Any:
         self.send(*words)

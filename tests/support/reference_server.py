@@ -11,8 +11,6 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
-import hiredis
-
 from comity.chaos.ports import free_ports
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
@@ -114,9 +112,3 @@ def _await_port(port: int) -> None:
             return
         time.sleep(0.01)
     raise AssertionError("redis-server did not start")
-
-
-def parsed(reply: bytes) -> list[bytes]:
-    reader = hiredis.Reader()
-    reader.feed(reply)
-    return reader.gets()  # type: ignore[no-any-return]

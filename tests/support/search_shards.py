@@ -2,7 +2,7 @@
 
 import zlib
 
-import hiredis
+from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
 from comity.store.search import results
@@ -11,12 +11,6 @@ from comity.store.search.create_syntax import parse_definition
 from comity.store.search.pages import decode_counts, decode_page
 from comity.store.search.search_syntax import parse_search
 from comity.store.search.shard_search import info_command, search_command
-
-
-def decoded(reply):
-    reader = hiredis.Reader()
-    reader.feed(reply)
-    return reader.gets()
 
 
 def search_words(query, options="", *more):
@@ -52,8 +46,8 @@ class Shards:
         if windows := results.missing_windows(search, pages):
             pages = self._pages(args, skipped, windows)
         assert results.missing_windows(search, pages) is None
-        return decoded(results.merge(self.definition, search, pages, protocol))
+        return parse_reply(results.merge(self.definition, search, pages, protocol))
 
     def info(self, skipped=(), protocol=3):
         replies = [replica.machine.read([info_command(1, skipped)], 2)[0] for replica in self.replicas]
-        return decoded(results.info_reply(self.definition, list(map(decode_counts, replies)), protocol))
+        return parse_reply(results.info_reply(self.definition, list(map(decode_counts, replies)), protocol))

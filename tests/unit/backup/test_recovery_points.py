@@ -8,10 +8,11 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from tests.support.backup_cluster import BackupHarness, image_contents, parse_replies
+from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.backup_setup import start_backup
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 from comity.backup import capture
 from comity.backup.archive import expired_packs, restorable_spans

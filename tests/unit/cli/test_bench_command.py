@@ -8,9 +8,9 @@ import threading
 from collections import Counter
 from collections.abc import Iterator
 
-import hiredis
 import pytest
 import typer
+from tests.support.replies import ReplyParser
 from typer.testing import CliRunner, Result
 
 from comity.chaos.ports import free_ports
@@ -43,14 +43,14 @@ class Counting:
             threading.Thread(target=self._talk, args=(connection,), daemon=True).start()
 
     def _talk(self, connection: socket.socket) -> None:
-        reader = hiredis.Reader()
+        reader = ReplyParser()
         with connection:
             while data := connection.recv(65536):
                 if self.goes_away:
                     return
                 reader.feed(data)
                 answers = b""
-                while (command := reader.gets()) is not False:
+                for command in reader:
                     self.commands[command[0]] += 1
                     answers += b"-ERR no\r\n" if command[0] == b"INCR" else b"+OK\r\n"
                 connection.sendall(answers)

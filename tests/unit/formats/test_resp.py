@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
-from typing import Any
 
 import hiredis
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.replies import parse_reply
 
 from comity.formats import resp
 
@@ -56,15 +56,6 @@ def test_replies_match_golden_bytes(encoded: bytes, expected: str) -> None:
     assert encoded.hex() == expected.replace(" ", "")
 
 
-def read(data: bytes) -> Any:
-    """Parse `data`, which must be exactly one reply, with hiredis."""
-    reader = hiredis.Reader()
-    reader.feed(data)
-    reply = reader.gets()
-    assert not reader.has_data()
-    return reply
-
-
 protocols = st.sampled_from([2, 3])
 words = st.text(st.characters(exclude_characters="\r\n", exclude_categories=["Cs"]), max_size=30)
 
@@ -72,12 +63,12 @@ words = st.text(st.characters(exclude_characters="\r\n", exclude_categories=["Cs
 @pytest.mark.slow
 @given(words)
 def test_simple_string_round_trips(text: str) -> None:
-    assert read(resp.simple(text)) == text.encode()
+    assert parse_reply(resp.simple(text)) == text.encode()
 
 
 @given(st.text(st.characters(exclude_categories=["Cs"]), max_size=30))
 def test_error_round_trips_with_newlines_replaced(text: str) -> None:
-    reply = read(resp.error("ERR " + text))
+    reply = parse_reply(resp.error("ERR " + text))
     assert isinstance(reply, hiredis.ReplyError)
     assert str(reply) == "ERR " + text.replace("\r", " ").replace("\n", " ")
 
@@ -88,31 +79,31 @@ def test_error_can_contain_non_utf8_bytes() -> None:
 
 @given(st.integers(-(2**63), 2**63 - 1))
 def test_integer_round_trips(number: int) -> None:
-    assert read(resp.integer(number)) == number
+    assert parse_reply(resp.integer(number)) == number
 
 
 @given(st.binary(max_size=200), protocols)
 def test_bulk_and_verbatim_strings_round_trip(data: bytes, protocol: int) -> None:
-    assert read(resp.bulk(data)) == data
-    assert read(resp.verbatim(data, protocol)) == data
+    assert parse_reply(resp.bulk(data)) == data
+    assert parse_reply(resp.verbatim(data, protocol)) == data
 
 
 @given(protocols)
 def test_null_round_trips(protocol: int) -> None:
-    assert read(resp.null(protocol)) is None
-    assert read(resp.null_array(protocol)) is None
+    assert parse_reply(resp.null(protocol)) is None
+    assert parse_reply(resp.null_array(protocol)) is None
 
 
 @given(st.floats(), protocols)
 def test_double_round_trips_exactly(number: float, protocol: int) -> None:
-    found = float(read(resp.double(number, protocol)))
+    found = float(parse_reply(resp.double(number, protocol)))
     assert found == number or (math.isnan(found) and math.isnan(number))
     assert math.copysign(1, found) == math.copysign(1, number) or math.isnan(number)
 
 
 @given(st.booleans(), protocols)
 def test_boolean_round_trips(value: bool, protocol: int) -> None:
-    found = read(resp.boolean(value, protocol))
+    found = parse_reply(resp.boolean(value, protocol))
     assert found == value
     assert type(found) is (int if protocol == 2 else bool)
 
@@ -123,16 +114,16 @@ keys = st.lists(st.binary(max_size=20), max_size=10, unique=True)
 @given(keys, protocols)
 def test_aggregates_round_trip(items: list[bytes], protocol: int) -> None:
     encoded = [resp.bulk(item) for item in items]
-    assert read(resp.array(encoded)) == items
-    assert read(resp.array([resp.array(encoded), resp.integer(1)])) == [items, 1]
-    assert set(read(resp.members(encoded, protocol))) == set(items)
+    assert parse_reply(resp.array(encoded)) == items
+    assert parse_reply(resp.array([resp.array(encoded), resp.integer(1)])) == [items, 1]
+    assert set(parse_reply(resp.members(encoded, protocol))) == set(items)
     pairs = [(one, resp.integer(number)) for number, one in enumerate(encoded)]
-    mapping = read(resp.mapping(pairs, protocol))
+    mapping = parse_reply(resp.mapping(pairs, protocol))
     if protocol == 2:
         assert mapping == [part for number, item in enumerate(items) for part in (item, number)]
     else:
         assert mapping == {item: number for number, item in enumerate(items)}
     if items:
-        pushed = read(resp.push(encoded))
+        pushed = parse_reply(resp.push(encoded))
         assert isinstance(pushed, hiredis.PushNotification)
         assert list(pushed) == items

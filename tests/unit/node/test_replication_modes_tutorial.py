@@ -9,6 +9,7 @@ from typing import Any
 import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 PAGE = Path(__file__).parents[3] / "docs" / "learning" / "replication-modes-tutorial.md"
 CLIENT = "redis-cli -p 700"
@@ -39,15 +40,6 @@ def printed(reply: Any) -> str:
     return f'"{reply.decode()}"'
 
 
-def replies(data: bytes) -> list[Any]:
-    reader = hiredis.Reader()
-    reader.feed(data)
-    found = []
-    while (reply := reader.gets()) is not False:
-        found.append(reply)
-    return found
-
-
 @pytest.mark.slow
 def test_tutorial_output_matches_the_cluster_until_nodes_are_killed() -> None:
     cluster = Cluster()
@@ -65,7 +57,7 @@ def test_tutorial_output_matches_the_cluster_until_nodes_are_killed() -> None:
         elif line.startswith(CLIENT):
             node, *args = shlex.split(line.removeprefix(CLIENT))
             reply = cluster.call(int(node), tuple(args), within_ms=2000)
-            shown = "OK" if reply == b"+OK\r\n" else printed(replies(reply)[0])
+            shown = "OK" if reply == b"+OK\r\n" else printed(parse_replies(reply)[0])
             assert shown == expected, line
             checked += 1
         cluster.run(50)

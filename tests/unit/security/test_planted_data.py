@@ -11,8 +11,9 @@ from collections.abc import Iterator
 from itertools import combinations
 
 import pytest
-from tests.support.memory_client import OK, Client, parse_all, started
+from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 from comity.placement import RANGE, Shards
 from comity.placement.slots import slot_of
@@ -207,7 +208,7 @@ def test_crashed_survivor_knows_the_users_and_shows_its_status_but_no_data() -> 
     assert read.startswith("CLUSTERDOWN")
     cluster.start(2)
     cluster.run(3000)
-    _, status = parse_all(cluster.call(3, ("AUTH", "ops", "pw"), ("COMITY.STATUS",)))
+    _, status = parse_replies(cluster.call(3, ("AUTH", "ops", "pw"), ("COMITY.STATUS",)), error=str)
     assert json.loads(status)["quorum_lost"] == ""
 
 

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any
 
-import hiredis
 import pytest
 import redis
+from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
 from comity.store.command_table import (
@@ -36,12 +35,6 @@ REQUIRED = """
 
 def all_commands() -> list[Command]:
     return [each for entry in TABLE.values() for each in (entry, *entry.subcommands)]
-
-
-def parsed(reply: bytes) -> Any:
-    reader = hiredis.Reader(encoding="utf-8")
-    reader.feed(reply)
-    return reader.gets()
 
 
 def test_all_required_commands_exist() -> None:
@@ -184,44 +177,48 @@ def test_read_path_rejects_writes_and_invalid_commands() -> None:
 
 @pytest.mark.parametrize("protocol", [2, 3])
 def test_command_describes_every_command(protocol: int) -> None:
-    everything = parsed(command([b"COMMAND"], protocol))
+    everything = parse_reply(command([b"COMMAND"], protocol), encoding="utf-8")
     assert {entry[0] for entry in everything} == {name.decode().lower() for name in TABLE}
-    assert parsed(command([b"COMMAND", b"COUNT"], protocol)) == len(TABLE)
-    assert parsed(command([b"command", b"info"], protocol)) == everything
-    names = parsed(command([b"COMMAND", b"LIST"], protocol))
+    assert parse_reply(command([b"COMMAND", b"COUNT"], protocol), encoding="utf-8") == len(TABLE)
+    assert parse_reply(command([b"command", b"info"], protocol), encoding="utf-8") == everything
+    names = parse_reply(command([b"COMMAND", b"LIST"], protocol), encoding="utf-8")
     assert {"get", "client|once", "comity.status"} <= set(names)
 
 
 def test_redis_py_understands_command() -> None:
     callback = redis.Redis().response_callbacks["COMMAND"]
-    commands = callback(parsed(command([b"COMMAND"], 2)))
+    commands = callback(parse_reply(command([b"COMMAND"], 2), encoding="utf-8"))
     assert commands["get"]["first_key_pos"] == 1
     assert "readonly" in commands["get"]["flags"]
     assert commands["mset"]["step_count"] == 2
 
 
 def test_command_docs_has_fields_for_redis_cli_hints() -> None:
-    docs = parsed(command([b"COMMAND", b"DOCS", b"SET", b"client", b"nosuch", b"client|once"], 3))
+    docs = parse_reply(
+        command([b"COMMAND", b"DOCS", b"SET", b"client", b"nosuch", b"client|once"], 3), encoding="utf-8"
+    )
     assert set(docs) == {"set", "client", "client|once"}
     assert docs["set"]["group"] == "string"
     expiry = docs["set"]["arguments"][-1]
     assert expiry["type"] == "oneof"
     assert [part.get("token") for part in expiry["arguments"]] == ["EX", "PX", "EXAT", "PXAT", "KEEPTTL"]
     assert "client|once" in docs["client"]["subcommands"]
-    flattened = parsed(command([b"COMMAND", b"DOCS", b"SET"], 2))
+    flattened = parse_reply(command([b"COMMAND", b"DOCS", b"SET"], 2), encoding="utf-8")
     assert flattened[0] == "set"
     assert flattened[1][:2] == ["summary", docs["set"]["summary"]]
 
 
 def test_command_list_filters_by_category_and_pattern() -> None:
-    assert "get" in parsed(command(words("COMMAND LIST FILTERBY ACLCAT read"), 2))
-    assert "set" not in parsed(command(words("COMMAND LIST FILTERBY aclcat READ"), 2))
-    assert parsed(command(words("COMMAND LIST FILTERBY PATTERN comity.st*"), 2)) == ["comity.status"]
-    assert parsed(command(words("COMMAND LIST FILTERBY MODULE json"), 2)) == []
+    assert "get" in parse_reply(command(words("COMMAND LIST FILTERBY ACLCAT read"), 2), encoding="utf-8")
+    assert "set" not in parse_reply(command(words("COMMAND LIST FILTERBY aclcat READ"), 2), encoding="utf-8")
+    assert parse_reply(command(words("COMMAND LIST FILTERBY PATTERN comity.st*"), 2), encoding="utf-8") == [
+        "comity.status"
+    ]
+    assert parse_reply(command(words("COMMAND LIST FILTERBY MODULE json"), 2), encoding="utf-8") == []
 
 
 def test_command_help_lists_its_sub_commands() -> None:
-    text = " ".join(parsed(command(words("COMMAND HELP"), 2)))
+    text = " ".join(parse_reply(command(words("COMMAND HELP"), 2), encoding="utf-8"))
     for sub in TABLE[b"COMMAND"].subcommands:
         assert sub.name.partition(b"|")[2].decode() in text
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.reference_server import parsed
+from tests.support.replies import parse_reply
 from tests.support.state_machines import START_MS, Log, Replica, words
 
 from comity.formats.versions import WITH_CORRECTED_REPLIES
@@ -51,7 +51,7 @@ CASES = [
 @pytest.mark.parametrize(("commands", "path", "before", "after"), CASES, ids=lambda each: str(each)[-40:])
 def test_reply_is_corrected_from_format_10(commands, path, before, after, is_corrected):
     replica = Replica(Log(format=WITH_CORRECTED_REPLIES - (not is_corrected)))
-    found = parsed(replica.run(*map(words, commands.split("; ")))[-1])
+    found = parse_reply(replica.run(*map(words, commands.split("; ")))[-1])
     for position in path:
         found = found[position]
     if isinstance(found, Exception):

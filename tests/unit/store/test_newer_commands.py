@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_cluster import Cluster
-from tests.support.reference_server import parsed
+from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
@@ -61,7 +61,7 @@ def prepared(cluster_format):
 @pytest.mark.parametrize("commands", REPLIES)
 def test_newer_command_has_the_reply_of_redis(commands):
     replies = prepared(WITH_DATABASES).run(*map(words, commands.split("|")))
-    assert [parsed(reply) for reply in replies] == REPLIES[commands]
+    assert [parse_reply(reply) for reply in replies] == REPLIES[commands]
 
 
 @pytest.mark.parametrize("commands", REPLIES)
@@ -83,7 +83,7 @@ def test_increment_rejects_an_empty_field_from_format_9(name, cluster_format):
 def test_small_hyperloglog_is_sparse_from_format_9(cluster_format, size):
     commands = ["PFADD p a", "PFMERGE m p", "STRLEN p", "STRLEN m", "PFCOUNT m"]
     replies = Replica(Log(format=cluster_format)).run(*map(words, commands))
-    assert [parsed(reply) for reply in replies[2:]] == [size, size, 1]
+    assert [parse_reply(reply) for reply in replies[2:]] == [size, size, 1]
 
 
 @pytest.mark.parametrize("text", ["SET k v IFEQ x", "SET k v ifdne x", "DELEX k IFNE x"])
@@ -104,7 +104,7 @@ def cluster():
 
 
 def call(cluster, text, *more):
-    return parsed(cluster.call(2, (*text.split(), *more), within_ms=3000))
+    return parse_reply(cluster.call(2, (*text.split(), *more), within_ms=3000))
 
 
 @pytest.mark.parametrize("mode", ["raft", "paxos", "quorum", "gossip"])

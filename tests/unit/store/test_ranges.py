@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import Any
 
-import hiredis
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.replies import parse_reply
 from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.store.commands import ranges
@@ -16,14 +16,8 @@ from comity.store.engines.encrypted import EncryptedEngine
 from comity.store.engines.memory import MemoryEngine
 
 
-def parsed(reply: bytes) -> Any:
-    reader = hiredis.Reader()
-    reader.feed(reply)
-    return reader.gets()
-
-
 def read_range(replica: Replica, *args: bytes) -> Any:
-    return parsed(replica.machine.read([[b"COMITY.RANGE", *args]], 2)[0])
+    return parse_reply(replica.machine.read([[b"COMITY.RANGE", *args]], 2)[0])
 
 
 def list_range(

@@ -2,26 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-import hiredis
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
 from comity.store.introspection.command_info import command
 from comity.store.limits import MAX_STRING_BYTES
 
 
-def parsed(reply: bytes) -> list[Any]:
-    reader = hiredis.Reader()
-    reader.feed(reply)
-    return reader.gets()  # type: ignore[no-any-return]
-
-
 def scan(replica: Replica, cursor: bytes, *options: bytes) -> tuple[bytes, list[bytes]]:
-    following, found = parsed(replica.machine.read([[b"SCAN", cursor, *options]], 2)[0])
+    following, found = parse_reply(replica.machine.read([[b"SCAN", cursor, *options]], 2)[0])
     return following, found
 
 
@@ -65,7 +57,7 @@ def test_every_key_is_listed_once_in_every_phase_of_a_flush(
             replica.machine.end_flush(job)
             job = None
     assert sorted(scan_all(replica, b"COUNT", b"%d" % count)) == sorted(expected)
-    assert sorted(parsed(replica.machine.read([[b"KEYS", b"*"]], 2)[0])) == sorted(expected)
+    assert sorted(parse_reply(replica.machine.read([[b"KEYS", b"*"]], 2)[0])) == sorted(expected)
     assert replica.machine.stats()["keys"] == len(expected)
 
 
@@ -121,7 +113,7 @@ def test_expired_keys_are_not_listed_even_before_they_are_reclaimed() -> None:
     replica.run([b"PING"])
     assert replica.machine.stats()["keys"] > 1
     assert scan_all(replica) == [b"stays"]
-    assert parsed(replica.machine.read([[b"KEYS", b"*"]], 2)[0]) == [b"stays"]
+    assert parse_reply(replica.machine.read([[b"KEYS", b"*"]], 2)[0]) == [b"stays"]
     assert replica.machine.read([[b"RANDOMKEY"]] * 20, 2) == [b"$5\r\nstays\r\n"] * 20
 
 

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import ReplyParser
 from tools.error_texts import error_texts
 
 from comity.node.clients.descriptions import describe_error
@@ -30,12 +30,12 @@ def cluster() -> Cluster:
 
 def run(cluster: Cluster, *commands: tuple[str, ...]) -> list[Any]:
     """Send commands one by one on a new connection, and return their replies."""
-    connection, reader = cluster.connect(1), hiredis.Reader(encoding="utf-8", errors="replace")
+    connection, reader = cluster.connect(1), ReplyParser(encoding="utf-8", errors="replace")
     for command in commands:
         cluster.send(1, connection, command)
         cluster.run(20)
     reader.feed(cluster.received(1, connection))
-    return [reader.gets() for _ in commands]
+    return [reader.take() for _ in commands]
 
 
 def status(cluster: Cluster, *before: tuple[str, ...]) -> dict[str, Any]:

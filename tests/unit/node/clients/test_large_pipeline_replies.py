@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.backup_cluster import parse_replies
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 from comity.formats.versions import SUPPORTED, WITH_PARTIAL_RELAYS, Formats
 from comity.node import NodeLimits

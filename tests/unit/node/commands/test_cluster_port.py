@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import ReplyParser
 
 from comity.placement import slot_of
 
@@ -32,11 +32,9 @@ class Client:
         return self.replies(len(commands))
 
     def replies(self, count: int) -> list[Any]:
-        reader, found = hiredis.Reader(), list[Any]()
+        reader, found = ReplyParser(error=str), list[Any]()
         for _ in range(4000):
-            reader.feed(self.cluster.received(self.node, self.connection))
-            while (reply := reader.gets()) is not False:
-                found.append(str(reply) if isinstance(reply, hiredis.ReplyError) else reply)
+            found += reader.feed(self.cluster.received(self.node, self.connection))
             if len(found) == count:
                 return found
             self.cluster.run(1)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import hiredis
+from tests.support.replies import INCOMPLETE, ReplyParser
 
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Case, Client
@@ -19,7 +19,7 @@ def _run_commands(*commands: tuple[str | int, ...]) -> list[Any]:
     for process in cluster.processes.values():
         process.boot()
     cluster.world.run_until(3 * SECOND_NS)
-    reader = hiredis.Reader(encoding="utf-8")
+    reader = ReplyParser(encoding="utf-8")
     replies: list[Any] = []
     cluster.send_reply = lambda connection, data: reader.feed(data)  # type: ignore[method-assign]
     process = cluster.processes[1]
@@ -29,8 +29,8 @@ def _run_commands(*commands: tuple[str | int, ...]) -> list[Any]:
         process.deliver(process.generation, process.host.client_input.on_data, 77, encode_command(*command))
         for _ in range(100):
             cluster.world.run_until(cluster.world.now_ns + SECOND_NS // 10)
-            reply = reader.gets()
-            if reply is not False:
+            reply = reader.take()
+            if reply is not INCOMPLETE:
                 break
         replies.append(reply)
     return replies

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 COLUMNS_LEFT = 76
 """The width left of 80 columns after the index that redis-cli prints before each line."""
@@ -21,15 +20,6 @@ def cluster() -> Cluster:
     return cluster
 
 
-def parse_replies(data: bytes) -> list[Any]:
-    reader = hiredis.Reader(encoding="utf-8")
-    reader.feed(data)
-    found = []
-    while (reply := reader.gets()) is not False:
-        found.append(reply)
-    return found
-
-
 @pytest.mark.parametrize("args", [("COMITY.STATUS", "text"), ("KEYSPACE", "EXPLAIN", "carts")])
 def test_text_is_an_array_of_lines_in_resp2_and_a_verbatim_string_in_resp3(
     cluster: Cluster, args: tuple[str, ...]
@@ -37,18 +27,20 @@ def test_text_is_an_array_of_lines_in_resp2_and_a_verbatim_string_in_resp3(
     data = cluster.call(1, args)
     assert data.startswith(b"*")
     assert b"$" not in data
-    (lines,) = parse_replies(data)
+    (lines,) = parse_replies(data, encoding="utf-8")
     assert len(lines) >= 8
     assert max(map(len, lines)) <= COLUMNS_LEFT
-    _, verbatim = parse_replies(cluster.call(1, ("HELLO", "3"), args))
+    _, verbatim = parse_replies(cluster.call(1, ("HELLO", "3"), args), encoding="utf-8")
     assert verbatim.startswith(lines[0] + "\n")
     assert verbatim.count("\n") + 1 >= len(lines)
 
 
 def test_status_and_explain_are_available_as_json(cluster: Cluster) -> None:
-    (explained,) = parse_replies(cluster.call(1, ("KEYSPACE", "EXPLAIN", "carts", "JSON")))
+    (explained,) = parse_replies(cluster.call(1, ("KEYSPACE", "EXPLAIN", "carts", "JSON")), encoding="utf-8")
     assert json.loads(explained)["replicas"] == 2
-    plain, explicit = parse_replies(cluster.call(1, ("COMITY.STATUS",), ("COMITY.STATUS", "JSON")))
+    plain, explicit = parse_replies(
+        cluster.call(1, ("COMITY.STATUS",), ("COMITY.STATUS", "JSON")), encoding="utf-8"
+    )
     assert json.loads(plain)["node"] == json.loads(explicit)["node"] == 1
 
 
@@ -58,14 +50,16 @@ def test_status_rejects_an_unknown_output_format(cluster: Cluster, args: tuple[s
 
 
 def test_status_shows_keyspaces_without_a_local_replica(cluster: Cluster) -> None:
-    replica_nodes = json.loads(parse_replies(cluster.call(1, ("KEYSPACE", "INFO", "carts")))[0])["nodes"]
+    replica_nodes = json.loads(
+        parse_replies(cluster.call(1, ("KEYSPACE", "INFO", "carts")), encoding="utf-8")[0]
+    )["nodes"]
     without = next(node for node in (1, 2, 3) if node not in replica_nodes)
-    (lines,) = parse_replies(cluster.call(without, ("COMITY.STATUS", "TEXT")))
+    (lines,) = parse_replies(cluster.call(without, ("COMITY.STATUS", "TEXT")), encoding="utf-8")
     assert any(line.startswith("carts") and "no replica" in line for line in lines)
 
 
 def test_status_lists_the_addresses_of_every_member(cluster: Cluster) -> None:
-    (found,) = parse_replies(cluster.call(2, ("COMITY.STATUS",)))
+    (found,) = parse_replies(cluster.call(2, ("COMITY.STATUS",)), encoding="utf-8")
     addresses = json.loads(found)["addresses"]
     assert [addresses[node]["peer"] for node in "123"] == ["host1:1", "host2:1", "host3:1"]
     assert "admin" in addresses["2"]

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import hiredis
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 from comity.node.runtime.config import HostConfig
 
@@ -24,9 +24,7 @@ class Ipv6Cluster(Cluster):
         self.hosts[1].client_input.on_connect(self.connections, address, clustered=clustered)
         self.send(1, self.connections, args)
         self.run(30)
-        reader = hiredis.Reader(encoding="utf-8")
-        reader.feed(self.received(1, self.connections))
-        return str(reader.gets())
+        return str(parse_reply(self.received(1, self.connections), encoding="utf-8"))
 
 
 @pytest.fixture

@@ -5,18 +5,16 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 OK = b"+OK\r\n"
 CREATE = ("KEYSPACE", "CREATE", "o", "PARTITION", "range")
 
 
 def call(cluster: Cluster, *args: str | bytes | int, node: int = 1) -> Any:
-    reader = hiredis.Reader()
-    reader.feed(cluster.call(node, args, within_ms=4000))
-    return reader.gets()
+    return parse_reply(cluster.call(node, args, within_ms=4000))
 
 
 def list_range(cluster: Cluster, node: int, *options: str | int) -> list[bytes]:

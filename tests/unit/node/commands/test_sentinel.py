@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 
 def call(cluster: Cluster, node: int, *args: str) -> object:
-    reader = hiredis.Reader(encoding="utf-8")
-    reader.feed(cluster.call(node, args, within_ms=500))
-    return reader.gets()
+    return parse_reply(cluster.call(node, args, within_ms=500), encoding="utf-8")
 
 
 def fields(row: object) -> dict[str, str]:

@@ -3,9 +3,9 @@
 import os
 
 import pytest
-from tests.support.backup_cluster import parse_replies
 from tests.support.info import info, replies, started_cluster
 from tests.support.memory_cluster import encode
+from tests.support.replies import parse_replies
 
 from comity.node.commands.memory import human_size
 from comity.server.process_info import LocalProcess

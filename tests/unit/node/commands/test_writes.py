@@ -9,7 +9,8 @@ import pytest
 from tests.conformance.deployment import GrowingCluster
 from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.byzantine_cluster import ByzantineCluster
-from tests.support.memory_client import OK, Client, parse_all, started
+from tests.support.memory_client import OK, Client, started
+from tests.support.replies import parse_replies
 
 from comity.backup.bootstrap import restored_catalogue
 from comity.formats.versions import SUPPORTED, Formats
@@ -287,7 +288,9 @@ def test_recovery_point_after_a_block_has_exactly_the_acknowledged_writes_and_re
     outcomes = [
         outcome
         for client, keys in sent.items()
-        for outcome in zip(keys, parse_all(cluster.received(client.node, client.connection)), strict=True)
+        for outcome in zip(
+            keys, parse_replies(cluster.received(client.node, client.connection), error=str), strict=True
+        )
     ]
     assert {reply for _, reply in outcomes} == {OK, BLOCKED}
     assert set(image_contents(image)) == {

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import ClientManager
@@ -16,12 +16,6 @@ from comity.replica import NEVER
 
 OK = b"+OK\r\n"
 COUNT = 40
-
-
-def parse_reply(data: bytes) -> Any:
-    reader = hiredis.Reader()
-    reader.feed(data)
-    return reader.gets()
 
 
 def call(cluster: Cluster, *args: str | bytes | int, node: int = 1) -> Any:

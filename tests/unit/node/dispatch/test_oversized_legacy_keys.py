@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import pytest
-from tests.support.backup_cluster import BackupHarness, image_contents, parse_replies
+from tests.support.backup_cluster import BackupHarness, image_contents
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_replies
 
 from comity.store.leaderless import semantics
 from comity.store.leaderless.keyed_store import CLIENT

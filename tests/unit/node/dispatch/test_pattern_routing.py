@@ -3,19 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 MODES = ("raft", "paxos", "primary-backup", "chain", "quorum", "gossip")
-
-
-def parse_reply(data: bytes) -> Any:
-    reader = hiredis.Reader()
-    reader.feed(data)
-    return reader.gets()
 
 
 @pytest.fixture(scope="module")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from tests.support.memory_cluster import Cluster
-from tests.support.reference_server import parsed
+from tests.support.replies import parse_reply
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import FIRST, SUPPORTED, WITH_ENTRY_FORMATS, Formats
@@ -19,7 +19,7 @@ MEMBERS = [b"%d" % number for number in range(600)]
 
 
 def call(cluster, *args, node=1):
-    return parsed(cluster.call(node, args, within_ms=3000))
+    return parse_reply(cluster.call(node, args, within_ms=3000))
 
 
 def cluster_with_keys(names, formats=SUPPORTED):
@@ -102,7 +102,7 @@ def test_iteration_outlasts_the_upgrade_and_idle_groups_switch_to_short_cursors(
 def test_small_collection_is_returned_in_one_call_from_format_9(fill, scan):
     replica = Replica(Log(format=WITH_ENTRY_FORMATS))
     replica.run([*words(fill), *MEMBERS[:100]])
-    assert int(parsed(replica.run(words(f"{scan} k 0 COUNT 1"))[0])[0]) >= 1 << 46
+    assert int(parse_reply(replica.run(words(f"{scan} k 0 COUNT 1"))[0])[0]) >= 1 << 46
     replica.log.format = SUPPORTED.newest
-    cursor, found = parsed(replica.run(words(f"{scan} k 0 COUNT 1"))[0])
+    cursor, found = parse_reply(replica.run(words(f"{scan} k 0 COUNT 1"))[0])
     assert (cursor, sorted(found)) == (b"0", sorted(MEMBERS[:100]))

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster, encode
+from tests.support.replies import ReplyParser
 
 from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -63,14 +63,11 @@ def wait_for_replies(
     cluster: Cluster, node: int, connection: int, count: int, within_ms: int = 20_000
 ) -> list[Any]:
     """Wait for `count` replies, and return them with strings reduced to lengths and errors to codes."""
-    reader = hiredis.Reader()
+    reader = ReplyParser(error=lambda text: text.partition(" ")[0])
     found: list[Any] = []
     for _ in range(within_ms):
         reader.feed(cluster.received(node, connection))
-        while (reply := reader.gets()) is not False:
-            if isinstance(reply, hiredis.ReplyError):
-                reply = str(reply).partition(" ")[0]
-            found.append(len(reply) if isinstance(reply, bytes) else reply)
+        found += [len(reply) if isinstance(reply, bytes) else reply for reply in reader]
         if len(found) >= count:
             break
         cluster.run(1)

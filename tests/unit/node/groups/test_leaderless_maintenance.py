@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 from tests.support.waiting import run_until
 
 from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS, Formats
@@ -54,9 +54,7 @@ class Nodes(Cluster):
             assert self.received(node, connection) == b"+OK\r\n"
         self.send(node, connection, args)
         self.until(lambda: (node, connection) in self.replies)
-        reader = hiredis.Reader()
-        reader.feed(self.received(node, connection))
-        return reader.gets()
+        return parse_reply(self.received(node, connection))
 
     def replica(self, node, mode=None):
         directory = self.hosts[node].router

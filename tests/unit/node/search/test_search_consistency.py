@@ -4,8 +4,9 @@ from unittest.mock import patch
 
 import pytest
 from tests.support.feed_consumer import finish_migrations, run_until
-from tests.support.memory_client import OK, Client, parse_all
+from tests.support.memory_client import OK, Client
 from tests.support.recording_cluster import started
+from tests.support.replies import parse_replies
 from tests.support.searching import (
     CREATE,
     UNKNOWN,
@@ -273,8 +274,8 @@ def test_search_ends_under_a_steady_stream_of_cross_shard_transactions():
         if number == 3:
             client.send("FT.SEARCH i * LIMIT 0 0")
         cluster.run(1)
-        assert parse_all(cluster.received(1, writer.connection))[-1] == [1] * 16
-    ((total,),) = parse_all(cluster.received(1, client.connection))
+        assert parse_replies(cluster.received(1, writer.connection), error=str)[-1] == [1] * 16
+    ((total,),) = parse_replies(cluster.received(1, client.connection), error=str)
     assert total >= 3 * 16
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import hiredis
 import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 from comity.node.runtime import messages
 
@@ -23,9 +23,7 @@ def cluster() -> Cluster:
 
 
 def call_json(cluster: Cluster, node: int, *args: str) -> Any:
-    reader = hiredis.Reader(encoding="utf-8", errors="replace")
-    reader.feed(cluster.call(node, args))
-    return json.loads(reader.gets())
+    return json.loads(parse_reply(cluster.call(node, args), encoding="utf-8", errors="replace"))
 
 
 def test_repeated_poll_returns_all_nodes_and_only_new_events(cluster: Cluster) -> None:

@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 TRACE = "0af7651916cd43dd8448eb211c80319c"
 PARENT = f"00-{TRACE}-b7ad6b7169203331-01"
@@ -37,9 +37,9 @@ def traced(cluster: Cluster, node: int, *command: str) -> list[dict[str, Any]]:
 
 
 def fetch_spans(cluster: Cluster, node: int, trace: str = TRACE) -> list[dict[str, Any]]:
-    reader = hiredis.Reader(encoding="utf-8")
-    reader.feed(cluster.call(node, ("COMITY.SPANS", trace)))
-    found: list[dict[str, Any]] = json.loads(reader.gets())
+    found: list[dict[str, Any]] = json.loads(
+        parse_reply(cluster.call(node, ("COMITY.SPANS", trace)), encoding="utf-8")
+    )
     return found
 
 

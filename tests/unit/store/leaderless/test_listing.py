@@ -6,10 +6,10 @@ from collections.abc import Iterator
 from types import SimpleNamespace
 from typing import Any
 
-import hiredis
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from tests.support.replies import parse_reply
 from xxhash import xxh3_64_intdigest
 
 from comity.node.groups.keyed.key_walks import KeyWalk
@@ -94,12 +94,6 @@ def list_cells(args, cells):
         page = read_page(SimpleNamespace(peek_walk=cells.walk), request, describe)
         if reply := walk.on_page(*merge_pages([page], 0)):
             return reply
-
-
-def parse_reply(data: bytes) -> object:
-    reader = hiredis.Reader()
-    reader.feed(data)
-    return reader.gets()
 
 
 EXPECTED_KEYS = {b"a:%d" % number for number in range(100) if number % 10 != 7}

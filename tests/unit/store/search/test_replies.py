@@ -2,7 +2,8 @@
 
 import struct
 
-from tests.support.search_shards import Shards, decoded, search_words
+from tests.support.replies import parse_reply
+from tests.support.search_shards import Shards, search_words
 from tests.support.state_machines import words
 
 from comity.store.search import results
@@ -89,7 +90,7 @@ def test_info_is_complete_only_when_every_shard_is():
     definition = Shards("SCHEMA n NUMERIC").definition
 
     def progress(*counts):
-        info = decoded(results.info_reply(definition, counts, 3))
+        info = parse_reply(results.info_reply(definition, counts, 3))
         assert b"stopwords_list" not in info
         return info[b"indexing"], info[b"percent_indexed"]
 

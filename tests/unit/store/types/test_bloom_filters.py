@@ -9,7 +9,7 @@ import random
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from tests.support.memory_client import parse_all
+from tests.support.replies import parse_replies
 from tests.support.state_machines import Log, Replica, words
 
 from comity.formats.versions import WITH_BLOOM_FILTERS
@@ -86,7 +86,7 @@ ERRORS = {
 
 
 def call(replica, text, *more):
-    (reply,) = parse_all(replica.run([*words(text), *more])[0])
+    (reply,) = parse_replies(replica.run([*words(text), *more])[0], error=str)
     if isinstance(reply, list):
         return [str(each) if isinstance(each, Exception) else each for each in reply]
     return reply

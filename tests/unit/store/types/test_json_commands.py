@@ -10,7 +10,7 @@ from operator import attrgetter
 
 import jsonpath_rfc9535
 import pytest
-from tests.support.memory_client import parse_all
+from tests.support.replies import parse_replies
 from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.store.limits import ELEMENTS_SETTING, ENCODING_LIMITS, ReplicatedLimits, StoreLimits
@@ -141,7 +141,7 @@ def with_document(limits=None):
 
 
 def run(replica, *texts):
-    return [parse_all(replica.run(words(text))[0])[0] for text in texts]
+    return [parse_replies(replica.run(words(text))[0], error=str)[0] for text in texts]
 
 
 def nested(levels):

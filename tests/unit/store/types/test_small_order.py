@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from tests.support.reference_server import parsed
+from tests.support.replies import parse_reply
 from tests.support.state_machines import SMALL, Log, Replica, words
 
 from comity.formats.versions import WITH_INSERTION_ORDER
@@ -50,7 +50,7 @@ CASES = [
 
 
 def last_reply(replica, commands):
-    found = parsed(replica.run(*map(words, commands.split("; ")))[-1])
+    found = parse_reply(replica.run(*map(words, commands.split("; ")))[-1])
     return found[1] if "SCAN" in commands else found
 
 

@@ -5,9 +5,9 @@ Work is counted, not timed: the rows of trees that are read or changed, and the 
 
 from collections import Counter
 
-import hiredis
 import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
+from tests.support.replies import parse_reply
 
 from comity.formats.versions import FIRST, WITH_ENGINES, Formats
 from comity.node.control.migration.worker import MigrationWorker
@@ -77,10 +77,7 @@ class CountingCluster(Cluster):
             self.patches += turn.wal_write.data.count(PATCH)
 
     def ask(self, *args):
-        reader = hiredis.Reader()
-        reader.feed(self.call(1, args, within_ms=5000))
-        reply = reader.gets()
-        assert reply is not False, args
+        reply = parse_reply(self.call(1, args, within_ms=5000))
         assert not isinstance(reply, Exception), (args, reply)
         return reply
 
