@@ -15,6 +15,7 @@ format what is new in it
 9      numbered databases, short SCAN cursors, larger transactions and values, new data commands
 10     a transaction or script runs whole, whatever shares its log entry; Bloom filters; commands on
        millions of elements; the change feed; write blocks and standbys; JSON; search indexes
+11     a speculative run in this format commits only in a log entry of this format
 ====== =============================================================================
 
 A node reads several formats and writes one: the one that is active in the metadata group. The cluster
@@ -94,6 +95,8 @@ WITH_WRITE_STATE = 10
 WITH_JSON = 10
 WITH_SEARCH = 10
 
+WITH_FORMAT_11_RUNS = 11
+
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"
 """The error text for a feature whose format is not active yet."""
 
@@ -120,7 +123,7 @@ class Formats(NamedTuple):
         return f"{what} has format {number}, and {reader} reads {self}; start {needed} of comity"
 
 
-SUPPORTED = Formats(FIRST, 10)
+SUPPORTED = Formats(FIRST, 11)
 """The formats that this version of comity can read."""
 
 UNANNOUNCED_FORMATS = Formats(FIRST, FIRST)

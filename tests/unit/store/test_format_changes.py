@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from tests.support.state_machines import START_MS, Log, Replica, words
 
-from comity.formats.versions import WITH_DATABASES, WITH_ENTRY_FORMATS
+from comity.formats.versions import SUPPORTED, WITH_DATABASES, WITH_ENTRY_FORMATS, WITH_RUN_FORMATS
 from comity.store.commands.two_phase import CHANGED, encode_decide, encode_prepare
 from comity.store.payloads.batches import LOCKED
-from comity.store.scripts.effects import encode_effects, with_format_check
+from comity.store.scripts.effects import encode_effects, ignores_maxmemory, with_format_check
 
 OLD, NEW = WITH_ENTRY_FORMATS, WITH_DATABASES
+RUN_FORMATS = range(WITH_RUN_FORMATS, SUPPORTED.newest + 1)
 TXN = (1, 1, 1)
 DECIDE = encode_decide(TXN, [7], True, 0)
 
@@ -44,12 +46,19 @@ def test_prepare_of_a_run_in_format_9_fails_only_in_an_older_entry(entry_format)
     assert (vote == CHANGED) == (entry_format == OLD)
 
 
-@pytest.mark.parametrize("entry_format", [9, 10])
-def test_commit_of_a_run_in_format_10_fails_only_in_an_older_entry(entry_format):
-    reads = with_format_check([], 10)
+@pytest.mark.parametrize("entry_format", RUN_FORMATS)
+@pytest.mark.parametrize("run_format", RUN_FORMATS)
+def test_commit_of_a_run_fails_only_in_an_entry_of_an_older_format(run_format, entry_format):
+    reads = with_format_check([], run_format)
     effects = encode_effects(reads, [words("SET other v")], START_MS)
     reply, vote = Replica(Log(format=entry_format)).run(effects, prepare("SET k v", reads))
-    assert (reply != b"+OK\r\n") == (vote == CHANGED) == (entry_format == 9)
+    assert (reply != b"+OK\r\n") == (vote == CHANGED) == (entry_format < run_format)
+
+
+@pytest.mark.parametrize("ignores", [False, True])
+@pytest.mark.parametrize("run_format", RUN_FORMATS)
+def test_format_check_says_whether_a_run_ignores_maxmemory(run_format, ignores):
+    assert ignores_maxmemory(msgspec.msgpack.encode(with_format_check([], run_format, ignores))) == ignores
 
 
 @pytest.mark.parametrize("name", ["HINCRBY", "HINCRBYFLOAT"])

@@ -14,6 +14,7 @@ import msgspec
 from comity.formats.resp import OK
 from comity.formats.versions import (
     WITH_COLLECTIONS,
+    WITH_FORMAT_11_RUNS,
     WITH_LARGE_COLLECTIONS,
     WITH_LONG_SCRIPTS,
     WITH_RUN_FORMATS,
@@ -43,8 +44,13 @@ later. No log index is negative, so the validation of older formats fails.
 NEEDS_FORMAT_10 = -5
 """The same for format 10, in which commands have other results and limits."""
 
+NEEDS_FORMAT_11 = -6
+"""The same for format 11."""
+
+_FORMAT_CHECKS = (NEEDS_FORMAT_9, NEEDS_FORMAT_10, NEEDS_FORMAT_11)
+
 IGNORES_MAXMEMORY = 1
-"""In place of the version of a read of these two kinds, which validation ignores: the writes are accepted at
+"""In place of the version of a read of these kinds, which validation ignores: the writes are accepted at
 `maxmemory` too.
 """
 
@@ -88,6 +94,8 @@ def with_format_check(reads: list[Read], cluster_format: int, ignores_maxmemory:
 
 def format_checks(cluster_format: int) -> tuple[int, ...]:
     """Return the checks that hold in a log entry of format 9 or later, the strictest one last."""
+    if cluster_format >= WITH_FORMAT_11_RUNS:
+        return _FORMAT_CHECKS
     return (
         (NEEDS_FORMAT_9, NEEDS_FORMAT_10) if cluster_format >= WITH_LARGE_COLLECTIONS else (NEEDS_FORMAT_9,)
     )
@@ -99,9 +107,7 @@ def ignores_maxmemory(encoded_reads: bytes) -> bool:
         reads = _decode_reads(encoded_reads)
     except msgspec.MsgspecError:
         return False
-    return any(
-        read[1] == IGNORES_MAXMEMORY and read[2] in (NEEDS_FORMAT_9, NEEDS_FORMAT_10) for read in reads
-    )
+    return any(read[1] == IGNORES_MAXMEMORY and read[2] in _FORMAT_CHECKS for read in reads)
 
 
 def are_current(ctx: CommandContext, reads: Iterable[Read], tried_ms: int) -> bool:
