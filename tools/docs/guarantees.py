@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from comity.node.clients.error_texts import ERROR_TEXTS
 from comity.simulator.generated import differences
 from comity.simulator.generated.forms import DATA_COMMANDS
 from comity.simulator.model import allowed
@@ -29,9 +30,9 @@ CAUSES = {
 }
 
 
-def code(texts: Iterable[str]) -> str:
+def code(texts: Iterable[str], separator: str = ", ") -> str:
     """Return the texts as a list of code spans."""
-    return ", ".join(f"`{text.strip()}`" for text in texts)
+    return separator.join(f"`{text.strip()}`" for text in texts)
 
 
 def command_names(commands: str) -> str:
@@ -48,13 +49,23 @@ def difference_rows() -> list[str]:
     return [f"| {command_names(each.commands)} | {each.reason} |" for each in differences.ALLOWED]
 
 
+def messages_with(fragment: str) -> list[str]:
+    """Return the errors that contain a fragment, without their advice. An error code stands for itself."""
+    if fragment.isupper():
+        return [fragment]
+    found = [re.split(r": |\. |, because |, and ", text)[0] for text in ERROR_TEXTS if fragment in text]
+    if not found:
+        raise ValueError(f"no error contains {fragment!r}; run python -m tools.error_texts")
+    return found
+
+
 def refusal_rows() -> list[str]:
     """Return the errors that Redis would not give, with a row for each set of causes."""
     texts: dict[str, list[str]] = {}
     for refusal in allowed.REFUSALS:
         condition = ", or ".join(CAUSES[cause] for cause in refusal.causes) or "always"
-        texts.setdefault(condition.capitalize(), []).append(refusal.text.decode())
-    return [f"| {condition} | {code(each)} |" for condition, each in texts.items()]
+        texts.setdefault(condition.capitalize(), []).extend(messages_with(refusal.text.decode()))
+    return [f"| {condition} | {code(each, '<br>')} |" for condition, each in texts.items()]
 
 
 def with_rows(page: str, header: str, rows: list[str]) -> str:
@@ -67,7 +78,7 @@ def main() -> int:
     """Write the page, or check it."""
     old = PAGE.read_text()
     new = with_rows(old, "| Commands | Difference |", difference_rows())
-    new = with_rows(new, "| Possible when | The error contains |", refusal_rows())
+    new = with_rows(new, "| Possible when | The error begins with |", refusal_rows())
     if "--check" not in sys.argv:
         PAGE.write_text(new)
         return 0

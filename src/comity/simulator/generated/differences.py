@@ -185,7 +185,7 @@ ALLOWED = (
         ERRORS, _after(_error_code), "The wording after an error's code depends on the server's version."
     ),
     Difference(
-        ERRORS, _has_two_faults, "A command with a wrong key and an invalid argument may report either."
+        ERRORS, _has_two_faults, "If both the key and an argument are invalid, either error may be returned."
     ),
     Difference(
         " ".join(name for name, entry in DATA_COMMANDS.items() if entry.group == "sorted-set"),
@@ -193,7 +193,9 @@ ALLOWED = (
         "Equal scores may be spelled differently, such as 0 and -0. In Redis, that depends on the encoding.",
     ),
     Difference(
-        "KEYS SUNION SDIFF SPOP", _after(_unordered), "The order of keys and of these members is unspecified."
+        "KEYS SUNION SDIFF SPOP",
+        _after(_unordered),
+        "The order of the returned keys or members is unspecified.",
     ),
     Difference(
         "HKEYS HVALS HGETALL SMEMBERS SINTER",
@@ -204,36 +206,45 @@ ALLOWED = (
     Difference(
         "SCAN",
         _same_scan,
-        "Cursors, order and page sizes are unspecified. A complete scan has all that the other found.",
+        "Cursors, order and page sizes are unspecified. A complete scan returns the same keys.",
     ),
-    Difference("HSCAN SSCAN ZSCAN", _same_scan, "The same holds for such a collection.", if_unordered=True),
+    Difference(
+        "HSCAN SSCAN ZSCAN",
+        _same_scan,
+        "Cursors, order and page sizes are unspecified once a collection has been large or had field TTLs.",
+        if_unordered=True,
+    ),
     Difference(
         "GEOSEARCH GEORADIUS GEORADIUSBYMEMBER GEORADIUS_RO GEORADIUSBYMEMBER_RO",
         _after(_by_distance),
-        "Without ASC or DESC, the order of places is unspecified.",
+        "Without ASC or DESC, the order of the members is unspecified.",
     ),
     Difference(
         "RANDOMKEY SRANDMEMBER HRANDFIELD ZRANDMEMBER",
         _after(_sampled),
-        "Chance picks the elements. Their number is the same, and so are they if the count covers all.",
+        "The elements are chosen at random, but their number is the same.",
     ),
     Difference(
         "TTL PTTL EXPIRETIME PEXPIRETIME HTTL HPTTL HEXPIRETIME HPEXPIRETIME",
         _close_in_time,
-        "The clock decides how much of a TTL is left, and when a relative TTL ends.",
+        "Remaining TTLs, and expiry times set by a relative TTL, depend on the server's clock.",
     ),
     Difference(
         "XADD",
         lambda words, got, wanted: b"*" in words and got.kind == wanted.kind,
-        "The clock chooses the ID for `*`.",
+        "The ID generated for `*` depends on the server's clock.",
     ),
     Difference("LCS XINFO", _after(_with_sorted_map), "The order of a RESP3 map is unspecified."),
-    Difference("XPENDING", _after(_without_idle_times), "The clock decides how long an entry has been idle."),
-    Difference("XREADGROUP", _after(_without_claim_times), "The same holds for the idle times of CLAIM."),
+    Difference("XPENDING", _after(_without_idle_times), "Idle times depend on the server's clock."),
+    Difference(
+        "XREADGROUP",
+        _after(_without_claim_times),
+        "The idle times that `CLAIM` returns depend on the server's clock.",
+    ),
     Difference(
         "XINFO",
         _after(_stream_info),
-        "The clock decides the times of deliveries, and the radix tree's size describes Redis's memory.",
+        "Delivery times depend on the server's clock, and the radix tree fields on its storage.",
     ),
     Difference(
         "OBJECT MEMORY DUMP",
