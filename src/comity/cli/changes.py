@@ -49,7 +49,7 @@ def changes(
         Path | None, typer.Option(help="Continue from the cursor in this file, and keep it up to date.")
     ] = None,
     follow: Annotated[
-        bool, typer.Option(help="Wait for changes for ever, or exit after a second without any.")
+        bool, typer.Option(help="Wait for changes forever, or exit after a second without any.")
     ] = True,
 ) -> None:
     """Print every change to a keyspace as a line of JSON. Its change feed must be on.

@@ -136,7 +136,7 @@ def apply(file: File) -> None:
 def upgrade(
     file: File,
     force: Annotated[
-        bool, typer.Option("--force", help="Go on if only a quorum of the replicas support the format.")
+        bool, typer.Option("--force", help="Continue if only a quorum of the replicas support the format.")
     ] = False,
 ) -> None:
     """Raise a Byzantine keyspace to the newest format: sign a new version of its charter, and activate it.

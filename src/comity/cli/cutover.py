@@ -33,11 +33,11 @@ Destination = Annotated[
         "--url",
         envvar="COMITY_URL",
         metavar="redis://HOST:PORT",
-        help="The destination, if imports into several run.",
+        help="Select the import by its destination, if several imports are running.",
     ),
 ]
 ProcessId = Annotated[
-    int, typer.Option("--pid", help="The import's process, if several have that destination.")
+    int, typer.Option("--pid", help="Select the import by its process ID, if several share a destination.")
 ]
 
 
@@ -53,7 +53,9 @@ def cutover(
     max_lag: Annotated[
         float | None,
         typer.Option(
-            min=0.1, help="Block at a lag of this many seconds.", show_default="1, or 2 from a backup"
+            min=0.1,
+            help="Block writes once the lag is at most this many seconds.",
+            show_default="1, or 2 from a backup",
         ),
     ] = None,
     pid: ProcessId = 0,
@@ -71,7 +73,7 @@ def cutover(
     """
     with exit_on_error("cutover"):
         if sum(map(bool, (status, writers_stopped, lift))) > 1:
-            raise CommandError("--status, --writers-stopped and --lift exclude each other", 2)
+            raise CommandError("--status, --writers-stopped and --lift cannot be combined", 2)
         if lift:
             _lift(lift, master, as_json)
         elif status:
@@ -279,7 +281,7 @@ def _explain_failure(last: dict[str, Any], marker: Marker, blocks: bool) -> str:
 def _print_result(result: dict[str, Any], marker: Marker, command: str, blocks: bool) -> None:
     destination, keys = marker.destination.url, pluralize(result["keys"], "key")
     if command == "promote":
-        verb = "has every write that was acknowledged" if result["complete"] else "has followed the writes"
+        verb = "has every write that was acknowledged" if result["complete"] else "may lack writes from"
         typer.echo(f"promoted {destination}, with {keys}; it {verb} before {_utc(result['as_of_ms'])}")
         return
     outcome = "everything arrived" if result["complete"] else "the import is incomplete"

@@ -33,7 +33,7 @@ def export(
     ] = Flavor.VALKEY,
     scratch: Annotated[
         Path | None,
-        typer.Option(help="Directory for temporary files.", show_default="that of FILE, or TMPDIR for -"),
+        typer.Option(help="Directory for temporary files.", show_default="FILE's directory, or TMPDIR for -"),
     ] = None,
     skip_external: Annotated[
         bool,

@@ -59,7 +59,7 @@ def follow_until_finished(options: FollowOptions, servers: SourceServers | None,
 def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool) -> bool:
     began_s, pattern = time.monotonic(), options.match.encode(errors="surrogateescape")
     if options.standby and not options.selects_all:
-        raise CommandError("a standby has all keys, so select no pattern and no database", 2)
+        raise CommandError("--standby copies all keys; omit --match and any database number", 2)
     follower: Follower | None = None
 
     def waiting(reason: str) -> None:
@@ -99,7 +99,7 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
             raise
         claim.finish()
         if record and (error := record.write()):
-            _tell(f"warning: only this machine will refuse to repeat the import, because of: {error}")
+            _tell(f"warning: cannot record the cutover ({error}); other machines could repeat the import")
         report = target.report
         is_complete = has_all_arrived(report, options.database)
         result = report_fields(report, time.monotonic() - began_s, dry_run=False)

@@ -95,7 +95,7 @@ def import_(
         and not is_backup,
         "to read a backup, pass --follow or use `comity restore`": is_backup and not follow,
         "--follow needs the URL of a running server or of a backup": follow and "://" not in source,
-        "--dry-run and --follow exclude each other": follow and dry_run,
+        "--dry-run and --follow cannot be combined": follow and dry_run,
     }
     if mistake := next(filter(mistakes.get, mistakes), ""):
         fail("import", mistake, 2)
@@ -154,7 +154,7 @@ def _require_file(source: str) -> None:
 def _selected_databases(source: int | None, target: int, all_databases: bool) -> dict[int, int] | None:
     """Map the source's database to the destination's, or return None to import all with their numbers."""
     if all_databases and (source or target):
-        raise ValueError("--all-databases keeps every number, so name no database in --database or a URL")
+        raise ValueError("--all-databases cannot be combined with --database or a database in a URL")
     return None if all_databases or (source is None and not target) else {source or 0: target}
 
 

@@ -178,7 +178,7 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
 def _write_notes(statuses: Sequence[dict[str, Any]]) -> list[str]:
     """Describe a write block or a standby."""
     if any(status.get("writes") == "blocked" for status in statuses):
-        return ["writes are blocked for a cutover; `comity cutover --lift` ends the block"]
+        return ["writes are blocked for a cutover; `comity cutover --lift URL` ends the block"]
     if not (standbys := [status for status in statuses if status.get("writes") == "standby"]):
         return []
     best = min(standbys, key=lambda status: status["standby_lag_ms"])

@@ -15,4 +15,4 @@ def run_blocking(coroutine: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         result: T = end.value
         return result
-    raise AssertionError("a connection for threads has awaited something")
+    raise AssertionError("a synchronous connection suspended its coroutine")

@@ -214,10 +214,10 @@ class BeatDetector(Detector):
         for node, peer in self._peers.items():
             suspect_ns, dead_ns = self.timeouts(node)
             if not 0 < suspect_ns <= dead_ns:
-                raise self._invariant_error(f"limits of node {node} are {suspect_ns} and {dead_ns}")
+                raise self._invariant_error(f"node {node} has invalid timeouts: {suspect_ns=}, {dead_ns=}")
             if (peer.deadline_ns == NEVER) is not (peer.status is Status.DEAD):
                 raise self._invariant_error(
-                    f"node {node} is {peer.status.name} and queued for {peer.deadline_ns}"
+                    f"node {node} is {peer.status.name} but has the deadline {peer.deadline_ns}"
                 )
             if peer.deadline_ns != NEVER and (peer.deadline_ns, node) not in queued:
                 raise self._invariant_error(f"node {node} is not in the queue")

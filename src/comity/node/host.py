@@ -433,7 +433,7 @@ class Host(Components):
         for group in self.router.replicas.values():
             group.check()
         self.clients.check_invariants()
-        assert not self.context.metrics.defects, "a command has shown a defect"
+        assert not self.context.metrics.defects, "a command failed with an internal error"
         self.blocked_clients.check()
         context = self.context
         context.timers.check()

@@ -136,7 +136,7 @@ class ConsistentHashing:
             node = nodes[self._ring[(start + step) % len(self._ring)][1]]
             if node.in_flight < max_load:
                 return node
-        raise AssertionError("at least one node has at most the average load")
+        raise AssertionError("every node has more than the average load")
 
 
 def _ring_position(data: bytes) -> int:

@@ -102,4 +102,4 @@ def decode_members(data: bytes) -> Members:
     try:
         return _decoder.decode(data)
     except UnicodeDecodeError as error:
-        raise msgspec.DecodeError(f"an address is not text: {error}") from None
+        raise msgspec.DecodeError(f"an address is not valid UTF-8: {error}") from None

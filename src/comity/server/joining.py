@@ -45,7 +45,7 @@ async def choose_cluster_key(settings: ServerConfig, tls: Tls | None) -> Cluster
         secret.use_directory(settings.data)
         if wanted and secret.text and key_id(secret.text) != wanted:
             raise DataDirectoryError(
-                f"data directory {settings.data} belongs to another cluster than the join token",
+                f"data directory {settings.data} and the join token belong to different clusters",
                 "to join that cluster, move its contents aside and run this command again; to run the "
                 "directory's own cluster, omit the token",
             )

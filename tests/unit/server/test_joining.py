@@ -52,7 +52,7 @@ def test_node_awaits_the_new_key_across_a_restart_and_then_keeps_it(tmp_path: Pa
 
 def test_old_directory_cannot_join_with_a_token_of_the_restored_cluster(tmp_path: Path) -> None:
     start(tmp_path, "")
-    with pytest.raises(DataDirectoryError, match="another cluster than the join token"):
+    with pytest.raises(DataDirectoryError, match="join token belong to different clusters"):
         start(tmp_path, NEW_KEY)
     assert start(tmp_path, "").text == OLD_KEY
 

@@ -112,7 +112,7 @@ def _recognises(head: bytes) -> bool:
 
 JSON_ARRAY = Format(
     name="json-array",
-    summary="one JSON array of the objects of json-lines",
+    summary="one JSON array of events, with the same fields as in json-lines",
     recognises=_recognises,
     events=_events,
     reuse=True,

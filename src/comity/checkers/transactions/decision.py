@@ -135,7 +135,7 @@ def _fractured_read_cycle(facts: HistoryFacts, graph: Graph, in_order: bool) -> 
     """
     after = [[target for target, kind in out.items() if kind & _WW_WR_EDGES] for out in graph.out_edges]
     order = topological_order(after, range(len(after)))
-    assert order is not None, "G1c is found before"
+    assert order is not None, "a G1c cycle should have been reported earlier"
     topology = TopologicalOrder(after, order)
     for key, earlier, later in atomic_read_orders(facts, in_order):
         path = topology.add(earlier, later)

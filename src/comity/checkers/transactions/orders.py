@@ -144,7 +144,7 @@ class VersionOrderSearch:
         """
         after, ranks = self._certain_edges()
         order = topological_order(after, ranks)
-        assert order is not None, "cycles of what is certain are found before"
+        assert order is not None, "a cycle of known dependencies should have been reported earlier"
         self.topology = TopologicalOrder(after, order)
         rounds = 0
         while True:
@@ -369,7 +369,7 @@ class VersionOrderSearch:
         while reason:
             self.contradictions += 1
             if self.contradictions > self.max_backjumps:
-                raise LimitReached("choices of an order of versions")
+                raise LimitReached("backtracking steps in the search for a version order")
             if self.contradictions % DEADLINE_CHECK_INTERVAL == 0:
                 self.check_deadline()
             level = max(reason)

@@ -59,7 +59,7 @@ class VisibilitySearch:
             t.operation.invoked if t.operation.completed is None else t.operation.completed for t in facts.all
         ]
         order = topological_order(after, ranks + [0] * (len(after) - len(ranks)))
-        assert order is not None, "G1c is found before"
+        assert order is not None, "a G1c cycle should have been reported earlier"
         self.topology = TopologicalOrder(after, order)
         self.key_of: dict[NodePair, Hashable] = {}
         self.first_cycle: list[Step] | None = None
@@ -99,7 +99,7 @@ class VisibilitySearch:
         """Return a G-single cycle of the current order, preferring one with few guessed edges, or None."""
         self.guesses_left -= 1
         if self.guesses_left < 0:
-            raise LimitReached("orders of versions that were tried")
+            raise LimitReached("number of version orders tried")
         self.check_deadline()
         guessed, missed = self._guess()
         after = self.topology.successors

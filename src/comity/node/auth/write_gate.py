@@ -15,7 +15,7 @@ from comity.node.clients.connection import Connection
 from comity.store.command_table import find
 
 BLOCKED = (
-    "READONLY writes are blocked for a cutover: nothing was done; `comity cutover --lift` ends the block"
+    "READONLY writes are blocked for a cutover: nothing was done; `comity cutover --lift URL` ends the block"
 )
 STANDBY = "READONLY this cluster is a standby: nothing was done; `comity promote` makes it writable"
 FENCED = "READONLY this follower was replaced, or its standby was promoted: nothing was done"

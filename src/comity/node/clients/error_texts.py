@@ -550,7 +550,7 @@ ERROR_TEXTS = (
     "OOM command not allowed when used memory > 'maxmemory'.",
     "READONLY this cluster is a standby: nothing was done; `comity promote` makes it writable",
     "READONLY this follower was replaced, or its standby was promoted: nothing was done",
-    "READONLY writes are blocked for a cutover: nothing was done; `comity cutover --lift` ends the block",
+    "READONLY writes are blocked for a cutover: nothing was done; `comity cutover --lift URL` ends the block",
     "TRYAGAIN a key that the script had read has changed",
     "TRYAGAIN a shard of one of the databases did not respond, so the swap was cancelled: nothing was done",
     "TRYAGAIN commands sent at once would look at too many keys or elements: nothing was done; send this one again, by itself",

@@ -773,12 +773,12 @@ class ClientManager:
     def check_invariants(self) -> None:
         """Assert the invariants of all connections."""
         for connection in self.connections.values():
-            assert connection.outstanding >= 0, f"connection {connection.number} was answered too often"
+            assert connection.outstanding >= 0, f"connection {connection.number} got too many replies"
             assert not connection.is_plain or (
                 connection.uses_no_features() and connection.outstanding < 2
             ), f"connection {connection.number} is wrongly marked as plain"
             assert connection.outstanding or connection.mode == IDLE, (
-                f"connection {connection.number} waits for nothing in mode {connection.mode}"
+                f"connection {connection.number} has no pending request, but is in mode {connection.mode}"
             )
 
 

@@ -183,7 +183,7 @@ class WriteCommands(Commands):
         def on_reply(reply: bytes) -> None:
             return then() if reply == resp.OK else on_error(reply)
 
-        self.updates.control.change(edit, "the change of who may write", holds, on_reply)
+        self.updates.control.change(edit, "the change of write access", holds, on_reply)
 
 
 def _unreachable_error(nodes: list[int]) -> bytes:

@@ -505,7 +505,7 @@ class BlockedClients(Commands):
         """Assert that no blocked client has disconnected."""
         for waiter in self.waiters.values():
             assert not waiter.request.connection.closed, (
-                "an element would be taken out for a client that is gone"
+                "a blocking pop would remove an element for a disconnected client"
             )
 
     # -- timeouts

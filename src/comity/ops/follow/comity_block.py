@@ -40,7 +40,7 @@ def block(call: Call) -> None:
         return
     reason = str(reply)
     if reason.startswith("INDETERMINATE") and not was_blocked and is_error(call(WRITES, b"LIFT")):
-        reason += "; writes may be blocked on some nodes until you run `comity cutover --lift`"
+        reason += "; writes may be blocked on some nodes until you run `comity cutover --lift URL`"
         raise PartlyBlockedError(reason.removeprefix("INDETERMINATE "))
     raise WritesNotBlockedError(reason.removeprefix("INDETERMINATE "))
 

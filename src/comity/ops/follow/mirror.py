@@ -28,7 +28,7 @@ LIMITING_SETTINGS = frozenset(
     {"maxmemory", "comity-connections-per-address", "comity-requests-per-user", "comity-bytes-per-user"}
 )
 """The settings that could make the follower's writes fail or wait. They are copied at promotion."""
-OWN_USER_STAYS = "and stays so because the follower uses it"
+OWN_USER_STAYS = "and is left unchanged because the follower logs in with it"
 """The end of the one problem that is expected, and is not a failure."""
 
 

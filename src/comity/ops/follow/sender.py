@@ -58,7 +58,7 @@ def _commands(key: bytes, stored: Stored) -> Iterator[Command]:
         return type_of(value).rebuild(key, value)  # This spares encoding and decoding each element.
     file, entry = _encode(key, stored, 0)
     found = find_codec(entry.rdb_type, file.flavor, entry.module)
-    assert found is not None, "comity reads what it writes"
+    assert found is not None, "no codec can read a value that comity has encoded"
     return found[1].commands(RdbValue(key, file.reader, file.version_of(entry.rdb_type), now_ms(), spool))
 
 

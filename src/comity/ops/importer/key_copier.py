@@ -107,7 +107,7 @@ class KeyCopier:
             return self._read_expiry(keys)
         for key, reply in zip(keys, replies, strict=True):
             if is_error(reply):
-                self._reject(key, f"the source did not tell its TTL: {reply}")
+                self._reject(key, f"the source did not return its TTL: {reply}")
             elif reply == -2:
                 self._delete(key)
             else:
@@ -141,7 +141,7 @@ class KeyCopier:
         strings, readers = [], {}
         for key, reply in zip(keys, list(self._replies([(b"TYPE", key) for key in keys])), strict=True):
             if is_error(reply):
-                self._reject(key, f"the source did not tell its type: {reply}")
+                self._reject(key, f"the source did not return its type: {reply}")
             elif reply == b"none":
                 self._delete(key)
             elif (data_type := _type_named(reply.decode())) and data_type.kind is None:

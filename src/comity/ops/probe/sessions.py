@@ -140,7 +140,7 @@ class RoamingSession:
 
     def execute(self, *args: str) -> Any:
         """Send the session token and a command, then fetch the new token. Return the command's reply."""
-        assert self._session is not None, "it has arrived nowhere"
+        assert self._session is not None, "the session is not connected to a node"
         if self._token:
             self._session.execute(SESSION_COMMAND, self._token)
         answer = self._session.execute(*args)

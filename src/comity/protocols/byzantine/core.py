@@ -360,7 +360,9 @@ class ByzantineCore(Core):
         if not number - 1 == last == base + len(blocks.decisions):
             raise InvariantBroken(f"height {number} is being decided, but the block store ends at {last}")
         if self.delivered_height < base:
-            raise InvariantBroken(f"decisions up to {base} are gone, {self.delivered_height} applied")
+            raise InvariantBroken(
+                f"blocks up to {base} were compacted, but only {self.delivered_height} are applied"
+            )
 
     def status(self) -> Mapping[str, Any]:
         """Return the replica's status, including equivocation proofs that anyone can verify."""

@@ -260,11 +260,11 @@ def read_block(data: bytes) -> Block | None:
 
 def _decode(data: bytes | memoryview) -> Any:
     if len(data) > MAX_MESSAGE_BYTES:
-        raise msgspec.DecodeError(f"no message has {len(data)} bytes")
+        raise msgspec.DecodeError(f"a message of {len(data)} bytes exceeds the size limit")
     try:
         return _message.decode(data)
     except UnicodeDecodeError as error:
-        raise msgspec.DecodeError(f"a name is not text: {error}") from None
+        raise msgspec.DecodeError(f"a name is not valid UTF-8: {error}") from None
 
 
 CODEC = Codec(encode, _decode)

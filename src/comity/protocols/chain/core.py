@@ -426,7 +426,7 @@ class ChainCore(LoggedCore):
         if violation := self.leases.find_violation() or self.reads.find_violation() or chain.find_violation():
             return violation
         if chain.epoch and log.last_term > chain.epoch:
-            return f"last epoch {log.last_term} <= epoch {chain.epoch}"
+            return f"the last entry's epoch {log.last_term} exceeds the current epoch {chain.epoch}"
         if log.commit > (match := self.commits.own_match()):
             return f"{log.commit} is committed, but only {match} is durable and matched here"
         if 0 < self.incoming.installing <= log.commit:
@@ -434,8 +434,11 @@ class ChainCore(LoggedCore):
         if place != position_of(self.node, chain.view) or tuple(self.followers.progress) != place.successors:
             return f"the position or successors disagree with the view: {tuple(self.followers.progress)}"
         if place.is_head and not self.commits.has_epoch_entry() and not self.incoming.installing:
-            return "a head without an entry of its epoch"
+            return "the head has no entry of its epoch"
         for peer in self.followers.peers:
             if peer.inflight and peer.inflight[-1][0] > log.durable:
-                return f"successor {peer.node} was sent {peer.inflight[-1][0]} of {log.durable} durable"
+                return (
+                    f"successor {peer.node} was sent entry {peer.inflight[-1][0]}; "
+                    f"only {log.durable} is durable"
+                )
         return ""

@@ -166,7 +166,7 @@ class Chain:
         """Describe a violated invariant of the joining nodes, or return ""."""
         reported, required = self.reported_caught_up, self.required_joiners
         if not set(reported) <= set(required) <= set(self.view.joining):
-            return f"{reported} were reported, {required} count, {self.view.joining} join"
+            return f"the joining nodes {self.view.joining} are inconsistent with {reported=}, {required=}"
         if set(reported) & set(self.unreported_caught_up) or (reported and not self.position.is_tail):
             return f"{reported} are reported as caught up while still pending, or by a non-tail"
         return ""

@@ -212,7 +212,7 @@ class Reads:
     def find_violation(self) -> str:
         """Describe a violated invariant of the query state, or return ""."""
         if bool(self.inflight or self.waiting) != (self.retry_ns != NEVER):
-            return "reads wait without a deadline, or a deadline without reads"
+            return "the read deadline must be set exactly when reads are waiting"
         if self.replied_by_node and not self.inflight:
             return "a version query is in flight without reads"
         if self.deferred_peer_queries and not self.chain.position.is_tail:

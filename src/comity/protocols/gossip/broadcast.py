@@ -178,8 +178,8 @@ class CausalBroadcast:
         metadata = self.metadata
         published, counter = self.vector.get(metadata.origin, 0), metadata.counter
         if published > counter or (metadata.joined and not self.deltas and published != counter):
-            return f"dots up to {counter} were given out, and {published} is published"
+            return f"the published counter {published} does not match the write counter {counter}"
         for batch in self.buffer.all_batches():
             if batch.previous < self.vector.get(batch.origin, 0) or self.may_deliver(batch):
-                return f"the batch of {batch.origin} after {batch.previous} should not wait any more"
+                return f"the buffered batch of {batch.origin} after {batch.previous} is stale or deliverable"
         return self.logs.find_violation() or self.buffer.find_violation()

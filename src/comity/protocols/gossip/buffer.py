@@ -61,5 +61,5 @@ class CausalBuffer:
         """Describe a violated invariant, or return "" if all hold."""
         waiting = len(self.all_batches())
         if waiting != self.count or not 0 <= self.size_bytes <= self.max_bytes:
-            return f"{waiting} batches wait, {self.count} of {self.size_bytes} bytes are counted"
+            return f"the buffer holds {waiting} batches, but counts {self.count} with {self.size_bytes} bytes"
         return ""

@@ -504,7 +504,7 @@ class GossipCore(RegisterCore):
         if metadata.joined and not dominates(self.vector, metadata.stable):
             return f"stable {metadata.stable} is not covered by what was delivered, {self.vector}"
         if self.incoming.complete():
-            return "the transfer is complete, and it does not serve"
+            return "the state transfer is complete, but the replica is not serving"
         if len(self.requests.waiting_for_session) > self.options.max_waiting:
             return f"{len(self.requests.waiting_for_session)} operations wait"
         parts = (self.membership, self.broadcast, self.pending_acks)

@@ -202,7 +202,7 @@ class DeltaLogs:
         """Describe a violated invariant, or return "" if all hold."""
         vector = self.metadata.vector
         if vector.keys() - self.by_origin.keys():
-            return f"of {sorted(vector)} were delivered, and there are logs of {sorted(self.by_origin)}"
+            return f"writes from {sorted(vector)} were delivered, but only {sorted(self.by_origin)} have logs"
         for origin, log in self.by_origin.items():
             if log.last != vector.get(origin, 0):
                 return f"the log of {origin} ends at {log.last}, not at {vector.get(origin, 0)}"

@@ -103,8 +103,8 @@ class PendingAcks:
         """Describe a violated invariant, or return "" if all hold."""
         synced, written = self.disk.synced, self.disk.written
         if [turn.number for turn in self.unsynced] != list(range(synced + 1, written + 1)):
-            return f"{len(self.unsynced)} turns wait, {synced} of {written} are durable"
+            return f"{len(self.unsynced)} disk writes are pending, but {synced} of {written} are durable"
         for key, number in self.unsynced_turn_by_key.items():
             if not synced < number <= written:
-                return f"key {key!r} waits for turn {number}"
+                return f"key {key!r} waits for disk write {number}, which is not pending"
         return ""

@@ -209,7 +209,7 @@ class AcceptorTable:
         if held.promise < held.accepted:
             return f"accepted {held.accepted}, above the promise {held.promise}"
         if (held.value is None) != (held.accepted == NONE):
-            return f"a value {held.value!r} and ballot {held.accepted} do not agree"
+            return f"the value {held.value!r} is inconsistent with the accepted ballot {held.accepted}"
         mark = mark_of(decode_register(held.value).marks, self.common.node)
         if mark > self.common.counter.value:
             return f"its history has ballot {mark} of this node, which was never issued"

@@ -198,7 +198,7 @@ class Outbox:
         """Describe a violated invariant of the outbox or ballot counter, or return ""."""
         counter = self.common.counter
         if counter.durable > counter.reserved:
-            return f"ballots up to {counter.durable} are durable, {counter.reserved} reserved"
+            return f"ballots up to {counter.durable} are durable, but only {counter.reserved} are reserved"
         if self.held_local_responses and self.held_local_responses[0][0] <= self.common.disk.synced:
             return "local responses are held although their write is durable"
         return ""

@@ -165,7 +165,7 @@ class Reconfigurer:
         """Describe a violated invariant of the migration state, or return ""."""
         epoch = self.quorums.view.epoch
         if self.settled > epoch:
-            return f"settled in {self.settled}, a later view than its own"
+            return f"the settled epoch {self.settled} exceeds the current epoch"
         if self.migration is not None and self.settled == epoch:
             return "a migration is running in a settled view"
         return ""

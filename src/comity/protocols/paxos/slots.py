@@ -119,16 +119,16 @@ class Slot(msgspec.Struct, eq=False):
         proposer = self.proposer
         under_way = self.phase is PREPARE or self.phase is ACCEPT
         if under_way != (proposer is not None):
-            return f"phase {self.phase.name} and a proposer do not agree"
+            return f"a proposer is missing or left over in phase {self.phase.name}"
         if under_way and self.deadline_ns < 0:
             return "a round has no deadline"
         if self.running and self.phase is not ACCEPT:
-            return f"operations run in phase {self.phase.name}"
+            return f"operations are running in phase {self.phase.name} instead of ACCEPT"
         if proposer is not None:
             if proposer.ballot[1] != node or proposer.ballot[0] > counter:
                 return f"ballot {proposer.ballot} was never issued by this node"
             if proposer.proposed != (self.phase is ACCEPT):
-                return "a value is proposed outside phase 2, or none in it"
+                return "a value must be proposed in phase 2, and only then"
             if proposer.chosen:
                 return "a chosen value is still being proposed"
         for pending in self.waiting:

@@ -220,5 +220,5 @@ class TombstoneCollector:
         """Describe a violated limit of the collector, or return ""."""
         waiting, under_way = len(self.tombstones), len(self.collections)
         if waiting > self.options.max_tombstones or under_way > self.options.collect_window:
-            return f"{waiting} tombstones wait, {under_way} are being collected"
+            return f"too many tombstones: {waiting} are waiting, and {under_way} are being collected"
         return ""

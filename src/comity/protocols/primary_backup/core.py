@@ -340,7 +340,7 @@ class PrimaryBackupCore(LoggedCore):
         if violation := adopted.find_violation() or self.primary.rounds.find_violation():
             return violation
         if epoch_of(log.last_term) > adopted.epoch:
-            return f"an entry of term {log.last_term} under term {adopted.term}"
+            return f"the last entry's term {log.last_term} is from a later epoch than term {adopted.term}"
         if not bool(incoming.held_last_chunk) <= bool(incoming.installing) <= bool(incoming.partial):
             return "a last chunk is held without an install, or an install has no snapshot"
         if adopted.role is PRIMARY:

@@ -92,5 +92,5 @@ class Joining:
         return (
             ""
             if self.losses.replicated_index == held
-            else f"the backups hold {held}, not {self.losses.replicated_index}"
+            else f"the replicated index is {self.losses.replicated_index}, but should be {held}"
         )

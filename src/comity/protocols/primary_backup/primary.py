@@ -294,9 +294,9 @@ class Primary:
             or not start_count_of(adopted.term)
             or self.rounds.deadline_ns == NEVER
         ):
-            return "the primary is not the view's, has no term, or has no heartbeat timer"
+            return "the acting primary is not the view's primary, or lacks a term or a heartbeat timer"
         if not 0 < first <= log.last or log.last_term != adopted.term:
-            return f"no entry of its term: first {first}, last {log.last}"
+            return f"no entry has the current term: first {first}, last {log.last}"
         if first <= log.commit > log.durable:
             return f"committed up to {log.commit}, durable up to {log.durable}"
         return self.joining.find_violation()

@@ -100,7 +100,7 @@ def recover(recovered: Recovered) -> DurableState:
     term, last_term = hard_state.reign, max(replay.log.last_term, recovered.applied_term)
     if last_term > term:
         raise UnusableRecord(
-            f"the state is of epoch {epoch_of(last_term)}, the last view adopted of epoch "
+            f"the state has epoch {epoch_of(last_term)}, but the last adopted view has epoch "
             f"{epoch_of(term)}: records are missing"
         )
     view = View(epoch_of(term), hard_state.nodes, hard_state.joining, hard_state.outgoing)

@@ -102,7 +102,7 @@ class ViewState:
         """Describe a violated invariant of the hard state, or return ""."""
         if self.written_hard_state != (self.term, self.view, self.required_joiners):
             return (
-                f"the view written is {self.written_hard_state}, not "
+                f"the stored view is {self.written_hard_state}, not "
                 f"{(self.term, self.view, self.required_joiners)}"
             )
         return "" if epoch_of(self.term) == self.epoch else f"term {self.term} is not of the current epoch"

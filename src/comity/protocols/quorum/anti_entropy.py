@@ -412,9 +412,9 @@ class AntiEntropy:
         """Describe a violated invariant, or return "" if all hold."""
         current = self.current_round
         if (current is None) != (self.retry_ns == NEVER):
-            return "a round without a deadline, or a deadline without a round"
+            return "the anti-entropy deadline must be set exactly when a round is running"
         if current is not None and (current.peer == self.copies.node or not self.copies.trees_built):
-            return "a round with itself, or without trees"
+            return "an anti-entropy round has this node as its peer, or has no Merkle trees"
         if self.settled > self.placement.view.epoch:
-            return f"settled {self.settled} is ahead"
+            return f"the settled epoch {self.settled} exceeds the current epoch"
         return ""

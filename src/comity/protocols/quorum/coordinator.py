@@ -390,7 +390,7 @@ class Coordinator:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         if len(self.phases.pending) > self.options.max_pending:
-            return f"{len(self.phases.pending)} operations are pending"
+            return f"{len(self.phases.pending)} pending operations exceed max_pending"
         if self.local_replies and self.local_replies[-1][0] > self.disk.turn:
-            return "an own part waits for a turn that is not there"
+            return "a local reply waits for a disk write that was never issued"
         return self.phases.find_violation() or self.repairs.find_violation()

@@ -150,8 +150,8 @@ class Hints:
         """Describe a violated invariant, or return "" if all hold."""
         held = sum(map(len, self.by_target.values()))
         if held != self.count or self.size_bytes < 0 or bool(self.size_bytes) != bool(held):
-            return f"{self.count} hints of {self.size_bytes} bytes are counted, {held} are held"
-        return "" if held <= self.options.hint_entries else f"{held} hints are held"
+            return f"{self.count} hints of {self.size_bytes} bytes are counted, but {held} are held"
+        return "" if held <= self.options.hint_entries else f"{held} hints exceed hint_entries"
 
     def find_storage_violation(self) -> str:
         """Scan the store and describe any mismatch with the hint count, or return ""."""

@@ -243,7 +243,7 @@ class LocalStore:
                 key, copy = cell_key[1:], decode_copy(cell)
                 if position != self.hash_of(key):
                     raise self.report.broken(
-                        f"cells are walked in another order than that of xxh3_64: {position}"
+                        f"the stored keys are not in xxh3_64 order at position {position}"
                     )
                 replicas = self.placement.replicas(key)
                 if self.node in replicas:
@@ -277,7 +277,7 @@ class LocalStore:
                 if copy.removed != (key in self.tombstones):
                     return f"the tombstone of {key!r} disagrees with the tombstone index"
             elif replicas and key not in self.stray_keys:
-                return f"{key!r} belongs elsewhere and is not among the strays"
+                return f"{key!r} belongs to other replicas, but is not marked for handoff"
         if self.forest.content() != forest.content():
             return "the Merkle trees do not match the stored keys"
         return ""

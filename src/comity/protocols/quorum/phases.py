@@ -171,14 +171,14 @@ class Phases:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         if len(self.by_number) != len(self.pending):
-            return f"{len(self.by_number)} phases of {len(self.pending)} operations"
+            return f"there are {len(self.by_number)} phases for {len(self.pending)} pending operations"
         for number, pending in self.by_number.items():
             phase = pending.phase
             if phase.number != number:
-                return f"phase {number} is not that of its operation"
+                return f"phase {number} is not the current phase of its operation"
             if phase.complete():
-                return f"phase {number} is complete and not ended"
+                return f"phase {number} has its quorum, but is still pending"
             if not phase.parts or any(not 0 < part.need <= len(part.nodes) for part in phase.parts):
-                return f"phase {number} waits for what cannot come"
+                return f"phase {number} waits for an impossible quorum"
             break  # All phases are built the same way, so checking the oldest keeps this cheap.
         return ""

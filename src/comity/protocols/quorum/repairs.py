@@ -89,4 +89,4 @@ class Repairs:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         count = len(self.finished_reads)
-        return "" if count <= self.options.max_repairs else f"{count} reads wait for late answers"
+        return "" if count <= self.options.max_repairs else f"{count} read repairs exceed max_repairs"

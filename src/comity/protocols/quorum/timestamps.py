@@ -87,7 +87,7 @@ class TimestampAllocator:
     def find_violation(self) -> str:
         """Describe a violated invariant, or return "" if all hold."""
         if self.last > self.ceiling:
-            return f"time {self.last} was given out above the ceiling {self.ceiling}"
+            return f"the issued timestamp {self.last} exceeds the ceiling {self.ceiling}"
         if self.ceiling_turn > self.disk.turn:
-            return f"the ceiling belongs to turn {self.ceiling_turn} of {self.disk.turn}"
+            return f"the ceiling waits for disk write {self.ceiling_turn}, but the last is {self.disk.turn}"
         return ""

@@ -112,7 +112,7 @@ class Configurations:
             return "a learner has a vote"
         for index, later in self.entries[1:]:
             if index <= commit:
-                return f"configuration {index} is committed"
+                return f"configuration {index} is committed, but still marked as pending"
             known = previous_index > 0 or first_index  # A joining node's bootstrap membership may be stale.
             entering = later.outgoing == previous.voters and not previous.joint
             if known and later.voters != previous.voters and not entering:

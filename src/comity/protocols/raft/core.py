@@ -367,7 +367,7 @@ class RaftCore(LoggedCore):
         self.quiescence.end(now_ns)
         leader, successor = self.elections.leader, self.as_leader.transfer.target
         if not isinstance(operation, Change | TransferLeadership):
-            self.reply(request, Refused(REASON_INVALID, f"raft has no {type(operation).__name__}"))
+            self.reply(request, Refused(REASON_INVALID, f"raft does not support {type(operation).__name__}"))
         elif self.elections.role is not LEADER:
             reason = REASON_NOT_LEADER if leader else REASON_NO_LEADER
             self.reply(request, Refused(reason, "not the leader", leader))
@@ -455,7 +455,7 @@ class RaftCore(LoggedCore):
         if own is None or own.match > log.durable:
             return "the leader's own match index exceeds its durable index"
         if not 0 < self.as_leader.first_index <= log.last or log.last_term != elections.term:
-            return f"no entry of its term: first {self.as_leader.first_index}, last {log.last}"
+            return f"no entry has the current term: first {self.as_leader.first_index}, last {log.last}"
         return "a leader has a ReadIndex request in flight" if self.read_index.inflight else ""
 
     def deep_check(self) -> None:

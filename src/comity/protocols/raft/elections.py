@@ -456,13 +456,13 @@ class Elections:
     def find_violation(self) -> str:
         """Describe a violated invariant of the election state, or return ""."""
         if self.written_hard_state != (self.term, self.vote):
-            return f"term and vote {self.written_hard_state} were written, not ({self.term}, {self.vote})"
+            return f"the stored term and vote are {self.written_hard_state}, not ({self.term}, {self.vote})"
         if self.log.last_term > self.term or (self.term == 0 and self.vote):
-            return f"last term {self.log.last_term}, vote {self.vote} in term {self.term}"
+            return f"term {self.term} conflicts with last log term {self.log.last_term} or vote {self.vote}"
         if (self.role is LEADER) != (self.leader == self.node) or (self.deadline_ns == NEVER) != (
             self.role is LEADER or self.quiesced
         ):
-            return f"{self.role.name} follows {self.leader} and campaigns at {self.deadline_ns}"
+            return f"role {self.role.name} conflicts with leader {self.leader} or deadline {self.deadline_ns}"
         counted = self.votes.get(self.node, False)
         if self.role in {CANDIDATE, LEADER} and (
             self.vote != self.node or (counted and not self.disk.hard_state_durable())

@@ -162,7 +162,7 @@ class Quiescence:
         elections, log = self.elections, self.log
         timer_ns = self.rounds.deadline_ns if elections.role is LEADER else elections.deadline_ns
         if self.quiesced != (timer_ns == NEVER):
-            return f"quiet {self.quiesced}, but the timer is due at {timer_ns}"
+            return f"quiesced is {self.quiesced}, but the timer is due at {timer_ns}"
         if self.quiesced and (not elections.leader or log.commit < log.last):
             return f"quiesced under leader {elections.leader}, with {log.commit} of {log.last} committed"
         return ""

@@ -63,5 +63,8 @@ class DurabilityTracker:
     def flaw(self) -> str:
         """Describe a violated invariant of the counters, or return ""."""
         if not 0 <= self.synced <= self.written or self.hard_state_written > self.written:
-            return f"{self.synced} durable, {self.hard_state_written} hard state, of {self.written} written"
+            return (
+                f"the durable record {self.synced} or hard state {self.hard_state_written} "
+                f"is outside the {self.written} written records"
+            )
         return ""

@@ -218,7 +218,9 @@ class DurableLog(Log):
         """
         disk = self.disk
         if not disk.synced <= records <= disk.written:
-            raise disk.history.broken(f"{records} records durable of {disk.written}, {disk.synced} before")
+            raise disk.history.broken(
+                f"invalid sync: {records} records durable of {disk.written} written, previously {disk.synced}"
+            )
         disk.synced = records
         unsynced = self.unsynced
         while unsynced and unsynced[0][0] <= records:
@@ -235,9 +237,12 @@ class DurableLog(Log):
     def flaw(self) -> str:
         """Describe a violated invariant that needs no scan of the entries, or return ""."""
         if not self.base <= self.commit <= self.last or self.matched > self.last:
-            return f"base {self.base} <= commit {self.commit}, matched {self.matched} <= last {self.last}"
+            return (
+                f"log indexes are out of order: base {self.base}, commit {self.commit}, "
+                f"matched {self.matched}, last {self.last}"
+            )
         if (self.uncommitted_bytes == 0) != (self.commit == self.last):
-            return f"{self.uncommitted_bytes} bytes uncommitted in ({self.commit}, {self.last}]"
+            return f"wrong size {self.uncommitted_bytes} for uncommitted entries ({self.commit}, {self.last}]"
         if self.durable > self.last:
             return f"durable up to {self.durable}, but the log ends at {self.last}"
         if self.unsynced and self.unsynced[0][0] <= self.disk.synced:

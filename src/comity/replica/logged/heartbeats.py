@@ -224,5 +224,8 @@ class HeartbeatRounds:
     def find_violation(self) -> str:
         """Describe a violated invariant of the round numbers, or return ""."""
         if not self.confirmed_round <= self.round or self.read_round > self.round:
-            return f"round {self.round}, confirmed {self.confirmed_round}, reads in {self.read_round}"
+            return (
+                f"the confirmed round {self.confirmed_round} or read round {self.read_round} "
+                f"exceeds the current round {self.round}"
+            )
         return ""

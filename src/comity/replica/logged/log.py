@@ -142,7 +142,7 @@ class Log:
         if self.last_term != (self.entries[-1].term if self.entries else self.base_term):
             return f"the last term {self.last_term} is not the last entry's"
         if self.base_term > self.last_term:
-            return f"base term {self.base_term} <= last term {self.last_term}"
+            return f"the base term {self.base_term} exceeds the last term {self.last_term}"
         if self.size_bytes < 0 or bool(self.size_bytes) != bool(self.entries):
             return f"the log counts {self.size_bytes} bytes for {len(self.entries)} entries"
         return ""

@@ -169,7 +169,7 @@ class Progress:
     def find_violation(self, last: int) -> str:
         """Describe a violated invariant, or return "". `last` is the leader's last log index."""
         if not self.match < self.next <= last + 1:
-            return f"match {self.match} < next {self.next} <= last {last} + 1"
+            return f"expected match {self.match} < next {self.next} <= last {last} + 1"
         if (self.state is SNAPSHOT) != (self.transfer is not None) or (
             self.paused and self.state is not PROBE
         ):
@@ -177,5 +177,8 @@ class Progress:
         if (self.inflight and self.state is not REPLICATE) or bool(self.inflight) != (
             self.inflight_bytes > 0
         ):
-            return f"{len(self.inflight)} messages of {self.inflight_bytes} bytes in {self.state.name}"
+            return (
+                f"{len(self.inflight)} messages with {self.inflight_bytes} bytes "
+                f"cannot be in flight in state {self.state.name}"
+            )
         return ""

@@ -77,7 +77,7 @@ class LogRecovery:
             try:
                 body = decode(record.data)
             except msgspec.DecodeError as error:
-                raise UnusableRecord(f"record {position} is not one of {protocol}'s: {error}") from None
+                raise UnusableRecord(f"record {position} is not a valid {protocol} record: {error}") from None
             match body:
                 case Appended():
                     self.entry(record.index, Entry(body.term, body.kind, body.payload))

@@ -81,5 +81,5 @@ class DurabilityTracker:
         is fewer than before, or more than were made.
         """
         if not self.synced <= writes <= self.written:
-            raise self.report.broken(f"{writes} turns durable of {self.written}, {self.synced} before")
+            raise self.report.broken(f"{writes} writes were synced; expected {self.synced} to {self.written}")
         self.synced = writes

@@ -115,7 +115,7 @@ class FeedAudit:
         """
         gone = [key for key in self._latest if (self._database, key) not in data]
         if gone and self._knows_all_keys:
-            raise ViolationFound("feed", f"no event of {self._name} reports the end of {gone[0]!r}")
+            raise ViolationFound("feed", f"no event of {self._name} reports the removal of {gone[0]!r}")
         if late is None:
             return
         for key in sorted({event.key for event in (*late.events, *self.consumer.events) if event.key}):

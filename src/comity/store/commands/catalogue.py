@@ -30,7 +30,7 @@ def catalogue(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
 COMMANDS = (
     command(
         "COMITY.CATALOGUE version catalogue", 3, "write", catalogue, "comity", "7.0.0",
-        "Replace the catalogue of keyspaces if it has that version still", min_format=FIRST,
+        "Replace the catalogue of keyspaces if it still has that version", min_format=FIRST,
     ),
 )
 # fmt: on

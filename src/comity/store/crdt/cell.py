@@ -115,9 +115,11 @@ def validate_entries(found: list[Entry]) -> dict[int, Entry]:
             raise ValueError(f"not a lattice value: node {entry.node} from {floor} to {last}")
         for part in (entry.register, entry.deadline):
             if part is not None and not (floor < part.position <= last and 0 <= part.stamp <= STAMP_LIMIT):
-                raise ValueError(f"not a lattice value: position {part.position}, stamp {part.stamp}")
+                raise ValueError(
+                    f"not a lattice value: invalid position {part.position} or stamp {part.stamp}"
+                )
         if entry.counted and not floor < entry.counted <= last:
-            raise ValueError(f"not a lattice value: counted at {entry.counted}")
+            raise ValueError(f"not a lattice value: invalid counter position {entry.counted}")
     return entries
 
 

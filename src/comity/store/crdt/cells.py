@@ -91,11 +91,11 @@ def _validate_cell(name: bytes, entries: list[Entry]) -> Entries:
         raise ValueError(f"not a lattice value: elements of type {kind}")
     for entry in entries:
         if kind != HASH.number and entry.counted:
-            raise ValueError(f"not a lattice value: an element of type {kind} that counts")
+            raise ValueError(f"not a lattice value: an element of type {kind} has a counter")
         if kind == SORTED_SET.number and entry.register is not None:
             score = entry.register.value
             if len(score) != SCORE_BYTES or score_of(score) != score_of(score):
-                raise ValueError("not a lattice value: a score that is no number")
+                raise ValueError("not a lattice value: a score is not a number")
     return cell.validate_entries(entries)
 
 

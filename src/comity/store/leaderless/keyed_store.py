@@ -256,7 +256,7 @@ class KeyedStore:
     def end_flush(self, job: FlushJob) -> None:
         """Finish a flush whose job has run."""
         if job is not self._flush_job or not job.written:
-            raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
+            raise StateError(f"group {self.group}: an unknown or unwritten flush was reported as finished")
         self._flush_job = None
         self.flushed = job.index
         self._cells.end_flush()

@@ -260,7 +260,7 @@ def _decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
     if value is None:
         return 0, ABSENT
     if len(value) < _HEADER.size:
-        raise ValueError(f"a register of {len(value)} bytes")
+        raise ValueError(f"a register of {len(value)} bytes is too short")
     kind, changed_ms, expires_ms = _HEADER.unpack_from(value)
     data = value[_HEADER.size :]
     try:
@@ -270,7 +270,7 @@ def _decode_register(value: bytes | None, rows: Rows) -> tuple[int, Cell]:
             expires_ms,
         )
     except (KeyError, IndexError, TypeError, RecursionError, msgspec.MsgspecError) as error:
-        raise ValueError(f"a register of kind {kind}: {error}") from None
+        raise ValueError(f"a register of kind {kind} cannot be decoded: {error}") from None
 
 
 def _check_complete(value: Value) -> Value:
@@ -280,7 +280,7 @@ def _check_complete(value: Value) -> Value:
     for tree in value.trees:
         root = tree.root
         if root.counts is not None or (tree.has_values and root.keys and len(root.keys) != len(root.values)):
-            raise ValueError(f"a {value.kind.name.decode()} that lacks a part")
+            raise ValueError(f"the stored {value.kind.name.decode()} is incomplete")
     if value.rows.content_bytes > _MAX_VALUE_BYTES:
         raise ValueError(f"a {value.kind.name.decode()} of {value.rows.content_bytes} bytes")
     return value

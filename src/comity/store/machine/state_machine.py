@@ -318,7 +318,7 @@ class StateMachine:
 
     def _advance_applied(self, index: int, term: int) -> None:
         if index != self.applied + 1:
-            raise StateError(f"group {self.group}: entry {index} was to be applied after {self.applied}")
+            raise StateError(f"group {self.group}: cannot apply entry {index} after entry {self.applied}")
         self.applied = index
         self.applied_term = term
 

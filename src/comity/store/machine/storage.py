@@ -181,7 +181,7 @@ class StateStorage:
     def end_flush(self, job: FlushJob) -> None:
         """Let the caches evict what a job has written."""
         if job is not self.flush_job or not job.written:
-            raise StateError(f"group {self.group}: a flush ended that was not begun or has not run")
+            raise StateError(f"group {self.group}: an unknown or unwritten flush was reported as finished")
         self.flush_job = None
         self._context.clients.expired.end_flush()
         self._context.feed.end_flush()
@@ -191,7 +191,7 @@ class StateStorage:
     def install_staged(self, after: int, reload: Callable[[], None]) -> None:
         """Make the staged snapshot the stored state and call `reload`, if its index exceeds `after`."""
         if self.flush_job is not None:
-            raise StateError(f"group {self.group}: a snapshot was to be installed during a flush")
+            raise StateError(f"group {self.group}: cannot install a snapshot during a flush")
         meta = self.receiver.completed_meta()
         if meta.applied > after:
             old = layout.generation_range(self.group, self.generation, self.generation)

@@ -128,7 +128,7 @@ def decode_batch(data: bytes | memoryview) -> Batch:
     """Decode a `Batch`. Raise `msgspec.MsgspecError` for malformed input."""
     batch = _decode_batch(data)
     if len(batch.keys) != len(batch.values):
-        raise msgspec.ValidationError("as many values as keys were expected")
+        raise msgspec.ValidationError("the numbers of keys and values differ")
     if batch.normalized:
         try:
             for at in batch.normalized:

@@ -18,7 +18,7 @@ from comity.ops.follow.source import WritesNotBlockedError
     ("setting", "error"),
     [
         ([b"name", b"east"], ""),
-        ([b"name", b"west"], "another cluster"),
+        ([b"name", b"west"], "not the backup of the cluster"),
         (redis.ResponseError("NOPERM"), "cannot tell"),
     ],
 )

@@ -366,7 +366,7 @@ def test_unsolicited_replies_and_invalid_senders_are_harmless() -> None:
 def test_broken_invariant_stops_the_replica() -> None:
     cluster = Cluster(1)
     core = cluster.nodes[1].core
-    with pytest.raises(InvariantBroken, match="turns durable of"):
+    with pytest.raises(InvariantBroken, match="writes were synced"):
         core.persisted(cluster.now_ns, 99)
     core.hints.count = 5
     with pytest.raises(InvariantBroken, match="5 hints"):

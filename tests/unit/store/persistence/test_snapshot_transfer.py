@@ -368,7 +368,7 @@ def test_pending_flush_blocks_second_flush_early_end_and_install(sender: Replica
     job = sender.machine.begin_flush()
     assert job is not None
     assert sender.machine.begin_flush() is None
-    with pytest.raises(StateError, match="not begun or has not run"):
+    with pytest.raises(StateError, match="unknown or unwritten flush"):
         sender.machine.end_flush(job)
     with pytest.raises(StateError, match="during a flush"):
         sender.machine.install_staged()

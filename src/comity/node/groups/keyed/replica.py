@@ -686,17 +686,17 @@ class KeyedReplica(KeyedReplicaBase):
 
     def check(self) -> None:
         self.core.check()
-        assert self.queued_operations >= 0, "more operations went on than waited"
+        assert self.queued_operations >= 0, "the count of queued operations is negative"
         assert self.waiting_bytes == sum(
             owner.client_request.size for owner in self.pending_requests.values()
-        ), f"{self.waiting_bytes} bytes wait, and those of runs are others"
+        ), f"waiting_bytes is {self.waiting_bytes}, which is not the total size of the pending requests"
         kept = sum(owner.large_reply_bytes for owner in self.pending_requests.values())
         assert self.buffered_reply_bytes == kept, (
-            f"{self.buffered_reply_bytes} bytes of answers are counted, {kept} are kept"
+            f"buffered_reply_bytes is {self.buffered_reply_bytes}, but the replies have {kept} bytes"
         )
         assert len(self.core_callbacks) - self.internal_operations == sum(
             len(owner.in_flight) for owner in self.pending_requests.values()
-        ), "operations are under way that belong to no run, or are no more"
+        ), "the operations in flight do not match those of the pending requests"
 
 
 def rejection_reply(outcome: Refused) -> bytes:

@@ -241,7 +241,9 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         super().check()
         if self.machine.applied <= self.core.block_store.last_height:
             charter = self.core.roster.charter
-            assert self.machine.context.format <= charter.format, "no charter names this format"
+            assert self.machine.context.format <= charter.format, (
+                "the state's format is newer than the charter's"
+            )
 
 
 def decode_block_contents(payload: bytes) -> tuple[int, list[Batch], int, list[Request]]:

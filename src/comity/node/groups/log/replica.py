@@ -658,7 +658,7 @@ class LogReplica(LogReplicaBase):
         )
         self.writes.check()
         assert self.committed_bytes == sum(len(entry.payload) for entry in self.committed_entries), (
-            f"{self.committed_bytes} committed bytes are not what waits to be applied"
+            f"committed_bytes is {self.committed_bytes}, which is not the size of the unapplied entries"
         )
 
 

@@ -453,4 +453,4 @@ class WritePipeline:
         )
         assert self.queue.waiting_commands == sum(
             len(b.commands) for b in (*self.queue.closed_batches, *self.queue.builders.values())
-        ), f"waiting counts {self.queue.waiting_commands} commands"
+        ), f"waiting_commands is {self.queue.waiting_commands}, which does not match the queued batches"

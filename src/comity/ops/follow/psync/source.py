@@ -282,7 +282,7 @@ class PsyncSource:
         for address in servers.masters:
             connection = servers.connection(address)
             if servers.is_comity or "master_replid" not in connection.info(b"replication"):
-                raise PsyncForbiddenError("the source does not tell its replication offset in INFO")
+                raise PsyncForbiddenError("the source does not report its replication offset in INFO")
             if 0 < int(connection.setting(redis_block.REPLICAS) or 0) < redis_block.BLOCKING:
                 self.warnings = [COUNTED_AS_REPLICA]
         self._discover()
@@ -320,7 +320,7 @@ class PsyncSource:
         at_ms = now_ms()
         _, info = redis_block.find_master(self._servers, address)
         if "master_replid" not in info:
-            raise ValueError("the source does not tell its replication offset in INFO")
+            raise ValueError("the source does not report its replication offset in INFO")
         return Probe(at_ms, info["master_replid"], int(info["master_repl_offset"]))
 
     def _discover(self) -> None:

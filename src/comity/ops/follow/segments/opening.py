@@ -133,7 +133,7 @@ def _require_backed_up_cluster(cluster: _Cluster, archive: Archive) -> None:
             f"cannot tell whether {archive.url} is the primary's backup: {error}"
         ) from None
     if not is_its_backup:
-        raise WritesNotBlockedError(f"{archive.url} is the backup of another cluster than --primary names")
+        raise WritesNotBlockedError(f"{archive.url} is not the backup of the cluster that --primary names")
 
 
 def _refuse_block() -> None:

@@ -171,7 +171,7 @@ class _StreamReader(Reader):
         """Read a counter, which must fit in a signed 64-bit integer."""
         found = self.length()[0]
         if found >= INT64_LIMIT:
-            raise FormatError("a count that is none")
+            raise FormatError("a count is out of range")
         return found
 
 
@@ -194,7 +194,7 @@ def decode_stream(ctx: CommandContext, payload: Reader, revision: int) -> Value:
         raise
     except (FormatError, ValueError, OverflowError, StopIteration, RuntimeError, KeyError) as error:
         ctx.discard(value)
-        raise FormatError(f"a stream that is none: {error!r}") from None
+        raise FormatError(f"invalid stream: {error!r}") from None
 
 
 def _read_stream(ctx: CommandContext, value: Value, reader: _StreamReader, revision: int) -> Value:
@@ -205,7 +205,7 @@ def _read_stream(ctx: CommandContext, value: Value, reader: _StreamReader, revis
         elements = reader.listpack()
         for place, fields in node_entries(master, elements):
             if place <= last or len(master) != len(ZERO_ID):
-                raise FormatError("ids that do not rise")
+                raise FormatError("the entry IDs are invalid or out of order")
             last = place
             places.append(place)
             entries.append(pack(fields))
@@ -216,13 +216,13 @@ def _read_stream(ctx: CommandContext, value: Value, reader: _StreamReader, revis
         check_decoded(ctx, count, size)
         tree.put_sorted(places, entries)
     if reader.length()[0] != len(tree):
-        raise FormatError("another number of entries than it says")
+        raise FormatError("the number of entries differs from the stated length")
     metadata = StreamMetadata(last=reader.id(), added=len(tree))
     if revision >= 2:
         reader.id()
         metadata = metadata._replace(deleted=reader.id(), added=reader.count())
     if metadata.last < last:
-        raise FormatError("entries behind the last one")
+        raise FormatError("an entry's ID exceeds the stream's last ID")
     for _ in range(reader.length()[0]):
         metadata = _read_group(reader, value, metadata, revision)
     if revision >= 4:
@@ -238,7 +238,7 @@ def _read_group(
     """Read one consumer group into the stream, and return the updated metadata."""
     name, last = reader.string(), reader.id()
     if name in metadata.groups:
-        raise FormatError("a group that is there twice")
+        raise FormatError("duplicate consumer group")
     read = reader.length()[0] if revision >= 2 else INT64_LIMIT
     number = metadata.numbers + 1
     group = Group(number, last, read if read < INT64_LIMIT else UNKNOWN_READ_COUNT, {})
@@ -249,7 +249,7 @@ def _read_group(
         consumer_name, seen_ms = reader.string(), reader.time()
         consumer = Consumer(number, seen_ms, reader.time() if revision >= 3 else seen_ms)
         if group.consumers.setdefault(consumer_name, consumer) is not consumer:
-            raise FormatError("a consumer that is there twice")
+            raise FormatError("duplicate consumer")
         for _ in range(reader.length()[0]):
             place = reader.take(16)
             deliveries.append((place, consumer.number, *pending.pop(place)))
@@ -260,6 +260,6 @@ def _read_group(
         place = reader.take(16)
         deliveries.append((place, group.consumers[OWNER_OF_RELEASED].number, *pending.pop(place)))
     if pending:
-        raise FormatError("entries that are pending for nobody")
+        raise FormatError("a pending entry has no consumer")
     PendingEntries(value, group).load(deliveries)
     return metadata._replace(groups={**metadata.groups, name: group}, numbers=number)
