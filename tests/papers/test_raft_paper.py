@@ -4,15 +4,8 @@ Ongaro and Ousterhout, 2014: figure 2 and sections 5 to 8."""
 from __future__ import annotations
 
 import pytest
-from tests.support.protocols.raft_cluster import (
-    MS,
-    Cluster,
-    members_of,
-    records_of,
-    sent,
-    terms_of,
-    with_logs,
-)
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, members_of, records_of, sent, terms_of, with_logs
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.elections import CANDIDATE, FOLLOWER, LEADER

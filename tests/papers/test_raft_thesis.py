@@ -5,7 +5,8 @@ writes and pipelining (10.2.1)."""
 from __future__ import annotations
 
 import pytest
-from tests.support.protocols.raft_cluster import MS, Cluster, members_of, sent, with_logs
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, members_of, sent, with_logs
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.configurations import apply_change, enter_joint, leave_joint

@@ -29,7 +29,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from tests.support.protocols.raft_cluster import MS, Cluster, Packet, members_of, records_of
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, Packet, members_of, records_of
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.messages import Append, Entry, Heartbeat, HeartbeatReply
@@ -295,7 +296,7 @@ class ScriptRunner:
 
     def step_deadlines(self) -> None:
         for number, node in sorted(self.cluster.nodes.items()):
-            if node.up:
+            if node.alive:
                 awake = node.core.deadline_ns < NEVER
                 self.cluster.lines.append(f"{number} {'has a timer' if awake else 'is quiet'}")
 

@@ -114,10 +114,19 @@ class Cluster(Generic[C]):
 
     def restart(self, number: int) -> None:
         node = self.nodes[number]
-        if node.alive:
-            return
-        incarnation = node.incarnation
-        context = CoreContext(
+        if not node.alive:
+            node.core = self.build(node, self.context(node))
+            node.alive = True
+            self.start(number)
+
+    def start(self, number: int) -> None:
+        node = self.nodes[number]
+        node.core.start(self.clock(node))
+        self.end_turn(node)
+
+    def context(self, node: Node) -> CoreContext:
+        number, incarnation = node.number, node.incarnation
+        return CoreContext(
             node=number,
             group="test",
             members=Members(voters=(), known=tuple(Member(node, f"host{node}:1") for node in range(1, 10))),
@@ -126,10 +135,6 @@ class Cluster(Generic[C]):
             view=self.view_at_start(number),
             wall_ms=lambda: EPOCH_MS + self.now_ns // MS + node.clock_ms,
         )
-        node.core = self.build(node, context)
-        node.alive = True
-        node.core.start(self.clock(node))
-        self.end_turn(node)
 
     def view_at_start(self, number: int) -> View:
         """Return the view that a node knows when it starts."""
@@ -205,10 +210,7 @@ class Cluster(Generic[C]):
         core, disk = node.core, node.disk
         effects = core.take(self.clock(node))
         if disk.write(effects):
-            self.after(
-                self.random.between(*self.faults.sync),
-                partial(self.sync, node, node.incarnation, disk.written),
-            )
+            self.schedule_sync(node)
         for send in effects.send:
             self.transmit(node.number, send.peer, send.message)
         for send in effects.send_durable:
@@ -226,16 +228,23 @@ class Cluster(Generic[C]):
     def execute_effects(self, node: Node, effects: Effects) -> None:
         """Execute protocol-specific effects; subclasses override this."""
 
-    def sync(self, node: Node, incarnation: int, written: int) -> None:
-        disk = node.disk
-        if node.incarnation != incarnation or disk.synced >= written:
-            return
-        disk.sync(written)
+    def schedule_sync(self, node: Node) -> None:
+        incarnation, written = node.incarnation, node.disk.written
+
+        def finish() -> None:
+            if node.incarnation == incarnation and node.disk.synced < written:
+                self.make_durable(node, written)
+
+        self.after(self.random.between(*self.faults.sync), finish)
+
+    def make_durable(self, node: Node, written: int) -> None:
+        """Sync the node's first `written` writes, and send the messages that waited for them."""
+        node.disk.sync(written)
         ready = [gated for gated in node.gated if gated[0] <= written]
         node.gated = [gated for gated in node.gated if gated[0] > written]
         for _, peer, message in ready:
             self.transmit(node.number, peer, message)
-        self.notify(node, incarnation, lambda core, now_ns: core.persisted(now_ns, written))
+        self.notify(node, node.incarnation, lambda core, now_ns: core.persisted(now_ns, written))
 
     # -- network
 

@@ -7,10 +7,11 @@ figure 3 of the Raft paper.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
+from tests.support.protocols import cluster as shared
 from tests.support.protocols.log_cluster import State, Store
 
 from comity.protocols.raft import RaftCore, RaftOptions
@@ -32,8 +33,6 @@ from comity.replica import (
 )
 from comity.replica.logged import entry_record
 
-MS = 1_000_000
-
 
 @dataclass
 class Packet:
@@ -43,19 +42,13 @@ class Packet:
 
 
 @dataclass
-class Node:
-    """A replica with its disk."""
+class Node(shared.Node):
+    """A replica with its pending snapshot I/O and the outcomes of its requests."""
 
-    number: int
-    core: RaftCore
-    disk: Store
-    gated: list[tuple[int, Packet]] = field(default_factory=list)
     reads: list[SnapshotRead] = field(default_factory=list)
     installs: int = 0
     """The number of fully staged snapshots waiting to be installed."""
     outcomes: dict[int, list[Outcome]] = field(default_factory=dict)
-    up: bool = True
-    restarts: int = 0
 
 
 def members_of(voters: Iterable[int], learners: Iterable[int] = ()) -> Members:
@@ -64,8 +57,11 @@ def members_of(voters: Iterable[int], learners: Iterable[int] = ()) -> Members:
     return Members(voters=voters, learners=learners, known=known)
 
 
-class Cluster:
+class Cluster(shared.Cluster[RaftCore]):
     """A Raft group with voters 1..n, or with the given voter IDs."""
+
+    codec = CODEC
+    default_options = RaftOptions()
 
     def __init__(
         self,
@@ -76,21 +72,17 @@ class Cluster:
         started: bool = True,
         silent: set[int] | None = None,
     ) -> None:
+        super().__init__(seed, (), options)
         self.silent = silent
         """Nodes that node liveness reports as down. None disables liveness tracking and thus quiescence."""
         numbers = range(1, voters + 1) if isinstance(voters, int) else voters
-        self.options = options or RaftOptions()
-        self.seed = seed
         self.now_ns = 0
         self.members = members_of(numbers)
         self.network: list[Packet] = []
         self.notes: list[tuple[int, str, dict[str, Any]]] = []
         self.committed: dict[int, tuple[int, int, bytes]] = {}
         self.leaders: dict[int, int] = {}
-        self.requests = 0
         self.read_floors: dict[tuple[int, int], int] = {}
-        self.nodes: dict[int, Node] = {}
-        self.cut: set[tuple[int, int]] = set()
         for number in self.members.voters:
             self.add(number, started=started)
 
@@ -105,66 +97,44 @@ class Cluster:
         state: State | None = None,
         members: Members | None = None,
     ) -> Node:
-        disk = Store(records, state)
-        node = self.nodes[number] = Node(number, self._build(number, disk, 0, members), disk)
+        node = self.nodes[number] = Node(number, Store(records, state), self.latest, alive=True)
+        node.core = self.build(node, self.context(node, members))
         if started:
             self.start(number)
         return node
 
-    def _build(self, number: int, disk: Store, restarts: int, members: Members | None = None) -> RaftCore:
-        def stream(label: str) -> SeededRng:
-            return SeededRng(self.seed, f"{number}/{restarts}/{label}")
-
-        def note(event: str, **fields: Any) -> None:
-            self.notes.append((number, event, fields))
-
-        context = CoreContext(
+    def context(self, node: Node, members: Members | None = None) -> CoreContext:
+        number, incarnation = node.number, node.incarnation
+        return CoreContext(
             node=number,
             group="g",
             members=members or self.members,
-            stream=stream,
-            note=note,
+            stream=lambda label: SeededRng(self.seed, f"{number}/{incarnation}/{label}"),
+            note=lambda event, **fields: self.notes.append((number, event, fields)),
             silent=self.silent,
         )
-        return RaftCore(context, self.options, disk.recovered())
 
-    def start(self, number: int) -> None:
-        self.nodes[number].core.start(self.now_ns)
-        self.turn(number)
+    def build(self, node: Node, context: CoreContext) -> RaftCore:
+        return RaftCore(context, self.options, node.disk.recovered())
 
     def crash(self, number: int, keep: int = 0) -> None:
-        """Crash a node, dropping all unsynced records except the first `keep`."""
+        super().crash(number, keep)
         node = self.nodes[number]
-        node.up = False
-        node.disk = node.disk.after_crash(keep)
-        node.gated, node.reads, node.installs = [], [], 0
-
-    def restart(self, number: int) -> None:
-        node = self.nodes[number]
-        node.restarts += 1
-        node.core = self._build(number, node.disk, node.restarts)
-        node.up = True
-        self.start(number)
+        node.reads, node.installs = [], 0
 
     def __getitem__(self, number: int) -> RaftCore:
+        """Return the node's latest core, even if the node is down."""
         return self.nodes[number].core
 
     # -- one step
 
     def turn(self, number: int) -> None:
         """End the node's turn and execute the effects that need neither disk nor network."""
-        node = self.nodes[number]
-        effects = node.core.take(self.now_ns)
+        self.end_turn(self.nodes[number])
+
+    def execute_effects(self, node: Node, effects: Effects) -> None:
+        number = node.number
         self.observe(number, effects)
-        for send in effects.send:
-            self.network.append(Packet(number, send.peer, self._wire(send.message)))
-        node.disk.write(effects)
-        for send in effects.send_durable:
-            packet = Packet(number, send.peer, self._wire(send.message))
-            if node.disk.unsynced:
-                node.gated.append((node.disk.written, packet))
-            else:
-                self.network.append(packet)
         for entry in effects.apply:
             node.disk.state.apply(entry)
             facts = (entry.term, entry.kind, entry.payload)
@@ -191,32 +161,26 @@ class Cluster:
     def observe(self, number: int, effects: Effects) -> None:
         """Called with the effects of every turn."""
 
-    @staticmethod
-    def _wire(message: Any) -> Message:
-        decoded: Message = CODEC.decode(CODEC.encode(message))
+    def transmit(self, sender: int, peer: int, message: Any) -> None:
+        decoded = self.codec.decode(self.codec.encode(message))
         assert decoded == message
-        return decoded
+        self.network.append(Packet(sender, peer, decoded))
+
+    def schedule_sync(self, node: Node) -> None:
+        """Leave the records unsynced until the test calls `sync`."""
 
     def sync(self, number: int, records: int | None = None) -> None:
         """Make the first `records` unsynced records durable; by default, all of them."""
         node = self.nodes[number]
-        disk = node.disk
-        disk.sync(disk.written if records is None else disk.synced + records)
-        self.network += [packet for needs, packet in node.gated if needs <= disk.synced]
-        node.gated = [(needs, packet) for needs, packet in node.gated if needs > disk.synced]
-        node.core.persisted(self.now_ns, disk.synced)
-        self.turn(number)
+        self.make_durable(node, node.disk.written if records is None else node.disk.synced + records)
 
     def deliver(self, packet: Packet) -> None:
         """Deliver one packet, if the link and the receiver are up."""
-        node = self.nodes.get(packet.receiver)
-        if node is None or not node.up or (packet.sender, packet.receiver) in self.cut:
-            return
-        node.core.receive(self.now_ns, packet.sender, packet.message)
-        self.turn(packet.receiver)
+        self.receive(packet.receiver, packet.sender, packet.message)
 
-    def receive(self, receiver: int, sender: int, message: Message) -> None:
-        self.deliver(Packet(sender, receiver, message))
+    def receive(self, number: int, sender: int, message: Message) -> None:
+        if number in self.nodes and (sender, number) not in self.cut:
+            super().receive(number, sender, message)
 
     def wake(self, number: int) -> None:
         self.nodes[number].core.wake(self.now_ns)
@@ -253,7 +217,7 @@ class Cluster:
                 self.deliver(self.network.pop(0))
             for number in sorted(self.nodes) if disks is None else disks:
                 node = self.nodes[number]
-                if not node.up:
+                if not node.alive:
                     continue
                 if node.disk.unsynced:
                     progress = True
@@ -270,13 +234,13 @@ class Cluster:
         end_ns = self.now_ns + duration_ns
         self.settle()
         while not until():
-            due_ns = min((node.core.deadline_ns for node in self.nodes.values() if node.up), default=NEVER)
+            due_ns = min((node.core.deadline_ns for node in self.nodes.values() if node.alive), default=NEVER)
             if due_ns > end_ns:
                 self.now_ns = end_ns
                 return until()
             self.now_ns = max(self.now_ns, due_ns)
             for number, node in sorted(self.nodes.items()):
-                if node.up and node.core.deadline_ns <= self.now_ns:
+                if node.alive and node.core.deadline_ns <= self.now_ns:
                     self.wake(number)
             self.settle()
         return True
@@ -290,19 +254,13 @@ class Cluster:
         assert self.silent is not None
         self.silent ^= {number}
         for other, node in self.nodes.items():
-            if node.up and other != number:
+            if node.alive and other != number:
                 node.core.node_changed(self.now_ns, number)
                 self.turn(other)
 
-    def partition(self, *sides: Iterable[int]) -> None:
-        """Allow messages only within each side."""
-        side_of = {number: side for side, numbers in enumerate(sides) for number in numbers}
-        self.cut = {
-            (one, other)
-            for one in self.nodes
-            for other in self.nodes
-            if one != other and side_of.get(one) != side_of.get(other)
-        }
+    def partition(self, *sides: Collection[int]) -> None:
+        """Allow messages only within each side. The nodes that are not listed form one more side."""
+        super().partition(*sides, set(self.nodes).difference(*sides))
 
     def heal(self) -> None:
         self.cut = set()
@@ -344,7 +302,7 @@ class Cluster:
         best = 0
         for number, node in sorted(self.nodes.items()):
             if (
-                node.up
+                node.alive
                 and node.core.elections.role is LEADER
                 and (not best or node.core.elections.term > self[best].elections.term)
             ):
@@ -362,7 +320,7 @@ class Cluster:
         self.settle()
         core = self[number]
         for other, node in self.nodes.items():
-            if other != number and node.up:
+            if other != number and node.alive:
                 node.core.elections.leader_contact_ns = -(1 << 62)  # Bypass leader stickiness.
         if core.elections.role is not LEADER:
             core.elections.leader_contact_ns = -(1 << 62)
@@ -376,9 +334,8 @@ class Cluster:
         return [(entry.term, entry.payload) for entry in self[number].log.entries]
 
     def audit(self, number: int) -> None:
-        """Check the core's invariants, election safety and leader completeness (figure 3)."""
+        """Check election safety and leader completeness (figure 3)."""
         core = self[number]
-        core.check()
         if core.elections.role is LEADER and self.leaders.get(core.elections.term) != number:
             assert core.elections.term not in self.leaders, (
                 f"election safety: {self.leaders[core.elections.term]} and {number} in {core.elections.term}"
@@ -394,7 +351,7 @@ class Cluster:
     def check(self) -> None:
         """Run the deep check of every core and check log matching (figure 3)."""
         for node in self.nodes.values():
-            if node.up:
+            if node.alive:
                 node.core.deep_check()
         held: dict[tuple[int, int], tuple[int, bytes, int]] = {}
         for number in self.nodes:

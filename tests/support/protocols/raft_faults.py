@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.protocols.raft_cluster import MS, Cluster, Packet
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, Packet
 
 from comity.protocols.raft import RaftOptions
 from comity.replica import (
@@ -76,7 +77,7 @@ class FaultRun:
         return self.stream.pick(sorted(self.cluster.nodes))
 
     def any_up(self) -> int:
-        up = [number for number, node in sorted(self.cluster.nodes.items()) if node.up]
+        up = [number for number, node in sorted(self.cluster.nodes.items()) if node.alive]
         return self.stream.pick(up) if up else 0
 
     def step(self) -> None:
@@ -130,7 +131,7 @@ class FaultRun:
 
     def time_passes(self) -> None:
         cluster, stream = self.cluster, self.stream
-        up = [number for number, node in cluster.nodes.items() if node.up]
+        up = [number for number, node in cluster.nodes.items() if node.alive]
         if not up:
             return
         if not self.calm and stream.chance(0.3):
@@ -150,7 +151,7 @@ class FaultRun:
         if self.crashing and cluster.leader() and stream.chance(0.3):
             number = cluster.leader()
         node = cluster.nodes[number]
-        if not node.up:
+        if not node.alive:
             cluster.restart(number)
         elif self.crashing:
             cluster.crash(number, keep=stream.below(len(node.disk.unsynced) + 1))
@@ -190,7 +191,7 @@ class FaultRun:
         cluster = self.cluster
         cluster.heal()
         for number, node in sorted(cluster.nodes.items()):
-            if not node.up:
+            if not node.alive:
                 cluster.restart(number)
         assert cluster.run_until_leader(20_000 * MS), "no leader was elected"
         cluster.run(5_000 * MS)

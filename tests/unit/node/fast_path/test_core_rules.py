@@ -9,7 +9,8 @@ from functools import partial
 from itertools import product
 
 import pytest
-from tests.support.protocols.raft_cluster import MS, Cluster, encoded
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, encoded
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.fast_path import StableFollower, StableLeader, is_stable

@@ -10,7 +10,8 @@ import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from tests.support.protocols.raft_cluster import MS, Cluster, Packet, members_of, sent, with_logs
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, Packet, members_of, sent, with_logs
 
 from comity.protocols.raft import RaftCore, RaftOptions
 from comity.protocols.raft.elections import FOLLOWER, LEADER, PRE_CANDIDATE

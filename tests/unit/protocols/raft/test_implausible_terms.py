@@ -8,7 +8,8 @@ from typing import Any
 
 import msgspec
 import pytest
-from tests.support.protocols.raft_cluster import MS, Cluster, members_of, records_of
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, members_of, records_of
 
 from comity.protocols.raft.elections import LEADER
 from comity.protocols.raft.messages import (

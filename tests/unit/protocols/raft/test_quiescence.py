@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from tests.support.protocols.raft_cluster import MS, Cluster
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.messages import Append

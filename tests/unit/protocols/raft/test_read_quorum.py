@@ -1,7 +1,8 @@
 """While reads are frequent, a leader asks only its fastest quorum to confirm them."""
 
 import pytest
-from tests.support.protocols.raft_cluster import MS, Cluster, sent
+from tests.support.protocols.cluster import MS
+from tests.support.protocols.raft_cluster import Cluster, sent
 
 from comity.protocols.raft.messages import Heartbeat
 from comity.protocols.raft.read_quorum import FALLBACK_NS, FREQUENT_ROUNDS
