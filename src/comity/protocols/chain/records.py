@@ -60,7 +60,7 @@ class DurableState(msgspec.Struct):
 def recover(recovered: Recovered) -> DurableState:
     """Replay the WAL and reconcile the log with the durable state machine. Raises `UnusableRecord`."""
     view, counted, replay = View(0, ()), Counted(0, ()), LogRecovery()
-    for body in replay.read(recovered, decode, "a chain"):
+    for body in replay.read(recovered, decode, "chain"):
         if isinstance(body, Counted):
             counted = body
         elif body.epoch >= view.epoch:

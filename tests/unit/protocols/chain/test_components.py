@@ -86,7 +86,7 @@ def test_base_record_drops_earlier_entries() -> None:
 
 
 def test_unusable_records_raise() -> None:
-    with pytest.raises(UnusableRecord, match="record 0 is not one of a chain's"):
+    with pytest.raises(UnusableRecord, match="record 0 is not a valid chain record"):
         recover(Recovered(records=[Record(0, b"junk")]))
     with pytest.raises(UnusableRecord, match="the entries in between are missing"):
         recover(Recovered(records=[view_record(View(1, (1,))), *entries_of(1, first=5)], applied=2))

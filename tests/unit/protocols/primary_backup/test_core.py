@@ -455,7 +455,7 @@ def test_state_machine_behind_log_base_raises_unless_being_replaced() -> None:
 
 
 def test_foreign_records_raise() -> None:
-    with pytest.raises(UnusableRecord, match="record 0 is not one of primary-backup's"):
+    with pytest.raises(UnusableRecord, match="record 0 is not a valid primary-backup record"):
         recover(Recovered(records=[Record(0, b"\xff")]))
 
 

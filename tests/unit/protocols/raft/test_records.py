@@ -89,7 +89,7 @@ def test_applied_term_conflicting_with_base_raises() -> None:
 
 @pytest.mark.parametrize("data", [b"", b"\xc1", b"\x92\x09\x01", b"\x93\x01\x01", b"\x93\x01\xff\x00"])
 def test_foreign_record_raises_with_its_position(data: bytes) -> None:
-    with pytest.raises(UnusableRecord, match="record 1 is not one of raft's"):
+    with pytest.raises(UnusableRecord, match="record 1 is not a valid raft record"):
         recover(Recovered(records=[hard_state_record(1, 0), Record(0, data)]))
 
 
