@@ -1,6 +1,6 @@
 """Unmodified Redis applications run on three nodes and lose nothing when the leader is killed.
 
-The applications are in `examples/applications`. All but the lock need libraries that `make soak` installs.
+The applications are in `examples/applications`. Most need libraries that `make soak` installs.
 """
 
 from __future__ import annotations
@@ -14,12 +14,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
 from typing import Any
 
 import pytest
 import redis
+from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
 
@@ -32,12 +34,7 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
     with Cluster(3, directory=tmp_path / "cluster") as cluster:
         cluster.start()
         client = redis.Redis(port=cluster.endpoints[0].redis_port)
-        for _ in range(300):  # Wait until the cluster uses the newest format.
-            try:
-                client.rpush("ready", 1)
-                break
-            except redis.ResponseError:
-                time.sleep(0.1)
+        until("the newest format", lambda: client.rpush("ready", 1), retry_on=redis.ResponseError)
         yield cluster
 
 
@@ -94,9 +91,12 @@ QUEUES = {
 """Per library: the script that enqueues jobs, and the worker's arguments."""
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("library", QUEUES)
-def test_job_queue_runs_each_job_once_when_leader_is_killed(cluster: Cluster, library: str) -> None:
+@pytest.mark.parametrize(
+    ("library", "jobs"), [("rq", 100), *(pytest.param(each, JOBS, marks=pytest.mark.soak) for each in QUEUES)]
+)
+def test_job_queue_runs_each_job_once_when_leader_is_killed(
+    cluster: Cluster, library: str, jobs: int
+) -> None:
     pytest.importorskip(library)
     ports = follower_ports(cluster)
     producer, words = QUEUES[library]
@@ -105,11 +105,13 @@ def test_job_queue_runs_each_job_once_when_leader_is_killed(cluster: Cluster, li
         for port in ports
     ]
     try:
-        timer = kill_the_leader_soon(cluster, 3.0)
-        given = started([sys.executable, producer, str(JOBS)], ports[0])
+        leader = cluster.wait_leader()
+        given = started([sys.executable, producer, str(jobs)], ports[0])
+        with redis.Redis(port=ports[0], socket_timeout=20) as client:
+            until("the first job has run", lambda: client.exists("visits:0"))
+        leader.kill()
         assert given.wait(120) == 0
-        timer.join()
-        assert visits(ports[0], 120) == [1] * JOBS
+        assert visits(ports[0], 120, jobs) == [1] * jobs
     finally:
         for worker in workers:
             worker.terminate()
@@ -165,15 +167,16 @@ def test_langgraph_run_continues_from_its_last_checkpoint_when_leader_is_killed(
     assert (total, checkpoints) == ("total 2870", "checkpoints 22")
 
 
-def visits(port: int, timeout_s: float) -> list[int]:
+def visits(port: int, timeout_s: float, jobs: int = JOBS) -> list[int]:
     """Wait until every job has run or the timeout passes, and return how often each ran."""
     client: Any = redis.Redis(port=port, socket_timeout=20)
-    until = time.monotonic() + timeout_s
-    while True:
-        found = [int(count or 0) for count in client.mget([f"visits:{page}" for page in range(JOBS)])]
-        if all(found) or time.monotonic() > until:
-            return found
-        time.sleep(0.2)
+
+    def counts() -> list[int]:
+        return [int(count or 0) for count in client.mget([f"visits:{page}" for page in range(jobs)])]
+
+    with suppress(AssertionError):  # The caller reports which jobs are missing.
+        until("every job has run", lambda: all(counts()), timeout_s, pause_s=0.2)
+    return counts()
 
 
 @pytest.mark.soak

@@ -20,9 +20,9 @@ from pathlib import Path
 
 import pytest
 import redis
+from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
-from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.soak
 
@@ -51,7 +51,7 @@ def cluster(tmp_path_factory):
                 return db.ping()
             return False
 
-        wait_until(has_databases, 30, "the newest cluster format")
+        until("the newest cluster format", has_databases)
         yield cluster
 
 
@@ -228,7 +228,7 @@ def scrape_exporter(port):
 
     options = ["-redis.addr", f"redis://127.0.0.1:{port}", "-web.listen-address", address]
     with running("prometheus-redis-exporter", *options):
-        wait_until(scraped, 30, "the exporter's metrics")
+        until("the exporter's metrics", scraped)
     samples = (line.rsplit(" ", 1) for line in lines if line.startswith("redis_"))
     return {name: float(value) for name, value in samples}
 

@@ -6,7 +6,6 @@ import itertools
 import re
 import threading
 import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +15,11 @@ from redis.backoff import NoBackoff
 from redis.retry import Retry
 from redis.sentinel import Sentinel
 from tests.support.faulty_nodes import PatchedNodes
+from tests.support.waiting import until
 from tests.support.webhook_server import webhook_server
 
 import comity
 from comity.chaos.cluster import Cluster, Node
-
-pytestmark = pytest.mark.soak
 
 HANGING_DISK = """
 import threading, time
@@ -67,18 +65,14 @@ class Writer(threading.Thread):
         return max(end - start for start, end in itertools.pairwise([*self.times_s, time.monotonic()]))
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline_s = time.monotonic() + 40
-    while not condition():
-        assert time.monotonic() < deadline_s
-        time.sleep(0.1)
-
-
 def resident_mib(node: Node) -> int:
     return int(re.findall(r"VmRSS:\s+(\d+)", Path(f"/proc/{node.pid}/status").read_text())[0]) >> 10
 
 
-@pytest.mark.parametrize(("on_loop", "secure"), [(False, False), (True, False), (True, True)])
+@pytest.mark.parametrize(
+    ("on_loop", "secure"),
+    [(False, False), *(pytest.param(True, secure, marks=pytest.mark.soak) for secure in (False, True))],
+)
 def test_clients_resume_when_the_leaders_disk_hangs(on_loop: bool, secure: bool, tmp_path: Path) -> None:
     patch = f"FOLDER, ON_LOOP = {str(tmp_path)!r}, {on_loop}\n{HANGING_DISK}"
     network = PatchedNodes(range(1, 4), tmp_path, patch, where=range(1, 4))
@@ -100,22 +94,26 @@ def test_clients_resume_when_the_leaders_disk_hangs(on_loop: bool, secure: bool,
             Writer(sentinel.master_for("default"), "sentinel"),
         ]
         try:
-            wait_until(lambda: all(len(writer.times_s) > 200 for writer in writers))
+            until(
+                "the writers have started", lambda: all(len(writer.times_s) > 200 for writer in writers), 40
+            )
             assert cluster.wait_leader() is sick
             before_mib = resident_mib(sick)
             hang = tmp_path / f"hang-{sick.number}"
             hang.touch()
-            wait_until(lambda: any(each["alert"] == "disk-stalled" for each in alerts))
+            until("the alert", lambda: any(each["alert"] == "disk-stalled" for each in alerts), 40)
             stalled_mib, counts = resident_mib(sick), [len(writer.times_s) for writer in writers]
-            wait_until(
+            until(
+                "writes continue",
                 lambda: all(
                     len(each.times_s) > count + 500 for each, count in zip(writers, counts, strict=True)
-                )
+                ),
+                40,
             )
             after_mib = resident_mib(sick)
             assert (sick.admin_get("/readyz") or (0,))[0] == (0 if on_loop else 503)
             hang.unlink()
-            wait_until(sick.healthy)
+            until("the node recovers", sick.healthy, 40)
             gaps_s = {writer.name: round(writer.longest_gap_s(), 2) for writer in writers}
         finally:
             for writer in writers:

@@ -1,6 +1,6 @@
 """`comity probe` detects a violation within seconds when one real node has a deliberate bug and slow links.
 
-`make soak` runs these.
+`make soak` runs all but the first.
 """
 
 from __future__ import annotations
@@ -9,7 +9,6 @@ import itertools
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -17,11 +16,10 @@ from pathlib import Path
 import pytest
 import redis
 from tests.support.faulty_nodes import PatchedNodes
+from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
 from comity.simulator.mutants import mutant_named
-
-pytestmark = pytest.mark.soak
 
 DETECTION_TIMEOUT_S = 30.0
 BUGGY = """
@@ -77,17 +75,17 @@ def alternate_leaders(cluster: Cluster, keyspace: str, _: Path, ended: threading
     ("name", "late_s", "fault"),
     [
         ("paxos-reads-from-one", 0.1, None),
-        ("paxos-accepted-by-one", 0.1, None),
-        ("quorum-reads-too-few", 0.1, None),
-        ("quorum-writes-too-few", 0.1, None),
-        ("chain-dirty-reads", 0.1, None),
-        ("gossip-ignores-tokens", 0.1, None),
-        ("gossip-overwrites", 0.3, None),
-        ("deposed-leader-reads", 0.1, alternate_leaders),
-        ("commits-alone", 0.0, partition_repeatedly),
-        ("chain-serves-when-cut-out", 0.0, partition_repeatedly),
-        ("chain-trusts-the-tail-alone", 0.0, partition_repeatedly),
-        ("primary-backup-reads-unconfirmed", 0.0, partition_repeatedly),
+        pytest.param("paxos-accepted-by-one", 0.1, None, marks=pytest.mark.soak),
+        pytest.param("quorum-reads-too-few", 0.1, None, marks=pytest.mark.soak),
+        pytest.param("quorum-writes-too-few", 0.1, None, marks=pytest.mark.soak),
+        pytest.param("chain-dirty-reads", 0.1, None, marks=pytest.mark.soak),
+        pytest.param("gossip-ignores-tokens", 0.1, None, marks=pytest.mark.soak),
+        pytest.param("gossip-overwrites", 0.3, None, marks=pytest.mark.soak),
+        pytest.param("deposed-leader-reads", 0.1, alternate_leaders, marks=pytest.mark.soak),
+        pytest.param("commits-alone", 0.0, partition_repeatedly, marks=pytest.mark.soak),
+        pytest.param("chain-serves-when-cut-out", 0.0, partition_repeatedly, marks=pytest.mark.soak),
+        pytest.param("chain-trusts-the-tail-alone", 0.0, partition_repeatedly, marks=pytest.mark.soak),
+        pytest.param("primary-backup-reads-unconfirmed", 0.0, partition_repeatedly, marks=pytest.mark.soak),
     ],
 )
 def test_probe_detects_mutant_on_one_node(
@@ -106,16 +104,13 @@ def test_probe_detects_mutant_on_one_node(
         watch = subprocess.Popen([sys.executable, "-m", "comity", "watch", *words])
         fault_thread = threading.Thread(target=fault, args=(cluster, keyspace, cut, ended))
         fault_thread.start()
-        began_s = time.monotonic()
         try:
-            while not any(kept.glob("*.jsonl")) and time.monotonic() - began_s < DETECTION_TIMEOUT_S:
-                time.sleep(0.1)
+            until("the probe keeps a history", lambda: any(kept.glob("*.jsonl")), DETECTION_TIMEOUT_S)
         finally:
             ended.set()
             fault_thread.join()
             watch.terminate()
             watch.wait()
     histories = sorted(kept.glob("*.jsonl"))
-    assert histories, f"nothing was seen in {DETECTION_TIMEOUT_S:.0f} s"
     command = [sys.executable, "-m", "comity", "check", str(histories[0])]
     assert subprocess.run(command, check=False).returncode == 1, "comity check confirms the violation"

@@ -12,10 +12,11 @@ import pytest
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from tests.support.waiting import until
 
 from comity.chaos.cluster import serve_command
 from comity.chaos.network import Loopback
-from comity.ops.processes import ServerProcess, wait_until
+from comity.ops.processes import ServerProcess
 from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)
@@ -48,7 +49,7 @@ class Cluster:
 
     def wait(self, node: int) -> None:
         """Wait until the node is ready."""
-        wait_until(lambda: self.has_logged(node, "\nready "), 60, f"node {node} to serve")
+        until(f"node {node} to serve", lambda: self.has_logged(node, "\nready "), 60)
 
     def restart(self, *options: str) -> None:
         """Restart the nodes one at a time. "NODE" in an option is replaced by the node's directory name."""
@@ -84,14 +85,14 @@ class Clients:
     def wait_for_progress(self) -> None:
         """Wait until the clients have completed 500 more operations."""
         wanted = self.done + 500
-        wait_until(lambda: self.done >= wanted, 60, "clients to make progress")
+        until("clients to make progress", lambda: self.done >= wanted, 60)
 
     def _work(self, number: int) -> None:
         client: Any = None
         turn, written = number, 0
         while not self.over:
             written += 1
-            until, last_error = time.monotonic() + REQUEST_TIMEOUT_S, ""
+            deadline_s, last_error = time.monotonic() + REQUEST_TIMEOUT_S, ""
             while True:
                 try:
                     client = client or self._connect(turn)
@@ -101,7 +102,7 @@ class Clients:
                     break
                 except (redis.RedisError, OSError) as error:
                     client, turn, last_error = None, turn + 1, f"{type(error).__name__}: {error}"
-                if time.monotonic() > until:
+                if time.monotonic() > deadline_s:
                     self.failed.append(last_error)
                     break
 
@@ -145,7 +146,7 @@ def test_enabling_renewing_and_disabling_tls_fails_no_request(tmp_path: Path) ->
             assert len(kept.renew(within_days=10_000)) == 3
             assert (tmp_path / "secrets/node-1/node.crt").read_bytes() != before
             for node in NODES:
-                wait_until(partial(cluster.has_logged, node, "certificates taken up"), 30, "new certificates")
+                until("new certificates", partial(cluster.has_logged, node, "certificates taken up"))
             clients.wait_for_progress()
             root.execute_command("ACL", "SETUSER", "default", "on", "nopass")
             cluster.restart(*secrets, "--tls", "optional")

@@ -9,11 +9,11 @@ from pathlib import Path
 import pytest
 from tests.support.chaos_command import comity as run
 from tests.support.cli_output import run_cli
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster, Node
 from comity.formats.versions import SUPPORTED
-from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -69,7 +69,7 @@ def test_upgrade_finalize_enables_config_history_and_blocks_downgrade(
         assert json.loads(run_command("config get --changed --json")) == {}
 
         install(second, earlier)
-        wait_until(lambda: not second.running, 20, "the earlier version to give up")
+        until("the earlier version to give up", lambda: not second.running, 20)
         assert "start a newer version" in second.tail()
 
 

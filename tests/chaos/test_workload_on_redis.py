@@ -9,13 +9,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from tests.support.waiting import until
 
 from comity.chaos.accounting import account_for_writes
 from comity.chaos.ports import free_ports
 from comity.chaos.scenario import Workload
 from comity.checkers.history import Outcome
 from comity.checkers.inputs import read_history
-from comity.ops.processes import ServerProcess, wait_until
+from comity.ops.processes import ServerProcess
 
 pytestmark = pytest.mark.skipif(shutil.which("redis-server") is None, reason="needs redis-server")
 
@@ -33,7 +34,7 @@ class RedisServer:
 
     def start(self) -> None:
         self.process.start()
-        wait_until(lambda: "Ready to accept" in self.process.tail(3), 10, "redis-server")
+        until("redis-server", lambda: "Ready to accept" in self.process.tail(3), 10)
 
 
 @pytest.fixture
@@ -56,13 +57,13 @@ def run(
     addresses = [("127.0.0.1", server.port)]
     with Workload(addresses, clients=8, rate=2000.0, seed=1, history_file=history_file) as trial:
         trial.start()
-        wait_until(lambda: trial.counts[Outcome.OK] > operations, 30, "operations")
+        until("operations", lambda: trial.counts[Outcome.OK] > operations)
         if restart:
             server.process.kill()
             trial.record_fault("kill", "redis-server")
             server.start()
             seen = trial.counts[Outcome.OK]
-            wait_until(lambda: trial.counts[Outcome.OK] > seen + operations, 30, "operations")
+            until("operations", lambda: trial.counts[Outcome.OK] > seen + operations)
         trial.finish()
         trial.read_everything()
     return trial

@@ -13,7 +13,6 @@ import argparse
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from contextlib import contextmanager
@@ -23,6 +22,7 @@ import redis
 from tests.compatibility.reasons import reason_of
 from tests.compatibility.valkey_page import page, stored, units_of
 from tests.compatibility.valkey_units import UNTAGGED, Unit, run
+from tests.support.waiting import until
 
 PAGE = Path(__file__).parents[2] / "docs/reference/compatibility.md"
 RESULTS = Path(__file__).with_name("valkey_results.json")
@@ -43,17 +43,14 @@ def server(command: list[str], port: int) -> Iterator[None]:
         subprocess.Popen(command, cwd=directory, stdout=subprocess.DEVNULL) as process,
         redis.Redis("127.0.0.1", port, socket_timeout=START_S) as client,
     ):
+
+        def accepts_writes() -> object:
+            assert process.poll() is None, f"{command} has exited"
+            client.execute_command("SELECT", 9)
+            return client.set("ready", 1)
+
         try:
-            deadline = time.monotonic() + START_S
-            while True:
-                try:
-                    client.execute_command("SELECT", 9)
-                    client.set("ready", 1)
-                    break
-                except redis.RedisError:  # It does not listen yet, or its format is not finalized yet.
-                    if process.poll() is not None or time.monotonic() > deadline:
-                        raise
-                    time.sleep(0.2)
+            until("the server accepts writes", accepts_writes, START_S, retry_on=redis.RedisError)
             client.close()
             yield
         finally:

@@ -19,15 +19,15 @@ import signal
 import subprocess
 import sys
 import tempfile
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
 import redis
 from tests.compatibility.client_differences import difference_of
+from tests.support.waiting import until
 
 START_S = 90
 TEST_S = 20
@@ -76,13 +76,7 @@ Results = dict[str, tuple[str, str]]
 
 
 def _wait(is_ready: Callable[[], object]) -> None:
-    deadline = time.monotonic() + START_S
-    while time.monotonic() < deadline:
-        with suppress(redis.RedisError):
-            if is_ready():
-                return
-        time.sleep(0.2)
-    raise TimeoutError("a server did not start")
+    until("a server starts", is_ready, START_S, retry_on=redis.RedisError)
 
 
 @contextmanager

@@ -12,11 +12,11 @@ from typing import Any
 import pytest
 import redis
 from tests.support.faulty_nodes import PatchedNodes
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster
 from comity.formats.versions import SUPPORTED
-from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -124,8 +124,9 @@ def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(cluster: C
         client.set("vault:kept", "yes")
         with cluster.node(2).client() as faulty, pytest.raises(redis.RedisError):
             faulty.config_set("timeout", 99)
-        wait_until(
-            lambda: sum("chartered keyspaces only" in n.log.read_text() for n in cluster.nodes) > 1, 30, ""
+        until(
+            "two nodes serve only chartered keyspaces",
+            lambda: sum("chartered keyspaces only" in n.log.read_text() for n in cluster.nodes) > 1,
         )
         assert client.append("vault:kept", "!") == 4
     assert run("charter", "show", trust(cluster)["charter"]).count("height") > 2, (

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import redis
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster
@@ -153,9 +154,7 @@ def test_near_cache_reads_own_writes_and_is_invalidated(cluster: Cluster) -> Non
         assert near is not None
         assert near.hits > 0
         other.set("key", "changed")
-        deadline = time.monotonic() + 5
-        while client.get("key") != b"changed":
-            assert time.monotonic() < deadline
+        until("the cached value is invalidated", lambda: client.get("key") == b"changed", 5)
         for number in range(300):
             client.get(f"many:{number}")
         assert len(near) <= 100

@@ -7,12 +7,12 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 from tests.support.local_cluster import free_base
+from tests.support.waiting import until
 
 from comity.ops.local.data_dir import LOCK, supervisor_pid
 
@@ -73,14 +73,15 @@ class Reader:
     def check(self, command: str, *wanted: str) -> None:
         remark = command.partition("  # ")[2]
         status = int(remark.partition("exits with ")[2] or 0)
-        deadline_s = time.monotonic() + RETRY_S * ("retry" in remark)
-        while True:
+
+        def succeeds() -> bool:
             done = self.run(command)
-            if done.returncode == status and shows(done.stdout, list(map(self.moved, wanted))):
-                return
-            if time.monotonic() > deadline_s:
-                pytest.fail(f"$ {command}\n{done.stdout}exit status {done.returncode}; wanted: {wanted}")
-            time.sleep(1)
+            report = f"{done.stdout}exit status {done.returncode}; wanted: {wanted}"
+            assert done.returncode == status, report
+            assert shows(done.stdout, list(map(self.moved, wanted))), report
+            return True
+
+        until(f"$ {command}", succeeds, RETRY_S * ("retry" in remark), retry_on=AssertionError, pause_s=1)
 
 
 @pytest.fixture(scope="module")

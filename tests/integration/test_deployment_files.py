@@ -7,16 +7,14 @@ import re
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 from tests.support.containers import Engine
 from tests.support.orchestrators import Compose, Kubernetes, Pod, manifests
 from tests.support.waiting import until
-
-pytestmark = pytest.mark.soak
 
 TIMEOUT_S = 60
 PROBE_PERIOD_S = 0.3
@@ -36,14 +34,8 @@ for command in sys.argv[1:]:
 """An ordinary client of the Service `comity`, which checks that name against the certificate."""
 
 
-def wait_for(what: str, condition: Callable[[], bool]) -> None:
-    """Like `until`, at a pace that suits conditions that start processes."""
-
-    def paced() -> bool:
-        time.sleep(PROBE_PERIOD_S)
-        return condition()
-
-    until(what, paced, TIMEOUT_S)
+wait_for = partial(until, timeout_s=TIMEOUT_S, pause_s=PROBE_PERIOD_S)
+"""Waits at a pace that suits conditions that start processes."""
 
 
 @pytest.fixture
@@ -106,12 +98,14 @@ class Deployment:
         return self.admin.exec("python", "-c", CLIENT, *commands).splitlines()
 
 
+@pytest.mark.soak
 def test_manifests_validate_against_kubernetes_schemas() -> None:
     schemas = pytest.importorskip("kubernetes_validate")
     for manifest in manifests().values():
         schemas.validate(manifest, "1.33", strict=True)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("engine", ["IPv4", "IPv6"], indirect=True)
 def test_secure_pods_survive_a_rolling_restart_and_serve_gossip_without_a_majority(engine: Engine) -> None:
     deployment = Deployment(engine)
@@ -162,6 +156,7 @@ def test_secure_pods_survive_a_rolling_restart_and_serve_gossip_without_a_majori
     wait_for("the write has spread", lambda: deployment.call("GET carts:7", "GET order") == ["milk", "paid"])
 
 
+@pytest.mark.soak
 def test_pod_with_a_lost_volume_gets_no_clients_until_it_is_rebuilt(engine: Engine) -> None:
     deployment = Deployment(engine)
     deployment.start()
@@ -219,6 +214,7 @@ def test_fourth_pod_joins_with_its_token_and_is_removed(engine: Engine) -> None:
     assert deployment.call("GET order") == ["paid"]
 
 
+@pytest.mark.soak
 def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: Engine) -> None:
     deployment = Deployment(engine)
     deployment.start()
@@ -247,6 +243,7 @@ def test_cluster_is_restored_from_its_backup_after_losing_all_volumes(engine: En
     deployment.wait_until_all_are_ready()
 
 
+@pytest.mark.soak
 def test_compose_services_become_healthy_and_rebuild_a_lost_volume(engine: Engine) -> None:
     compose, nodes = Compose(engine), ("node1", "node2", "node3")
     compose.run("setup")

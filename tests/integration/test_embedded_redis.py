@@ -3,12 +3,12 @@
 import asyncio
 import stat
 import tempfile
-import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 import redis
+from tests.support.waiting import until
 
 import comity
 from comity.server.embedded import ClosedError
@@ -25,10 +25,7 @@ def socket_path(client):
 
 
 def wait_until_a_client_blocks(client):
-    deadline = time.monotonic() + 20
-    while not client.info("clients")["blocked_clients"]:
-        assert time.monotonic() < deadline
-        time.sleep(0.005)
+    until("a client blocks", lambda: client.info("clients")["blocked_clients"])
 
 
 @pytest.mark.parametrize("protocol", [2, 3])

@@ -6,6 +6,7 @@ import time
 
 import pytest
 import redis
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster, Node, serve_command
@@ -25,10 +26,7 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
         gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
         try:
             gateway.start()
-            deadline = time.monotonic() + 20
-            while not gateway.healthy():
-                assert time.monotonic() < deadline, "the gateway did not become healthy"
-                time.sleep(0.05)
+            until("the gateway is healthy", gateway.healthy, 20)
             addresses = [each.endpoint.redis_address for each in cluster.nodes]
             with (
                 gateway.client(10.0) as client,

@@ -13,7 +13,6 @@ import shlex
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,6 +22,7 @@ import redis
 from redis.backoff import ConstantBackoff
 from redis.retry import Retry
 from tests.support.local_cluster import free_base
+from tests.support.waiting import until
 
 from comity.ops.local.data_dir import supervisor_pid
 
@@ -107,8 +107,8 @@ class Terminal:
 
     def run(self, command: str, shown: list[str]) -> None:
         url = self.redirect("redis://127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003")
-        deadline_s = time.monotonic() + (RETRY_S if "# retry until" in command else 0)
-        while True:
+
+        def succeeds() -> bool:
             done = subprocess.run(
                 ["bash", "-c", self.redirect(PRELUDE + command)],
                 cwd=self.directory,
@@ -119,13 +119,13 @@ class Terminal:
                 timeout=120,
                 check=False,
             )
-            if done.returncode == 0 and matches(done.stdout, list(map(self.redirect, shown))):
-                return
-            if time.monotonic() > deadline_s:
-                pytest.fail(
-                    f"$ {command}\n{done.stdout}{done.stderr}exit code {done.returncode}; shown: {shown}"
-                )
-            time.sleep(0.2)
+            report = f"{done.stdout}{done.stderr}exit code {done.returncode}; shown: {shown}"
+            assert done.returncode == 0, report
+            assert matches(done.stdout, list(map(self.redirect, shown))), report
+            return True
+
+        timeout_s = RETRY_S if "# retry until" in command else 0
+        until(f"$ {command}", succeeds, timeout_s, retry_on=AssertionError, pause_s=0.2)
 
     def follow(self, page: str) -> None:
         for command, shown in examples(page):

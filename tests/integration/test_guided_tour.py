@@ -14,12 +14,12 @@ from unittest.mock import MagicMock
 
 import pytest
 from rich.console import Console
+from tests.support.waiting import until
 
 from comity.cli.main import main
 from comity.cli.tour import TourSession
 from comity.learn.tour.steps import LESSONS, Step
 from comity.ops.local.preflight import bind_error
-from comity.ops.processes import wait_until
 
 DOCS = Path(__file__).parents[2] / "docs"
 
@@ -97,7 +97,7 @@ def test_tour_handles_arbitrary_input_and_stops_its_nodes_on_signal(tmp_path: Pa
         tour.send_signal(ending)
         status = tour.wait(60)
     assert re.search(".*".join(dialogue.values()), output, re.DOTALL), output
-    wait_until(lambda: not bind_error("127.0.0.1", port), 60, "the nodes to end")
+    until("the nodes to end", lambda: not bind_error("127.0.0.1", port), 60)
     if ending != signal.SIGKILL:
         assert (status, list(tmp_path.iterdir())) == (128 + ending, [])
 

@@ -112,12 +112,6 @@ class Node:
         )
 
 
-async def until(probe: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not probe():
-            await asyncio.sleep(0.001)
-
-
 def run(body: Callable[[], Awaitable[None]]) -> None:
     async def main() -> None:
         made: list[Node] = []

@@ -11,6 +11,8 @@ import time
 from collections.abc import Iterator
 from contextlib import suppress
 
+from tests.support.waiting import until
+
 from comity.chaos.ports import free_ports
 from comity.store.engines.memory import MemoryEngine
 from comity.store.machine.state_machine import StateMachine
@@ -98,17 +100,12 @@ def running(server: str, *options: str) -> Iterator[int]:
             stdout=subprocess.DEVNULL,
         )
         try:
-            _await_port(free)
+            until(
+                f"{server} listens",
+                lambda: socket.create_connection(("127.0.0.1", free), 1),
+                retry_on=OSError,
+            ).close()
             yield free
         finally:
             process.terminate()
             process.wait(10)
-
-
-def _await_port(port: int) -> None:
-    deadline = time.monotonic() + 10
-    while time.monotonic() < deadline:
-        with suppress(OSError), socket.create_connection(("127.0.0.1", port), timeout=1):
-            return
-        time.sleep(0.01)
-    raise AssertionError("redis-server did not start")

@@ -1,18 +1,46 @@
 """Waits for a condition, in real time or in the virtual time of an in-memory cluster."""
 
+import asyncio
 import time
 
 TIMEOUT_S = 30.0
+LONGEST_PAUSE_S = 0.05
 
 
-def until(what, probe, timeout_s=TIMEOUT_S):
-    """Call `probe` until it returns a true value, and return that value. Fail with `what` on timeout."""
-    deadline, pause_s = time.monotonic() + timeout_s, 0.01
-    while not (answer := probe()):
-        assert time.monotonic() < deadline, f"not within {timeout_s:g} s: {what}"
-        time.sleep(pause_s)
-        pause_s = min(pause_s * 1.2, 0.1)
-    return answer
+def until(what, probe, timeout_s=TIMEOUT_S, *, retry_on=(), pause_s=0.01):
+    """Call `probe` until it returns a true value, and return that value. Fail with `what` on timeout.
+
+    An exception in `retry_on` counts as a false value, and becomes the cause of the failure. `pause_s` is
+    the first pause: raise it for an expensive probe.
+    """
+    cause = None
+    for pause in _pauses(pause_s, timeout_s):
+        time.sleep(pause)
+        try:
+            if answer := probe():
+                return answer
+        except retry_on as error:
+            cause = error
+    raise AssertionError(f"not within {timeout_s:g} s: {what}") from cause
+
+
+async def async_until(probe, timeout_s=10.0):
+    """Run the event loop until `probe` returns a true value."""
+    for pause in _pauses(0.001, timeout_s):
+        if pause:
+            await asyncio.sleep(pause)
+        if probe():
+            return
+    raise AssertionError(f"not within {timeout_s:g} s")
+
+
+def _pauses(pause_s, timeout_s):
+    """Yield the pause before each attempt. Pauses grow, so that a long wait costs little CPU."""
+    deadline_s = time.monotonic() + timeout_s
+    yield 0
+    while time.monotonic() < deadline_s:
+        yield pause_s
+        pause_s = max(pause_s, min(pause_s * 1.2, LONGEST_PAUSE_S))
 
 
 def run_until(advance, condition, what="the condition", within_ms=120_000):

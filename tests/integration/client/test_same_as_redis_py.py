@@ -3,8 +3,7 @@
 import pytest
 import redis
 from tests.integration.client.adapters import BlockingWrapper
-
-from comity.ops.processes import wait_until
+from tests.support.waiting import until
 
 PIPELINES = {
     "callbacks": lambda pipe: pipe.set("a", 1).hset("b", "f", 2).hgetall("b").ping().incrbyfloat("a", 0.5),
@@ -52,9 +51,9 @@ def test_subscription_resumes_after_its_connection_is_closed(connect, plain_clie
         plain_client.publish("news", text)
         return (subscription.get_message(timeout=0.05) or {}).get("data") == text
 
-    wait_until(lambda: arrives(b"first"), 10, "the first message")
+    until("the first message", lambda: arrives(b"first"), 10)
     for each in plain_client.client_list():
         if each["name"] == "subscriber":
             plain_client.client_kill_filter(_id=each["id"])
-    wait_until(lambda: arrives(b"second"), 10, "a message after the reconnection")
+    until("a message after the reconnection", lambda: arrives(b"second"), 10)
     subscription.aclose() if isinstance(client, BlockingWrapper) else subscription.close()

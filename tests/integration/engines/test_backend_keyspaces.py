@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 import redis
+from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster, Node
 from comity.chaos.targets.etcd import Etcd
 from comity.chaos.targets.postgresql import PostgreSQL
 from comity.checkers import Recorder, Status, check_history
-from comity.ops.processes import wait_until
 
 pytestmark = pytest.mark.slow
 Connection: Any = redis.Connection
@@ -81,7 +81,7 @@ def wait_until_active(cluster: Cluster, name: str) -> None:
             for each in (info(node, name) for node in cluster.nodes)
         )
 
-    wait_until(over, 120, f"the keys of {name} to be where they belong")
+    until(f"the keys of {name} to be where they belong", over, 120)
 
 
 @pytest.fixture(scope="module", params=["etcd", "postgresql"])
@@ -112,7 +112,7 @@ def test_commands_reply_the_same_across_nodes_and_in_a_pipeline(
 def test_keys_are_listed_and_expire(cluster: Cluster, name: str) -> None:
     node, keys = cluster.node(2), {f"{name}:listed:{number}" for number in range(300)}
     execute(node, *(f"SADD {key} 1" for key in keys), f"SET {name}:listed:brief 1 PX 50")
-    wait_until(lambda: set(execute(node, f"KEYS {name}:listed:*")[0].split()) == keys, 10, "a key to expire")
+    until("a key to expire", lambda: set(execute(node, f"KEYS {name}:listed:*")[0].split()) == keys, 10)
     assert {key.decode() for key in node.client().scan_iter(f"*{name}:listed*", 40, "set")} == keys
     assert execute(node, f"GET {name}:listed:brief") == ["None"]
 
@@ -162,15 +162,15 @@ def test_client_side_cache_is_invalidated_by_write_on_another_node(cluster: Clus
     invalidated_after("CLIENT", "TRACKING", "ON")
     assert invalidated_after("GET", key)
     if name == "etcd":
-        wait_until(lambda: not invalidated_after("GET", key), 10, "the watch to begin")
+        until("the watch to begin", lambda: not invalidated_after("GET", key), 10)
         execute(cluster.node(2), f"SET {key} new")
-        wait_until(lambda: invalidated_after("PING"), 10, "the news")
+        until("the news", lambda: invalidated_after("PING"), 10)
         assert invalidations == [[b"invalidate", [key.encode()]]]
         execute(cluster.node(2), f"EXPIRE {key} 1000")
         # The backend sends no event on expiry, so a key with a TTL is invalidated at once.
         for _ in range(3):
             if not invalidated_after("GET", key):
-                wait_until(lambda: invalidated_after("PING"), 10, "what can expire to be void")
+                until("what can expire to be void", lambda: invalidated_after("PING"), 10)
     line.disconnect()
 
 
@@ -184,7 +184,7 @@ def test_full_etcd_rejects_writes_but_allows_migration_away(cluster: Cluster) ->
         etcd.wait_ready()
         execute(node, f"KEYSPACE CREATE full REPLICATION engine URL {etcd.url}", "SETRANGE full:a 900000 x")
         wait_until_active(cluster, "full")
-        wait_until(lambda: "error" in execute(node, "APPEND full:a x")[0], 20, "the quota")
+        until("the quota", lambda: "error" in execute(node, "APPEND full:a x")[0], 20)
         execute(node, "KEYSPACE ALTER full REPLICATION raft")
         wait_until_active(cluster, "full")
     assert int(execute(node, "STRLEN full:a")[0]) > 900_000
@@ -266,7 +266,7 @@ def test_migration_through_both_backends_with_paused_nodes_stays_linearizable(
     assert check_history(recorder.history()).status is Status.VALID
     assert kept() == before
     execute(first, "KEYSPACE DROP carts DELETE")
-    wait_until(lambda: "no keyspace" in info(first, "carts")["state"], 30, "the keyspace to go")
+    until("the keyspace to go", lambda: "no keyspace" in info(first, "carts")["state"])
 
 
 def switch(paused: Node, other: Node, url: str) -> None:
@@ -278,7 +278,7 @@ def switch(paused: Node, other: Node, url: str) -> None:
         time.monotonic(),
         f"KEYSPACE ALTER carts REPLICATION {f'engine URL {url}' if url else 'raft'}",
     )
-    wait_until(lambda: execute(other, command) == ["OK"], 30, "the move to begin")
-    wait_until(lambda: info(other, "carts")["options"].get("url", "") == url, 300, "the switch")
+    until("the move to begin", lambda: execute(other, command) == ["OK"])
+    until("the switch", lambda: info(other, "carts")["options"].get("url", "") == url, 300)
     print(f"to {url or 'raft'} in {time.monotonic() - began_s:.1f} s")
     paused.resume()

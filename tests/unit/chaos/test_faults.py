@@ -11,12 +11,13 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from tests.support.waiting import until
 
 from comity.chaos import faults
 from comity.chaos.cluster import Cluster
 from comity.chaos.faults import FAULT_FAMILIES, Fault, FaultEvent, Nemesis, draw_fault
 from comity.chaos.workload_keys import Keys, Kind, kind_of
-from comity.ops.processes import ProcessFailed, ServerProcess, wait_until
+from comity.ops.processes import ProcessFailed, ServerProcess
 
 
 class FakeNode:
@@ -138,8 +139,8 @@ def test_only_requested_fault_families_are_picked() -> None:
     assert kinds == {fault.kind for fault in FAULT_FAMILIES["pause"]}
 
 
-def run_nemesis(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, until: Any, **options: Any) -> Nemesis:
-    """Run a nemesis with very short faults until `until` is true for it, and return it."""
+def run_nemesis(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, is_done: Any, **options: Any) -> Nemesis:
+    """Run a nemesis with very short faults until `is_done` is true for it, and return it."""
     quick = {
         name: tuple(Fault(f.kind, f.inject, (0.0, 0.01), f.weight, f.flaps) for f in family)
         for name, family in FAULT_FAMILIES.items()
@@ -148,7 +149,7 @@ def run_nemesis(fake: FakeCluster, monkeypatch: pytest.MonkeyPatch, until: Any, 
     monkeypatch.setattr(random.Random, "uniform", lambda self, low, high: min(low, 0.001))
     nemesis = Nemesis(cluster_of(fake), ["kill", "pause", "restart", "cut"], 3, **options)
     nemesis.start()
-    wait_until(lambda: until(nemesis), 20, "the nemesis", pause_s=0.001)
+    until("the nemesis", lambda: is_done(nemesis), 20, pause_s=0.001)
     nemesis.finish()
     return nemesis
 
@@ -192,14 +193,14 @@ def test_a_process_is_paused_resumed_killed_and_started_again(tmp_path: Path) ->
     process = sleeper(tmp_path, SLEEP)
     process.start()
     try:
-        wait_until(lambda: process.tail(1) == "up", 10, "the process")
+        until("the process", lambda: process.tail(1) == "up", 10)
         first = process.pid
         process.start()
         assert process.pid == first, "starting a running process has no effect"
         process.pause()
-        wait_until(lambda: state_of(first) == "T", 5, "SIGSTOP")
+        until("SIGSTOP", lambda: state_of(first) == "T", 5)
         process.resume()
-        wait_until(lambda: state_of(first) == "S", 5, "SIGCONT")
+        until("SIGCONT", lambda: state_of(first) == "S", 5)
         process.pause()
         process.kill()
         assert not process.running
@@ -214,7 +215,7 @@ def test_a_process_is_paused_resumed_killed_and_started_again(tmp_path: Path) ->
 def test_unexpected_exit_is_reported_as_crash_once(tmp_path: Path) -> None:
     process = sleeper(tmp_path, "raise SystemExit('the last words')")
     process.start()
-    wait_until(lambda: not process.running, 10, "its end")
+    until("its end", lambda: not process.running, 10)
     assert process.crashed()
     assert not process.crashed()
     assert process.tail(1) == "the last words"
@@ -225,7 +226,7 @@ def test_unexpected_exit_is_reported_as_crash_once(tmp_path: Path) -> None:
 def test_a_process_that_does_not_stop_is_killed_and_reported(tmp_path: Path) -> None:
     process = sleeper(tmp_path, STUBBORN)
     process.start()
-    wait_until(lambda: process.tail(1) == "up", 10, "the process")
+    until("the process", lambda: process.tail(1) == "up", 10)
     began = time.monotonic()
     with pytest.raises(ProcessFailed, match="did not stop"):
         process.stop(timeout_s=0.3)

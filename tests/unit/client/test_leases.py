@@ -7,7 +7,7 @@ import threading
 import pytest
 import redis
 from tests.support.lease_cluster import HOUR_MS, LeaseCluster
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import async_until
 
 from comity.client import leases
 from comity.client.leases import AsyncLease, Lease, NotHeldError
@@ -58,12 +58,6 @@ async def done(returned):
     return await returned if inspect.isawaitable(returned) else returned
 
 
-async def until(condition):
-    async with asyncio.timeout(TIMEOUT_S):
-        while not condition():
-            await asyncio.sleep(0.002)
-
-
 def test_semaphore_admits_count_holders_with_growing_tokens(form):
     lease_class, client = form
 
@@ -93,10 +87,10 @@ def test_renewal_continues_after_an_error_and_notices_a_lost_lease(form):
         lease = lease_class(client, "job", lease_s=0.15)
         await done(lease.acquire())
         client.errors.append(redis.ResponseError("TRYAGAIN"))
-        await until(lambda: client.scripts >= 6 and lease.held)
+        await async_until(lambda: client.scripts >= 6 and lease.held)
         with client.lock:
             client.node.step_clock(HOUR_MS)
-        await until(lambda: not lease.held)
+        await async_until(lambda: not lease.held)
         with pytest.raises(NotHeldError):
             await done(lease.release())
 
@@ -114,7 +108,7 @@ def test_release_ends_the_renewal_at_once(form):
         await done(lease.acquire())
         (renewal,) = running() - before
         await done(lease.release())
-        await until(lambda: renewal not in running())
+        await async_until(lambda: renewal not in running())
         assert client.scripts == 2
 
     asyncio.run(run())
@@ -128,7 +122,7 @@ def test_failed_release_does_not_swallow_a_cancellation(client):
 
     async def run():
         task = asyncio.create_task(hold())
-        await until(lambda: client.errors)
+        await async_until(lambda: client.errors)
         task.cancel()
         await asyncio.wait([task])
         assert task.cancelled()
@@ -162,9 +156,9 @@ def test_cancelled_holder_releases_and_cancelled_waiter_can_wait_again(client):
 
     async def run():
         holding = asyncio.create_task(hold())
-        await until(lambda: holder.held)
+        await async_until(lambda: holder.held)
         waiting = asyncio.create_task(waiter.acquire())
-        await until(lambda: client.scripts > 1)
+        await async_until(lambda: client.scripts > 1)
         with pytest.raises(RuntimeError, match="one object per holder"):
             await waiter.acquire(timeout_s=0)
         for task in (waiting, holding):

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Awaitable, Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
+from tests.support.waiting import async_until
 
 from comity.formats.versions import SUPPORTED
 from comity.node import Host, Job, NodeLimits, Turn, WalWrite
@@ -143,14 +143,6 @@ class Disk:
         self.calls.append(("close", None))
 
 
-async def until(probe: Callable[[], object]) -> None:
-    """Run the event loop until `probe` returns a true value, for at most 10 s."""
-    end = time.monotonic() + 10
-    while not probe():
-        assert time.monotonic() < end
-        await asyncio.sleep(0.001)
-
-
 def run(
     body: Callable[[AsyncioDriver, FakeHost, Disk], Awaitable[None]], disk: Disk | None = None
 ) -> tuple[FakeHost, Disk]:
@@ -178,7 +170,7 @@ def test_inputs_in_one_loop_iteration_share_one_turn() -> None:
         host.turns = [Turn(replies=[(client.number, b"+1\r\n")]), Turn(replies=[(client.number, b"+2\r\n")])]
         client.send(b"a")
         client.send(b"b")
-        await until(lambda: answers)
+        await async_until(lambda: answers)
         assert answers == [b"+1\r\n"]
 
     host, _ = run(body)
@@ -193,7 +185,7 @@ def test_input_without_work_skips_turn_but_arms_timer() -> None:
         host.turns = [Turn(replies=[(client.number, b"+1\r\n")])]
         host.deadline_ns = elapsed_ns() + 2_000_000
         client.send(b"a")
-        await until(lambda: ("wake",) in host.calls)
+        await async_until(lambda: ("wake",) in host.calls)
         assert answers == [b"+1\r\n"]
 
     run(body)
@@ -217,7 +209,7 @@ def test_full_disk_is_reported_and_write_is_retried(monkeypatch: pytest.MonkeyPa
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         host.turns = [write(7)]
         driver.start()
-        await until(lambda: ("written", 7) in host.calls)
+        await async_until(lambda: ("written", 7) in host.calls)
         assert driver.fatal is None
 
     host, disk = run(body, Disk(DiskFullError("no room"), DiskFullError("no room")))
@@ -232,13 +224,13 @@ def test_host_is_notified_of_low_space_and_of_recovery(
 
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         driver.start()
-        await until(lambda: disk.calls)
+        await async_until(lambda: disk.calls)
         disk.low_space_reason = "no room"
         host.turns = [write(7)]
         driver.flush()
-        await until(lambda: host.calls.count(("low", "no room")) > 2)
+        await async_until(lambda: host.calls.count(("low", "no room")) > 2)
         disk.low_space_reason = ""
-        await until(lambda: ("room",) in host.calls)
+        await async_until(lambda: ("room",) in host.calls)
 
     host, _ = run(body, Disk())
     assert ("written", 7) in host.calls
@@ -250,7 +242,7 @@ def test_storage_engine_out_of_space_releases_ballast(monkeypatch: pytest.Monkey
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: None)])]
         host.jobs.disk_full = True
         driver.start()
-        await until(lambda: ("low", "the storage engine is out of disk space") in host.calls)
+        await async_until(lambda: ("low", "the storage engine is out of disk space") in host.calls)
 
     run(body, Disk())
 
@@ -279,7 +271,7 @@ def test_segments_are_removed_only_after_write_is_durable() -> None:
     async def body(driver: AsyncioDriver, host: FakeHost, disk: Disk) -> None:
         host.turns = [write(3, creates=True, removes=("0.wal",))]
         driver.start()
-        await until(lambda: ("remove", ("0.wal",)) in disk.calls)
+        await async_until(lambda: ("remove", ("0.wal",)) in disk.calls)
 
     _, disk = run(body)
     assert [call for call in disk.calls if call[0] != "restore"][:2] == [
@@ -299,7 +291,7 @@ def test_fast_disk_syncs_inline_and_slow_disk_in_thread() -> None:
         host.turns = [write(3)]
         driver.flush()
         assert ("written", 3) not in host.calls, "a slow disk is synced in a thread"
-        await until(lambda: ("written", 3) in host.calls)
+        await async_until(lambda: ("written", 3) in host.calls)
 
     run(body)
 
@@ -309,7 +301,7 @@ def test_large_frame_is_synced_in_thread() -> None:
         host.turns = [Turn(wal_write=WalWrite(1, "1.wal", bytes(LARGE_FRAME_BYTES + 1), False, ()))]
         driver.flush()
         assert ("written", 1) not in host.calls
-        await until(lambda: ("written", 1) in host.calls)
+        await async_until(lambda: ("written", 1) in host.calls)
 
     run(body)
 
@@ -323,9 +315,9 @@ def test_disk_space_is_checked_and_preallocated_as_the_wal_grows() -> None:
             assert ("low", "nearly full") not in host.calls
             host.turns = [Turn(wal_write=WalWrite(sequence, "1.wal", half, False))]
             driver.flush()
-            await until(lambda sequence=sequence: ("written", sequence) in host.calls)
+            await async_until(lambda sequence=sequence: ("written", sequence) in host.calls)
         assert ("low", "nearly full") in host.calls
-        await until(lambda: ("extend", None) in disk.calls)
+        await async_until(lambda: ("extend", None) in disk.calls)
 
     run(body)
 
@@ -337,7 +329,7 @@ def test_timer_fires_while_a_write_hangs_on_the_thread() -> None:
         host.turns = [write(1, creates=True)]
         host.deadline_ns = elapsed_ns() + 50_000_000
         driver.flush()
-        await until(lambda: ("wake",) in host.calls)
+        await async_until(lambda: ("wake",) in host.calls)
         released.set()
 
     run(body)
@@ -351,7 +343,7 @@ def test_jobs_run_in_order_and_errors_are_reported() -> None:
         order: list[int] = []
         host.turns = [Turn(jobs=[Job(1, "flush", lambda: order.append(1)), Job(2, "sync", fails)])]
         driver.start()
-        await until(lambda: len([each for each in host.calls if each[0] == "job"]) == 2)
+        await async_until(lambda: len([each for each in host.calls if each[0] == "job"]) == 2)
 
     host, _ = run(body)
     assert host.calls[1:] == [("job", 1, None), ("job", 2, "ValueError: no such thing")]
@@ -362,7 +354,7 @@ def test_timer_fires_at_deadline_and_not_before() -> None:
         began_ns = elapsed_ns()
         host.deadline_ns = began_ns + 30_000_000
         driver.start()
-        await until(lambda: ("wake",) in host.calls)
+        await async_until(lambda: ("wake",) in host.calls)
         assert elapsed_ns() - began_ns >= 29_000_000
 
     host, _ = run(body)
@@ -375,7 +367,7 @@ def test_an_earlier_deadline_replaces_a_later_one() -> None:
         driver.start()
         host.deadline_ns = elapsed_ns() + 5_000_000
         driver.flush()
-        await until(lambda: ("wake",) in host.calls)
+        await async_until(lambda: ("wake",) in host.calls)
 
     run(body)
 
@@ -413,7 +405,7 @@ def test_assertion_error_in_any_input_handler_stops_node(handler: str) -> None:
         driver.start()
         _, writer = await asyncio.open_connection("127.0.0.1", port)
         writer.write(b"a")
-        await until(lambda: driver.fatal or driver.clients.clients)
+        await async_until(lambda: driver.fatal or driver.clients.clients)
         for client in driver.clients.clients.values():
             if handler == "on_writable":
                 cast("Client", client).pause_writing()
@@ -439,7 +431,7 @@ def test_back_to_back_writes_do_not_starve_timer() -> None:
         ]
         host.deadline_ns = 0
         driver.flush()
-        await until(lambda: ("wake",) in host.calls)
+        await async_until(lambda: ("wake",) in host.calls)
         assert len(disk.calls) < 3
 
     run(body)

@@ -6,10 +6,10 @@ import asyncio
 import errno
 import resource
 import socket
-from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
+from tests.support.waiting import async_until
 
 from comity.server import listener
 from comity.server.errors import StartError
@@ -57,12 +57,6 @@ class Echo(asyncio.Protocol):
         cast("asyncio.Transport", transport).write(b"hello")
 
 
-async def until(probe: Callable[[], object]) -> None:
-    async with asyncio.timeout(10):
-        while not probe():
-            await asyncio.sleep(0.001)
-
-
 def test_connections_over_capacity_wait_until_capacity_frees() -> None:
     async def main() -> None:
         made: list[Echo] = []
@@ -76,11 +70,11 @@ def test_connections_over_capacity_wait_until_capacity_frees() -> None:
             bind("127.0.0.1:0", "test", "--test"), connection, lambda: room - len(made), lambda *_, **__: None
         )
         sockets = [socket.create_connection(("127.0.0.1", listener.port)) for _ in range(5)]
-        await until(lambda: len(made) == 2)
+        await async_until(lambda: len(made) == 2)
         await asyncio.sleep(0.1)
         assert len(made) == 2
         room = 5
-        await until(lambda: len(made) == 5)
+        await async_until(lambda: len(made) == 5)
         listener.close()
         for each in sockets:
             each.close()

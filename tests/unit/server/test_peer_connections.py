@@ -8,7 +8,8 @@ import socket
 from typing import Any
 
 import pytest
-from tests.support.peer_ports import KEY, Node, run, until
+from tests.support.peer_ports import KEY, Node, run
+from tests.support.waiting import async_until
 
 from comity.formats.frames import FrameParser, Message, encode_frame
 from comity.formats.handshake import (
@@ -67,16 +68,16 @@ def test_listed_nodes_connect_with_or_without_cluster_key(
         one, two = Node(1, keys[0]), Node(2, keys[1])
         one.add_peers(two)
         two.add_peers(one)
-        await until(lambda: one.peers.up and two.peers.up)
+        await async_until(lambda: one.peers.up and two.peers.up)
         one.port.send([(2, [(7, 1, b"a")])])
         two.port.send([(1, [(7, 1, b"b")])])
-        await until(lambda: one.peers.received and two.peers.received)
+        await async_until(lambda: one.peers.received and two.peers.received)
         assert one.peers.received == [(2, [(7, 1, b"b")])]
         assert two.peers.received == [(1, [(7, 1, b"a")])]
         # Frames that bypass the transport keep their order, even when the socket fills up.
         frames = [[(7, 1, bytes([number]) * 60_000)] for number in range(250)]
         buffered = [one.port.broadcast([2], *frame) for frame in frames]
-        await until(lambda: len(two.peers.received) == 251)
+        await async_until(lambda: len(two.peers.received) == 251)
         assert [frame for _, frame in two.peers.received[1:]] == frames
         assert (buffered[0], buffered[-1]) == (False, True)
 
@@ -87,14 +88,14 @@ def test_delayed_messages_arrive_together_and_before_later_ones() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
         one.add_peers(two)
-        await until(lambda: one.peers.up)
+        await async_until(lambda: one.peers.up)
         a, b, c = [(7, 1, name) for name in (b"a", b"b", b"c")]
         for send_later in (lambda: one.port.send([(2, [c])]), lambda: one.port.broadcast([2], c)):
             one.port.delayed.add(2, a, 10**12)
             one.port.delayed.add(2, b, 10**12)
             send_later()
         one.port.delayed.add(2, a, 0)  # Only the timer sends this one.
-        await until(lambda: len(two.peers.received) == 5)
+        await async_until(lambda: len(two.peers.received) == 5)
         assert [frame for _, frame in two.peers.received] == [[a, b], [c], [a, b], [c], [a]]
 
     run(body)
@@ -104,7 +105,7 @@ def test_unlisted_node_with_cluster_key_is_accepted() -> None:
     async def body() -> None:
         old, new = Node(1, KEY), Node(4, KEY)
         new.add_peers(old)
-        await until(lambda: new.peers.up)
+        await async_until(lambda: new.peers.up)
 
     run(body)
 
@@ -113,10 +114,10 @@ def test_accepted_link_is_closed_with_the_reason_when_the_peer_is_rejected_later
     async def body() -> None:
         one, two = Node(1, "k" * 32), Node(2, "k" * 32)
         two.add_peers(one)
-        await until(lambda: two.peers.up)
+        await async_until(lambda: two.peers.up)
         one.peers.rejected[2] = "it has no invitation"
         two.port.send([(1, [(0, 0, b"")])])
-        await until(lambda: two.peers.rejections.get(1) == "it has no invitation")
+        await async_until(lambda: two.peers.rejections.get(1) == "it has no invitation")
 
     run(body)
 
@@ -126,7 +127,7 @@ def test_different_cluster_key_is_rejected_with_advice() -> None:
         one, two = Node(1, KEY), Node(2, KEY[::-1])
         one.add_peers(two)
         two.add_peers(one)
-        await until(lambda: 2 in one.peers.rejections)
+        await async_until(lambda: 2 in one.peers.rejections)
         assert "node 1 has a different cluster key than node 2; copy cluster.key" in one.peers.rejections[2]
         assert not one.peers.up
 
@@ -138,7 +139,7 @@ def test_configured_key_is_required_in_both_directions() -> None:
         careful, other = Node(1, KEY, given=True), Node(2)
         careful.add_peers(other)
         other.add_peers(careful)
-        await until(lambda: 2 in careful.peers.rejections and 1 in other.peers.rejections)
+        await async_until(lambda: 2 in careful.peers.rejections and 1 in other.peers.rejections)
         assert "start it with --cluster-key-file" in careful.peers.rejections[2]
         assert "start it with --cluster-key-file" in other.peers.rejections[1]
 
@@ -151,7 +152,7 @@ def test_node_that_cannot_read_cluster_format_is_rejected_with_advice() -> None:
         newer.peers.format = 2
         newer.add_peers(older)
         older.add_peers(newer)
-        await until(lambda: 2 in newer.peers.rejections and 1 in older.peers.rejections)
+        await async_until(lambda: 2 in newer.peers.rejections and 1 in older.peers.rejections)
         expected = "the cluster has format 2, and node 2 reads format 1; start a newer version of comity"
         assert newer.peers.rejections[2] == older.peers.rejections[1] == expected
         assert not newer.peers.up
@@ -164,7 +165,7 @@ def test_wrong_node_at_address_is_rejected() -> None:
     async def body() -> None:
         one, three = Node(1), Node(3)
         one.port.set_peers({2: three.address})
-        await until(lambda: one.peers.rejections.get(2))
+        await async_until(lambda: one.peers.rejections.get(2))
         assert one.peers.rejections[2] == "that address belongs to node 3"
 
     run(body)
@@ -176,7 +177,7 @@ def test_configured_address_is_tried_when_membership_address_is_wrong() -> None:
         one.port.auth.configured_addresses = {2: two.address}
         two.add_peers(one)
         one.port.set_peers({2: three.address})
-        await until(lambda: one.peers.up)
+        await async_until(lambda: one.peers.up)
 
     run(body)
 
@@ -186,16 +187,16 @@ def test_node_that_once_presented_key_is_rejected_without_it() -> None:
         one, two = Node(1, KEY, directory="d1"), Node(2, KEY, directory="d2")
         one.add_peers(two)
         two.add_peers(one)
-        await until(lambda: one.port.auth.authenticated and two.port.auth.authenticated)
+        await async_until(lambda: one.port.auth.authenticated and two.port.auth.authenticated)
         two.port.shut_down()
         impostor = Node(2)
         impostor.add_peers(one)
         one.add_peers(impostor)
-        await until(lambda: 1 in impostor.peers.rejections and 2 in one.peers.rejections)
+        await async_until(lambda: 1 in impostor.peers.rejections and 2 in one.peers.rejections)
         assert "no longer presents the cluster key" in impostor.peers.rejections[1]
         assert "no longer presents the cluster key" in one.peers.rejections[2]
         one.peers.rejection_reason = "it has lost its directory"
-        await until(lambda: impostor.peers.rejections[1] == "it has lost its directory")
+        await async_until(lambda: impostor.peers.rejections[1] == "it has lost its directory")
 
     run(body)
 
@@ -209,7 +210,7 @@ def test_impersonation_is_detected_by_calling_back_the_claimed_node(key: str) ->
         one, two = Node(1, key), Node(2, key)
         one.add_peers(two)
         two.add_peers(one)
-        await until(lambda: one.peers.up and two.peers.up)
+        await async_until(lambda: one.peers.up and two.peers.up)
         raw_peer = await RawPeer(one).dial()
         await raw_peer.greet(hello_of(2))
         raw_peer.writer.write(encode_proof(b""))
@@ -257,7 +258,7 @@ def test_invalid_handshake_is_rejected_with_reason(sent: bytes, reason: str) -> 
         one = Node(1)
         raw_peer = await RawPeer(one).dial()
         raw_peer.writer.write(sent)
-        await until(one.last_rejection)
+        await async_until(one.last_rejection)
         assert reason in one.last_rejection()
         while await raw_peer.frame():
             pass
@@ -273,7 +274,7 @@ def test_idle_unauthenticated_connections_do_not_block_peers(monkeypatch: pytest
         one, two = Node(1, KEY), Node(2, KEY)
         silent = [await RawPeer(one).dial() for _ in range(3 * peer_server.MAX_UNAUTHENTICATED_CONNECTIONS)]
         two.add_peers(one)
-        await until(lambda: two.peers.up)
+        await async_until(lambda: two.peers.up)
         assert len(one.port.unauthenticated_connections) <= peer_server.MAX_UNAUTHENTICATED_CONNECTIONS
         assert await silent[0].frame() == []
 
@@ -299,11 +300,11 @@ def test_frame_with_many_messages_is_delivered_in_ordered_batches() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
         two.add_peers(one)
-        await until(lambda: two.peers.up)
+        await async_until(lambda: two.peers.up)
         many = [(1, 0, b"%d" % number) for number in range(3 * peer_server.MAX_MESSAGES_PER_STEP)]
         two.port.send([(1, many)])
         two.port.send([(1, [(1, 0, b"last")])])
-        await until(lambda: len(one.peers.received) > 3)
+        await async_until(lambda: len(one.peers.received) > 3)
         assert [message for _, messages in one.peers.received for message in messages] == [
             *many,
             (1, 0, b"last"),
@@ -318,12 +319,12 @@ def test_small_message_overtakes_large_ones_which_stay_in_order() -> None:
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
         two.add_peers(one)
-        await until(lambda: two.peers.up)
+        await async_until(lambda: two.peers.up)
         first, second = bytes(range(256)) * 200_000, b"second" * 500_000
         two.port.send([(1, [(0, 7, first)])])
         two.port.send([(1, [(0, 8, second)])])
         two.port.send([(1, [(0, 1, b"heartbeat")])])
-        await until(lambda: len(one.peers.received) == 3)
+        await async_until(lambda: len(one.peers.received) == 3)
         assert one.peers.received == [
             (2, [(0, 1, b"heartbeat")]),
             (2, [(0, 7, first)]),
@@ -341,13 +342,13 @@ def test_messages_queued_behind_large_one_are_dropped_over_buffer_limit(
         monkeypatch.setattr(peer_client, "MAX_LARGE_QUEUE_BYTES", 5 << 20)
         one, two = Node(1, KEY), Node(2, KEY)
         two.add_peers(one)
-        await until(lambda: two.peers.up)
+        await async_until(lambda: two.peers.up)
         for number in range(4):
             two.port.send([(1, [(number, 7, b"x" * (2 << 20))])])
         assert two.port.auth.frames_dropped == 2
-        await until(lambda: len(one.peers.received) == 2)
+        await async_until(lambda: len(one.peers.received) == 2)
         two.port.send([(1, [(9, 7, b"x" * (50 << 20))])])
-        await until(lambda: len(one.peers.received) == 3)
+        await async_until(lambda: len(one.peers.received) == 3)
         assert [messages[0][0] for _, messages in one.peers.received] == [0, 1, 9]
 
     run(body)
@@ -383,7 +384,7 @@ def test_inbound_connection_triggers_immediate_reconnect(monkeypatch: pytest.Mon
         await asyncio.sleep(0.05)
         two = Node(2, KEY, address=address)
         two.add_peers(one)
-        await until(lambda: one.peers.up and two.peers.up)
+        await async_until(lambda: one.peers.up and two.peers.up)
 
     run(body)
 
@@ -404,7 +405,7 @@ def test_internal_error_while_dialling_is_logged_and_retried(monkeypatch: pytest
     async def body() -> None:
         one, two = Node(1, KEY), Node(2, KEY)
         one.add_peers(two)
-        await until(lambda: one.peers.up)
+        await async_until(lambda: one.peers.up)
         assert [event for event, _ in one.logged] == ["link failed"] * 2
 
     run(body)
@@ -417,8 +418,8 @@ def test_connection_established_after_abort_is_closed() -> None:
         outbound.abort()
         host, _, port = two.address.rpartition(":")
         await asyncio.get_running_loop().create_connection(lambda: outbound, host, int(port))
-        await until(outbound.lost.done)
-        await until(lambda: not two.port.inbound)
+        await async_until(outbound.lost.done)
+        await async_until(lambda: not two.port.inbound)
 
     run(body)
 
@@ -431,7 +432,7 @@ def test_connection_refused_is_reported_with_link_down() -> None:
             one = Node(1)
             one.peers.link_down = lambda peer, refused: args.append((peer, refused))  # type: ignore[method-assign]
             one.port.set_peers({2: f"127.0.0.1:{free.getsockname()[1]}"})
-            await until(lambda: args)
+            await async_until(lambda: args)
         assert args[0] == (2, True)
 
     run(body)
@@ -443,7 +444,9 @@ def test_closed_link_stops_dialling_despite_concurrent_retry(steps: int) -> None
         node = Node(1)
         node.peers.up.add(2)
         link = PeerLink(node.port.auth, 2, "127.0.0.1:1")
-        await until(lambda: not node.peers.up)  # The connection was refused, so the link is waiting to retry.
+        await async_until(
+            lambda: not node.peers.up
+        )  # The connection was refused, so the link is waiting to retry.
         link.retry_now()
         for _ in range(steps):
             await asyncio.sleep(0)
@@ -473,7 +476,7 @@ def test_message_sent_as_link_breaks_is_dropped_without_error(
         one, two = Node(1, KEY), Node(2, KEY)
         one.add_peers(two)
         link = one.port.links[2]
-        await until(lambda: link.transport)
+        await async_until(lambda: link.transport)
         lost = peer_client.Outbound.connection_lost
         dropped: list[int | Exception] = []
 
@@ -493,7 +496,7 @@ def test_message_sent_as_link_breaks_is_dropped_without_error(
         monkeypatch.setattr(peer_client.Outbound, "connection_lost", losing)
         assert link.transport is not None
         link.transport.abort()
-        await until(lambda: dropped)
+        await async_until(lambda: dropped)
         assert dropped == [2]
 
     run(body)
@@ -506,10 +509,10 @@ def test_a_node_that_waits_to_be_added_is_no_warning_but_a_wrong_key_is() -> Non
     async def body() -> None:
         member, newcomer, foreign = Node(1, KEY), Node(4), Node(5, KEY[::-1])
         newcomer.add_peers(member)
-        await until(lambda: newcomer.peers.rejections)
+        await async_until(lambda: newcomer.peers.rejections)
         assert levels(member) == levels(newcomer) == {"info"}
         foreign.add_peers(member)
-        await until(lambda: foreign.peers.rejections)
+        await async_until(lambda: foreign.peers.rejections)
         assert "warning" in levels(member)
         assert levels(foreign) == {"warning"}
 

@@ -13,7 +13,8 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from tests.support.peer_ports import KEY, Node, run, until
+from tests.support.peer_ports import KEY, Node, run
+from tests.support.waiting import async_until
 
 from comity import AsyncClient
 from comity.observe.log import EventLog, error_text
@@ -54,7 +55,7 @@ def test_peers_connect_after_a_slow_lookup(key: str) -> None:
             node.address = node.address.replace("127.0.0.1", "slow.test")
         one.add_peers(two)
         two.add_peers(one)
-        await until(lambda: one.peers.up and two.peers.up)
+        await async_until(lambda: one.peers.up and two.peers.up)
 
     run(body)
 
@@ -69,7 +70,9 @@ def test_failed_lookups_are_logged_by_name(monkeypatch: pytest.MonkeyPatch, look
         def errors(peer: int) -> list[str]:
             return [fields["error"] for _, fields in node.logged if fields.get("peer") == peer]
 
-        await until(lambda: len(errors(2)) > 1 and any("unknown.test failed" in each for each in errors(3)))
+        await async_until(
+            lambda: len(errors(2)) > 1 and any("unknown.test failed" in each for each in errors(3))
+        )
         assert errors(2)[0] == "the DNS lookup of hangs.test took more than 0.05 s"
         assert lookups.count("hangs.test") == 1
 
@@ -103,7 +106,7 @@ def test_async_client_connects_after_a_slow_lookup() -> None:
             options = {"client_name": "marker", "protocol": 2, "socket_connect_timeout": DIAL_TIMEOUT_S}
             async with AsyncClient(host="slow.test", port=port, **options) as client:
                 call = asyncio.ensure_future(client.ping())
-                await until(lambda: b"marker" in received)
+                await async_until(lambda: b"marker" in received)
                 call.cancel()
                 await asyncio.gather(call, return_exceptions=True)
 

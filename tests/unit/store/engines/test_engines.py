@@ -13,8 +13,8 @@ from types import SimpleNamespace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from tests.support.waiting import until
 
-from comity.ops.processes import wait_until
 from comity.store.engines import Engine
 from comity.store.engines.compaction import BULK_LEVEL_ZERO_FILES, LEVEL_ZERO_FILES, CompactionPolicy
 from comity.store.engines.memory import MemoryEngine
@@ -410,12 +410,12 @@ def test_bulk_load_postpones_compaction_for_a_bounded_number_of_files(tmp_path: 
     assert [add_file() for _ in range(BULK_LEVEL_ZERO_FILES - 1)] == list(range(1, BULK_LEVEL_ZERO_FILES))
     assert engine.is_busy()
     add_file()
-    wait_until(lambda: len(engine._require_database().live_files()) <= 2, 30, "the compaction")
-    wait_until(lambda: not engine.is_busy(), 30, "an idle engine")
+    until("the compaction", lambda: len(engine._require_database().live_files()) <= 2)
+    until("an idle engine", lambda: not engine.is_busy())
     engine.is_bulk_loading = False
     for _ in range(LEVEL_ZERO_FILES):
         add_file()
-    wait_until(lambda: len(engine._require_database().live_files()) < LEVEL_ZERO_FILES, 30, "the compaction")
+    until("the compaction", lambda: len(engine._require_database().live_files()) < LEVEL_ZERO_FILES)
     engine.close()
 
 
