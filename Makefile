@@ -143,7 +143,7 @@ bench: setup
 
 soak: setup
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check \
-		rq celery huey dramatiq flask-limiter django-redis kubernetes-validate "moto[s3]" flask-cors "dask[distributed]" \
+		celery huey dramatiq flask-limiter django-redis kubernetes-validate "dask[distributed]" \
 		langgraph langgraph-checkpoint-redis
 	$(BIN)/python -m pytest -m soak
 	$(BIN)/python examples/locked_dict.py

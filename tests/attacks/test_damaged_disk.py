@@ -57,7 +57,6 @@ def remove_the_last_segment(data: Path) -> None:
     segment_of(data).unlink()
 
 
-@pytest.mark.soak
 def test_wal_missing_durable_frames_is_rejected_until_operator_overrides(
     tmp_path: Path,
 ) -> None:

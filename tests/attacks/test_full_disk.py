@@ -89,7 +89,6 @@ def assert_has_keys(node: NodeProcess, numbers: list[int]) -> None:
     connection.close()
 
 
-@pytest.mark.soak
 def test_node_on_full_disk_serves_reads_and_resumes_writes_when_space_is_freed(
     tmp_path: Path, mount: Mount
 ) -> None:

@@ -11,8 +11,6 @@ import pytest
 from tests.support.real_nodes import NodeProcess, running_cluster
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.soak
-
 END = b"the end"
 LENGTH = 100_000_000
 LARGE_VALUE = 64 << 20
@@ -56,6 +54,7 @@ def test_lagging_node_catches_up_on_value_larger_than_a_frame(
         assert "the storage engine failed" not in late.err.read_text()
 
 
+@pytest.mark.soak
 def test_64_mb_value_replicates_from_every_node_without_an_election(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         for node in nodes.all:

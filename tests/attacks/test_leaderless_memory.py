@@ -20,8 +20,6 @@ MAX_MEMORY_MB = 1500
 """The allowed peak memory per node, stricter than the product's limit of 2,500 MB."""
 REJECTIONS = ("TRYAGAIN", "CLUSTERDOWN", "INDETERMINATE")
 
-pytestmark = pytest.mark.soak
-
 
 def peak_memory_mb(nodes: Nodes) -> list[int]:
     """Return each node's peak resident memory in megabytes."""
@@ -72,6 +70,7 @@ def check(nodes: Nodes) -> None:
     assert max(peak_memory_mb(nodes)) < MAX_MEMORY_MB, peak_memory_mb(nodes)
 
 
+@pytest.mark.soak
 def test_setrange_amplification_stays_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "paxos")
@@ -84,6 +83,7 @@ def test_setrange_amplification_stays_within_memory_limit(tmp_path: Path) -> Non
         check(nodes)
 
 
+@pytest.mark.soak
 def test_concurrent_large_writes_stay_within_memory_limit(tmp_path: Path) -> None:
     with running_cluster(tmp_path, 3) as nodes:
         create(nodes, "quorum")
@@ -102,6 +102,7 @@ def test_concurrent_large_writes_stay_within_memory_limit(tmp_path: Path) -> Non
         check(nodes)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", ["paxos", "quorum", "gossip"])
 def test_pipelined_reads_of_large_value_stay_within_memory_limit(kind: str, tmp_path: Path) -> None:
     length = LONG if kind != "gossip" else 4_000_000

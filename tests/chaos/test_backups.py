@@ -33,7 +33,6 @@ from comity.backup.housekeeping import Housekeeper
 from comity.backup.targets import target_at
 from comity.chaos.cluster import Cluster
 
-pytestmark = pytest.mark.soak
 TARGET_URL = "s3://backups/cluster"
 
 
@@ -195,6 +194,7 @@ def recovery_points(since_ms: float) -> list[int]:
     ]
 
 
+@pytest.mark.soak
 def test_random_recovery_points_under_faults_match_history(server: Server, tmp_path: Path) -> None:
     rng = random.Random(1)
     with backed_up(tmp_path, "--snapshot-every", "25s") as cluster, writing(cluster, 0.005) as history:
@@ -224,6 +224,7 @@ def test_random_recovery_points_under_faults_match_history(server: Server, tmp_p
     assert either >= 10
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("fault", ["full", "slow", "gone"])
 def test_ten_minute_target_outage_alerts_and_loses_nothing(
     fault: str, server: Server, tmp_path: Path
@@ -256,6 +257,7 @@ def test_ten_minute_target_outage_alerts_and_loses_nothing(
     assert apart_ms < 5000
 
 
+@pytest.mark.soak
 def test_recover_predicts_exactly_which_writes_are_lost() -> None:
     with Cluster(3) as cluster:
         cluster.start()

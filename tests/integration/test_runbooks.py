@@ -14,8 +14,6 @@ import redis
 from tests.support.runbooks import ADMINISTRATION, Site, blocks, commands
 from tests.support.waiting import until
 
-pytestmark = pytest.mark.soak
-
 KEYS = {f"{prefix}:{n}": b"confidential-%d" % n for prefix in ("orders", "carts", "plain") for n in range(20)}
 SERVE = "comity serve --config /etc/comity.toml"
 RESTORE = "comity restore file:///var/backups/comity --config /etc/comity.toml"
@@ -78,6 +76,7 @@ def move_data_aside(site: Site, node: int) -> None:
     site.run(node, "mkdir old && mv /var/lib/comity/* old")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("secrets", ["kept", "lost"])
 def test_restore_runbook_yields_three_secure_nodes(site: Site, secrets: str) -> None:
     back_up_to_nodes_1_and_2(site)
@@ -135,6 +134,7 @@ def test_replacement_runbook_replaces_a_node_of_a_secure_cluster(site: Site) -> 
     assert_survives_loss_of_node_1(site, 4)
 
 
+@pytest.mark.soak
 def test_several_nodes_per_machine_survive_the_loss_of_a_machine(tmp_path: Path) -> None:
     section = "scaling.md", "Several nodes per machine"
     site, (init, *sharding) = Site(tmp_path, 6), [line for _, line in commands(*section)]
