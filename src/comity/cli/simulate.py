@@ -126,7 +126,7 @@ def simulate(
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
     Exit status: 0 no violation; 1 a guarantee was violated or a mutant survived; 2 usage error, or the
-    protocol cannot be started; 3 the checker could not decide some keys; 4 nothing was tested; 70 some seeds
+    protocol cannot be started; 3 the checker could not decide some seeds; 4 nothing was tested; 70 some seeds
     have no result because a worker died.
 
     \b

@@ -51,7 +51,7 @@ def simulate_every_mode(
                 simulations.print_violation(number, violation, f"\n{trial.name}: ")
                 simulations.print_paths(saved)
         if not simulations.as_json:
-            simulations.print_lost_seeds(summary, f"{trial.name}: ")
+            simulations.print_seeds_without_verdict(summary, f"{trial.name}: ")
         table.add_row(
             trial.name,
             trial.level,

@@ -38,7 +38,7 @@ Found = TypeVar("Found")
 SUMMARY_BY_EXIT_CODE = {
     exit_codes.HELD: "no violation, and every seed recovered",
     exit_codes.BROKEN: "a guarantee was violated",
-    exit_codes.UNDECIDED: "no violation, but the checker could not decide some keys",
+    exit_codes.UNDECIDED: "no violation, but the checker could not decide some keys or rounds",
     exit_codes.NOTHING_TESTED: "nothing was tested: no client operation succeeded",
     exit_codes.CRASHED: "some seeds have no result",
     exit_codes.INTERRUPTED: "interrupted; no violation so far",
@@ -229,11 +229,13 @@ class Simulations:
     # -- one simulation
 
     def case_to_show(self, plan: Plan, seed: int) -> Case:
-        """Return the case that --seed runs: the seed's generated part if that fails, and else the other."""
+        """Return the case that --seed runs: the seed's generated part unless that passes, else the other."""
         from comity.simulator.generate import run_case
 
-        if plan.generated == "also" and plan.can_generate and run_case(plan.generated_case(seed)).violation:
-            return plan.generated_case(seed)
+        if plan.generated == "also" and plan.can_generate:
+            result = run_case(case := plan.generated_case(seed))
+            if result.violation or (result.undecided_rounds and not run_case(plan.case(seed)).violation):
+                return case
         return plan.case(seed)
 
     def run_one(
@@ -275,6 +277,7 @@ class Simulations:
             typer.echo(json.dumps({**msgspec.to_builtins(result), **saved}, indent=2))
         else:
             self.print_result(case, result, wall_ns, code)
+            self.print_seeds_without_verdict(summary)
             if diagram is not None:
                 self.console.print(f"diagram: {diagram}")
             self.print_paths(saved)
@@ -529,7 +532,7 @@ class Simulations:
             self.console.print(f"{name:22}{value}")
         self.console.print("")
         self.console.print(seed_summary([summary]))
-        self.print_lost_seeds(summary)
+        self.print_seeds_without_verdict(summary)
         if summary.failures:
             self.console.print(
                 f"{len(summary.failures)} of {pluralize(summary.seeds, 'seed')} violated a guarantee"
@@ -537,8 +540,10 @@ class Simulations:
         else:
             self.console.print(self.summary_line(self.worst_exit_code([exit_code_of(summary)])))
 
-    def print_lost_seeds(self, summary: Summary, kind: str = "") -> None:
-        """Print the seeds that have no result, grouped by reason. Each line starts with the text `kind`."""
+    def print_seeds_without_verdict(self, summary: Summary, kind: str = "") -> None:
+        """Print the seeds that are undecided or have no result. Each line starts with the text `kind`."""
+        for number, parts in summary.undecided.items():
+            self.console.print(f"{kind}seed {number} is undecided: the search reached its limit in {parts}")
         for reason in dict.fromkeys(summary.lost.values()):
             seeds = [str(seed) for seed, why in summary.lost.items() if why == reason]
             more = f" and {len(seeds) - SHOWN_SEEDS:,} more" if len(seeds) > SHOWN_SEEDS else ""

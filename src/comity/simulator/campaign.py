@@ -122,10 +122,14 @@ class Summary(msgspec.Struct, kw_only=True):
     """Number of seeds that produced a result."""
     failures: dict[int, Violation] = {}
     """The violation found by each failing seed."""
+    undecided: dict[int, str] = {}
+    """Seeds that have neither passed nor failed, each with what the checkers could not decide."""
     lost: dict[int, str] = {}
     """Seeds that produced no result, each with the reason."""
     account: dict[str, list[list[int]]] = {}
-    """The requested seeds as [first, last] ranges, grouped into passed, failed, lost and not_run."""
+    """The requested seeds as [first, last] ranges, grouped into passed, failed, lost, not_run and, if there
+    are any, undecided.
+    """
     simulated_ms: int = 0
     wall_ns: int = 0
     """Elapsed real time. For plans that ran together, this plan's share of it."""
@@ -161,6 +165,8 @@ class Summary(msgspec.Struct, kw_only=True):
         self.seeds += 1
         if result.violation is not None:
             self.failures = dict(sorted({**self.failures, result.seed: result.violation}.items()))
+        elif parts := undecided_parts(result):
+            self.undecided = dict(sorted({**self.undecided, result.seed: parts}.items()))
         self.cpu_ns += cpu_ns
         for name in _COUNTS:
             setattr(self, name, getattr(self, name) + getattr(result, name))
@@ -171,14 +177,15 @@ class Summary(msgspec.Struct, kw_only=True):
         self.covered.add(result)
 
     def settle(self, asked: range, done: set[int]) -> None:
-        """Sort the requested seeds `asked` into passed, failed, lost and not run, and store the ranges in
-        `account`.
+        """Sort the requested seeds `asked` by their outcome, and store the ranges in `account`.
 
         `done` has the seeds that produced a result.
         """
         self.account = {"passed": [], "failed": [], "lost": [], "not_run": []}
         for seed in asked:
-            if seed in done:
+            if seed in self.undecided:
+                ranges = self.account.setdefault("undecided", [])
+            elif seed in done:
                 ranges = self.account["failed" if seed in self.failures else "passed"]
             else:
                 ranges = self.account["lost" if seed in self.lost else "not_run"]
@@ -189,8 +196,8 @@ class Summary(msgspec.Struct, kw_only=True):
 
     @property
     def passed(self) -> int:
-        """Number of seeds without a violation."""
-        return self.seeds - len(self.failures)
+        """Number of seeds that were checked completely and have no violation."""
+        return self.seeds - len(self.failures) - len(self.undecided)
 
     @property
     def speed(self) -> float:
@@ -219,6 +226,14 @@ class Summary(msgspec.Struct, kw_only=True):
         data["passed"] = self.passed
         data["simulated_seconds_per_wall_second_and_core"] = round(self.speed, 2)
         return data
+
+
+def undecided_parts(result: Result) -> str:
+    """Name what the checkers could not decide in a run, or return "" if they decided everything."""
+    parts = [f"generated round {number}" for number in result.undecided_round_numbers]
+    if result.unknown_keys:
+        parts.append(f"{result.unknown_keys} of its keys")
+    return ", ".join(parts)
 
 
 def _sum(total: dict[str, int], more: dict[str, int]) -> dict[str, int]:
@@ -252,6 +267,7 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
             violation=second.violation,
             operations=_sum(result.operations, second.operations),
             faults=_sum(result.faults, second.faults),
+            undecided_round_numbers=second.undecided_round_numbers,
             feeds=second.feeds,
             searches=second.searches,
             **{name: getattr(result, name) + getattr(second, name) for name in _COUNTS},

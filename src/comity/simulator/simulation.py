@@ -70,6 +70,8 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The number of rounds of the generated workload, up to the first that fails."""
     undecided_rounds: int = 0
     """The number of those in which the search for an order that fits the model hit its limit."""
+    undecided_round_numbers: tuple[int, ...] = ()
+    """Which rounds these are, counting from 1."""
     feeds: dict[str, int] = {}
     """The numbers of checked events, migrations and expired cursors of the change feeds, if any are on."""
     searches: dict[str, int] = {}

@@ -16,6 +16,8 @@ from comity.cli.simulate_report import exit_code_of
 from comity.simulator import campaign
 from comity.simulator.campaign import Summary
 from comity.simulator.errors import Violation
+from comity.simulator.model.search import Undecided
+from comity.simulator.rounds import simulation as rounds
 from comity.workers import Unfinished
 
 BROKEN = {7: Violation(kind="digest", detail="")}
@@ -41,6 +43,23 @@ def run(capsys: pytest.CaptureFixture[str], *words: str) -> tuple[int, str]:
     with pytest.raises(SystemExit) as ended:
         main(["simulate", *words])
     return int(str(ended.value.code)), capsys.readouterr().out
+
+
+def test_undecided_seed_is_named_with_its_round_and_has_not_passed(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def give_up_in_first_round(_model: Any, history: Any) -> None:
+        if not history.at_ms:
+            raise Undecided
+
+    monkeypatch.setattr(rounds, "find_fault", give_up_in_first_round)
+    monkeypatch.setattr(campaign, "spread", lambda function, tasks, **_: map(function, tasks))
+    for seeds in (("--seed", "0"), ("--seeds", "1", "--jobs", "1")):
+        code, output = run(capsys, *seeds, "--seconds", "1", "--nodes", "3")
+        assert code == exit_codes.UNDECIDED
+        assert "seed 0 is undecided: the search reached its limit in generated round 1" in output
+    assert "0 passed, 0 failed, 0 lost, 0 not run, 1 undecided" in output
+    assert "0 of 1" in output
 
 
 def test_zero_seeds_exits_as_untested(capsys: pytest.CaptureFixture[str]) -> None:

@@ -95,13 +95,17 @@ def test_exec_may_fail_for_a_ttl_that_nobody_has_seen_end() -> None:
     assert not fits([[("SET a 1", OK, 0, 1), *end]], {"a": "1"})
 
 
-def test_search_that_reaches_its_limit_gives_no_verdict(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_gives_no_verdict_only_after_a_larger_budget(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "MAX_STATES", 3)
+    writes: list[list[Sent]] = [[(f"SET a {number}", OK, 0, 9)] for number in range(4)]
+    assert fits(writes, {"a": "0"})
+    monkeypatch.setattr(search, "RETRY_FACTOR", 1)
     with pytest.raises(Undecided):
-        fits([[(f"SET a {number}", OK, 0, 9)] for number in range(4)], {"a": "0"})
+        fits(writes, {"a": "0"})
 
 
 def test_unexecuted_requests_do_not_exhaust_the_search(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(search, "MAX_STATES", 20)
+    monkeypatch.setattr(search, "RETRY_FACTOR", 1)
     lost: list[list[Sent]] = [[(f"APPEND a {number}", None, 0, 0)] for number in range(3, 8)]
     assert fits([[("SET a 1", OK, 0, 5)], [("SET a 2", OK, 1, 9)], *lost], {"a": "1"}, allowed.FAULTS)

@@ -28,14 +28,16 @@ from comity.simulator.model.server import NULLS, Model, Outcome, Request
 KEPT_RUNS = 64
 """How many outcomes of an action are cached. Each state searches them all."""
 MAX_STATES = 30_000
-"""The most states that the search of one round visits before it gives up without a verdict."""
+"""The most states that each search of a round visits at first."""
+RETRY_FACTOR = 10
+"""A round that this leaves undecided is searched once more, with this many times as many states."""
 
 _UNCHANGED, _MAY_ABORT, _CHANGED = range(3)
 """The states of a watched key."""
 
 
 class Undecided(Exception):
-    """The search has reached `MAX_STATES`."""
+    """The search has visited as many states as it may."""
 
 
 class _State(NamedTuple):
@@ -70,7 +72,11 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
         actions = actions_of(history)
     except WrongReply as error:
         return f"{error}\n{describe_round(history)}"
-    if (obstacle := _obstacle(model, history, actions)) is not None:
+    try:
+        obstacle = _obstacle(model, history, actions, MAX_STATES)
+    except Undecided:
+        obstacle = _obstacle(model, history, actions, RETRY_FACTOR * MAX_STATES)
+    if obstacle is not None:
         return f"no order of the requests fits; in the best one, {obstacle}\n{describe_round(history)}"
     for scan, shards in Counter(action.scan for action in actions if action.scan).items():
         result = "empty" if not scan.total else "partial" if scan.has_rejected else "full"
@@ -78,19 +84,19 @@ def find_fault(model: Model, history: RoundHistory) -> str | None:
     return None
 
 
-def _obstacle(model: Model, history: RoundHistory, actions: list[Action]) -> str | None:
+def _obstacle(model: Model, history: RoundHistory, actions: list[Action], budget: int) -> str | None:
     """Return what ends the best order of the actions, or None if an order fits."""
     # Requests without a reply multiply the orders, and often none of them has been executed.
     answered = [action for action in actions if action.reply is not None]
     with suppress(Undecided):
-        if len(answered) < len(actions) and _Search(model, history, answered).run(reorders_all=False):
+        if len(answered) < len(actions) and _Search(model, history, answered).run(budget, reorders_all=False):
             return None
     search = _Search(model, history, actions)
-    if search.run(reorders_all=False):
+    if search.run(budget, reorders_all=False):
         return None
     # Keys also meet in ways that `Action.names` leaves out.
     with suppress(Undecided):
-        if search.run(reorders_all=True):
+        if search.run(budget, reorders_all=True):
             return None
     return search.obstacle
 
@@ -144,8 +150,8 @@ class _Search:
         self.obstacle = ""
         self._best_depth = -1
 
-    def run(self, reorders_all: bool) -> bool:
-        """Return whether some order fits."""
+    def run(self, budget: int, reorders_all: bool) -> bool:
+        """Return whether some order fits. Raise `Undecided` after `budget` states."""
         seen = set()
         stack = [iter([_State(0, self._history.before, {}, frozenset())])]
         while stack:
@@ -161,7 +167,7 @@ class _Search:
             if identity in seen:
                 continue
             seen.add(identity)
-            if len(seen) > MAX_STATES:
+            if len(seen) > budget:
                 raise Undecided
             if state.done & self._known == self._known:
                 found = self._final_data.difference(state.data) or self._events.surplus(state.explained)
@@ -229,10 +235,14 @@ class _Search:
                 yield skipped
             else:
                 yield from self._after_expiry(action.watches, skipped)
-            self._note_obstacle(state, f"client {action.connection.client}: EXEC fails without a change")
+            self._note_obstacle(
+                state, f"client {action.connection.client}: EXEC aborts although no watched key changed"
+            )
             return
         if watched == _CHANGED:
-            self._note_obstacle(state, f"client {action.connection.client}: EXEC ignores a change")
+            self._note_obstacle(
+                state, f"client {action.connection.client}: EXEC commits although a watched key changed"
+            )
             return
         for outcome in self._outcomes(number, state):
             after = dict(notes)

@@ -300,17 +300,17 @@ class RoundsSimulation(Simulation):
         )
 
     def checked(self, result: Result) -> Result:
-        """Return `result` with the first round that does not fit the model, and the number of undecided ones.
+        """Return `result` with the first round that does not fit the model, and the undecided ones.
 
         Call it when mutants and small thresholds are gone, so that the model is free of them.
         """
-        model, violation, undecided = Model(), result.violation, 0
+        model, violation, undecided = Model(), result.violation, []
         rounds = len(self.histories) + (violation is not None)
         for count, history in enumerate(self.histories, 1):
             try:
                 fault = find_fault(model, history) if history.connections else None
             except Undecided:
-                undecided += 1
+                undecided.append(count)
                 continue
             if fault is not None:
                 times_ns = (exchange.sent_ns for each in history.connections for exchange in each.exchanges)
@@ -326,7 +326,8 @@ class RoundsSimulation(Simulation):
             feeds=dict(self._feed_counts),
             searches=dict(sum((each.searches.counts for each in self.histories), Counter[str]())),
             rounds=rounds,
-            undecided_rounds=undecided,
+            undecided_rounds=len(undecided),
+            undecided_round_numbers=tuple(undecided),
         )
 
 
