@@ -1,9 +1,12 @@
 """Simulated nodes repair damaged storage engines and differing replicas, also during other faults."""
 
 import pytest
+from msgspec.structs import replace
 
+from comity.simulator.faults import damaged_state, injector
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.scenario import Choice, parse_fault_kinds
+from comity.simulator.settings import Fault, Settings
 
 MODES = ("raft", "chain", "primary-backup", "paxos", "quorum", "gossip", "byzantine")
 
@@ -21,6 +24,22 @@ def repairs_in(mode, seed, faults):
 @pytest.mark.parametrize("mode", MODES)
 def test_damage_is_repaired_without_a_violation(mode):
     assert repairs_in(mode, 2 if mode == "byzantine" else 1, "damage")
+
+
+@pytest.mark.parametrize("kind", ["wrong-value", "bad-block"])
+def test_repair_does_not_hide_damage_that_no_fault_explains(kind, monkeypatch):
+    def damage_like_a_bug(cluster, fault):
+        damaged_state.damage_state(cluster, fault)
+        cluster.damaged_nodes.clear()
+        cluster.changed_groups.clear()
+
+    monkeypatch.setattr(injector, "damage_state", damage_like_a_bug)
+    case = replace(
+        case_of(0, nodes=3, duration_ms=2000),
+        settings=Settings(scrub_ms=300),
+        faults=(Fault(at_ms=1300, kind=kind, nodes=(2,)),),
+    )
+    assert run_case(case).violation.kind == "scrub"
 
 
 @pytest.mark.soak

@@ -16,7 +16,7 @@ DEADLINE_NS = 1_000_000_000
 def isolation(profile, isolated_ms, deadline_ns=DEADLINE_NS):
     """Return a case in which node 3 is cut off for a while."""
     case = case_of(1, nodes=3, duration_ms=isolated_ms + 2000, per_second=50, protocol=profile)
-    settings = Settings(waiters=True, listeners=False, bounds={"request_deadline_ns": deadline_ns})
+    settings = Settings(waiting_clients=True, listeners=False, bounds={"request_deadline_ns": deadline_ns})
     fault = Fault(at_ms=1000, kind="isolate", nodes=(3,), duration_ms=isolated_ms)
     return replace(case, settings=settings, faults=(fault,))
 
@@ -51,7 +51,7 @@ def test_snapshot_that_skips_notifications_silently_is_caught(monkeypatch):
 @pytest.mark.slow
 def test_subscriber_is_disconnected_if_its_node_adopts_a_cutover_late(monkeypatch):
     case = case_of(19, nodes=3, protocol="chain", per_second=15)
-    case = replace(case, settings=replace(case.settings, waiters=True, listeners=False))
+    case = replace(case, settings=replace(case.settings, waiting_clients=True, listeners=False))
     assert run_case(case).violation is None
     ignore(monkeypatch, Interruption.SKIPPED)
     assert "missed write" in run_case(case).violation.detail
@@ -62,4 +62,6 @@ def test_subscriber_is_disconnected_if_its_node_adopts_a_cutover_late(monkeypatc
 def test_waiting_clients_miss_nothing_under_random_faults(profile):
     for seed in range(10):
         case = case_of(seed, nodes=3, protocol=profile)
-        assert run_case(replace(case, settings=replace(case.settings, waiters=True))).violation is None, seed
+        assert (
+            run_case(replace(case, settings=replace(case.settings, waiting_clients=True))).violation is None
+        ), seed

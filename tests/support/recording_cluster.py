@@ -1,19 +1,14 @@
-"""An in-memory cluster that records destructive commands, as real nodes do."""
+"""An in-memory cluster that shows the destructive commands that it has recorded."""
 
 from __future__ import annotations
 
-import msgspec
 from tests.support.memory_cluster import Cluster
 
 from comity.keyspaces.catalogue import DestructiveEvent
 from comity.keyspaces.destructive_events import log_of
-from comity.node import HostConfig
 
 
 class RecordingCluster(Cluster):
-    def configured(self, config: HostConfig) -> HostConfig:
-        return msgspec.structs.replace(config, records_destructive=True)
-
     def events(self, node: int = 1) -> tuple[DestructiveEvent, ...]:
         """Return the events in a node's catalogue, once their outcomes have had time to arrive."""
         self.run(60)

@@ -145,7 +145,6 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 users=self._users(),
                 insecure=self.insecure,
                 invitation=self.invitation,
-                alerts=True,
                 records_destructive=not self.charters_only,
                 charters=charters,
                 signing_key=signing_key,

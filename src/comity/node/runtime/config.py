@@ -105,7 +105,7 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The identity and static settings of one node."""
+    """The identity and static settings of one node. The defaults are those of a server."""
 
     # The node ID, 1 or greater.
     node: int
@@ -144,13 +144,13 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     # Where this node runs, as advertised to its peers.
     machine: Machine = UNLABELLED
     # Whether alert rules are evaluated.
-    alerts: bool = False
+    alerts: bool = True
     # Whether flushes, SWAPDB and keyspace drops are recorded, see `comity.node.dispatch.destructive`.
-    records_destructive: bool = False
+    records_destructive: bool = True
     # Whether the system clock is checked against the peers, see `comity.node.control.clock`.
     checks_clock: bool = True
     # Whether clients are held until a new cluster has its first format, and told when the node can no longer
-    # deliver what they wait for. Only the simulator turns this off, see its `Settings.waiters`.
+    # deliver what they wait for. Only older saved simulations turn this off, see `Settings.waiters`.
     minds_waiting_clients: bool = True
     # The contents of the charter files of Byzantine keyspaces.
     charters: tuple[bytes, ...] = ()

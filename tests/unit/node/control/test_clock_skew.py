@@ -2,7 +2,6 @@
 
 import json
 
-import msgspec
 import pytest
 from tests.support.memory_cluster import Cluster
 
@@ -10,11 +9,6 @@ from comity.formats.versions import SUPPORTED, Formats
 from comity.node import Host
 
 DAY_MS = 86_400_000
-
-
-class AlertingCluster(Cluster):
-    def configured(self, config):
-        return msgspec.structs.replace(config, alerts=True)
 
 
 @pytest.fixture
@@ -110,7 +104,7 @@ def report(cluster):
 
 @pytest.mark.parametrize("count", [1, 3])
 def test_reset_restores_expiry_after_all_clocks_were_ahead(offsets, count):
-    cluster = AlertingCluster(count)
+    cluster = Cluster(count)
     leader = cluster.elect()
     cluster.run(200)
     call(cluster, 1, f"SET week x PX {7 * DAY_MS}")

@@ -6,10 +6,9 @@ import json
 from collections.abc import Collection
 
 import pytest
-from msgspec.structs import replace
 from tests.support.memory_cluster import Cluster
 
-from comity.node import HostConfig, Job, NodeLimits, Turn, WalWrite
+from comity.node import Job, NodeLimits, Turn, WalWrite
 from comity.node.assemble import DriverHooks
 from comity.node.control.disk_stalls import DiskWork
 from comity.node.runtime.errors import DISK_STALLED
@@ -30,9 +29,6 @@ class HangingCluster(Cluster):
 
     def hooks(self, node: int) -> DriverHooks:
         return DriverHooks(data_path=f"/data{node}")
-
-    def configured(self, config: HostConfig) -> HostConfig:
-        return replace(config, alerts=True)
 
     def hang(self, *nodes: int) -> None:
         self.hung |= dict.fromkeys(nodes, (DiskWork.WAL, DiskWork.ENGINE))

@@ -87,7 +87,7 @@ def test_flush_that_is_rejected_after_emptying_one_shard_is_indeterminate(comman
     submit = type(moved).submit
 
     def submit_or_reject(self, request):
-        if self is moved:
+        if self is moved and request.commands[0][0].startswith(b"FLUSH"):  # Not its record's marker.
             reject_from_now_on(host, monkeypatch, error)
             host.clients.answer(request.connection, MOVED)
         else:

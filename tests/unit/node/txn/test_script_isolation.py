@@ -6,6 +6,8 @@ import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.scripts import call, clients, evaluate, send_together
 
+from comity.node.dispatch.destructive import DestructiveRecorder
+
 NOTHING = ("EVAL", "return 1", 0)
 
 
@@ -21,11 +23,30 @@ def client(cluster):
     return client
 
 
-@pytest.mark.parametrize("write", ["'SET', 'k', 1", "'INCR', 'k'", "'DEL', 'k'", "'FLUSHDB'"])
+@pytest.mark.parametrize("write", ["'SET', 'k', 1", "'INCR', 'k'", "'DEL', 'k'"])
 def test_watch_sees_a_write_of_the_same_batch(cluster, client, write):
     watcher = Client(cluster, 2)
     assert [client("SET k 0"), *watcher.pipeline("WATCH k", "MULTI", "SET won 1")] == [OK] * 3 + [b"QUEUED"]
     send_together((client, [("EVAL", f"redis.call({write})", 0)]), (watcher, [NOTHING, ("EXEC",)]))
+    assert watcher.receive(2) == [b"QUEUED", None]
+    assert Client(cluster)("EXISTS won") == 0
+
+
+def test_watch_sees_a_flush_of_the_same_batch(cluster, client, monkeypatch):
+    watcher, recorded, record = Client(cluster, 2), [], DestructiveRecorder.record
+
+    def record_and_pause(recorder, connection, targets, script_targets, done):
+        record(recorder, connection, targets, script_targets, lambda error: recorded.append((done, error)))
+
+    monkeypatch.setattr(DestructiveRecorder, "record", record_and_pause)
+    assert [client("SET k 0"), *watcher.pipeline("WATCH k", "MULTI", "SET won 1")] == [OK] * 3 + [b"QUEUED"]
+    send_together((client, [("EVAL", "redis.call('FLUSHDB')", 0)]))
+    cluster.run(100)
+    [(resume, error)] = recorded
+    resume(error)
+    cluster.hosts[2].clients.parked.retry_all()  # The record has changed the catalogue, so the script waits.
+    cluster.hosts[2].client_input.resume()
+    send_together((watcher, [NOTHING, ("EXEC",)]))
     assert watcher.receive(2) == [b"QUEUED", None]
     assert Client(cluster)("EXISTS won") == 0
 
