@@ -11,16 +11,17 @@ from __future__ import annotations
 import argparse
 import os
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
 import time
 import tomllib
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
+
+from comity.chaos.ports import reserve_block
+from comity.ops.local.data_dir import PORTS
 
 ROOT = Path(__file__).resolve().parent.parent
 FAILOVER = ROOT / "tools" / "count_across_failover.py"
@@ -66,20 +67,12 @@ def oldest(with_extras: bool) -> list[str]:
     return [each.replace(">=", "==", 1) for each in requirements]
 
 
-def free_base_port(first: int) -> int:
-    """Return a `--base-port`, at or above `first`, for which all ports of a three-node cluster are free."""
-    for base in range(first, first + 90, 3):
-        try:
-            with ExitStack() as listeners:
-                for port in (base + kind + node for kind in (0, 100, 200) for node in range(3)):
-                    listeners.enter_context(socket.create_server(("127.0.0.1", port)))
-        except OSError:
-            continue
-        return base
-    raise CheckError(f"no free ports from {first} on")
+def free_base_port() -> int:
+    """Reserve the ports of a three-node cluster, and return its `--base-port`."""
+    return reserve_block([offset + node for _, offset in PORTS for node in range(3)])
 
 
-def check(python: str, requirements: list[str], directory: Path, first_port: int, has_extras: bool) -> str:
+def check(python: str, requirements: list[str], directory: Path, has_extras: bool) -> str:
     """Install into a new environment, run the programs against new clusters, and return their reports."""
     directory.mkdir()
     run(python, "-m", "venv", "--without-pip", "venv", cwd=directory)
@@ -90,8 +83,8 @@ def check(python: str, requirements: list[str], directory: Path, first_port: int
     reports = []
     if has_extras:
         program = shutil.copy(DEPENDENCIES, directory)
-        reports.append(run(installed, program, str(free_base_port(first_port)), cwd=directory).strip())
-    program, port = shutil.copy(FAILOVER, directory), str(free_base_port(first_port))
+        reports.append(run(installed, program, str(free_base_port()), cwd=directory).strip())
+    program, port = shutil.copy(FAILOVER, directory), str(free_base_port())
     try:
         run(comity, "up", "--detach", "--no-restart", "--base-port", port, cwd=directory)
         return "; ".join([run(installed, program, port, cwd=directory).strip(), *reports])
@@ -121,7 +114,7 @@ def main() -> int:
             "git URL, newest": ([url], False),
         }
         checks = {
-            title: pool.submit(check, python, requirements, folder / str(at), 17001 + 300 * at, has_extras)
+            title: pool.submit(check, python, requirements, folder / str(at), has_extras)
             for at, (title, (requirements, has_extras)) in enumerate(installations.items())
         }
         for title, result in checks.items():

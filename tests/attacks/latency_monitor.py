@@ -17,7 +17,6 @@ PAUSE_S = 0.02
 
 def cpu_time_s(node: NodeProcess, with_kernel: bool = True) -> float:
     """Return the CPU time that the node has used since it started."""
-    assert node.process is not None
     fields = Path(f"/proc/{node.process.pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12]) * with_kernel) / TICKS_PER_S
 
@@ -44,7 +43,6 @@ class LatencyMonitor(threading.Thread):
 
     def run(self) -> None:
         """Ping until `over` is set or the node stops answering."""
-        assert self.node.process is not None
         threads = str(self.node.process.pid), "thread-self"
         with suppress(OSError):
             connection = self.node.connect()

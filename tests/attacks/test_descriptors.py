@@ -21,7 +21,7 @@ def test_idle_clients_cannot_exhaust_file_descriptors_needed_for_storage(tmp_pat
             "COMITY_BOUNDS_SEGMENT_BYTES": "256kb",
         }
         node.start().ready()
-        assert "fewer clients are taken than bounds.connections says" in node.err.read_text()
+        assert "fewer clients are taken than bounds.connections says" in node.output()
         connection = node.connect()
         assert connection("SET", "k", "0") == b"OK"
         idle = []

@@ -60,8 +60,7 @@ def fill(disk: Path) -> None:
 
 def assert_running(nodes: Nodes) -> None:
     for node in nodes.all:
-        assert node.process is not None
-        assert node.process.poll() is None, node.err.read_text()[-3000:]
+        assert node.process.running, node.output()[-3000:]
 
 
 def write_until_rejected(node: NodeProcess, start: int) -> list[int]:
@@ -142,14 +141,14 @@ def test_cluster_on_full_disks_serves_reads_and_resumes_writes_when_space_is_fre
         for number, node in enumerate(nodes.all, 1):
             acknowledged += write_until_rejected(node, 10_000 * number)
         assert_running(nodes)
-        assert all("disk full, reserve in use" in node.err.read_text() for node in nodes.all)
+        assert all("disk full, reserve in use" in node.output() for node in nodes.all)
         # A node stops writes while its engine still has room. The engine fails only if that is taken too.
         for disk in disks:
             fill(disk)
         nodes.all[0].call("DEL", "key50")
         acknowledged.remove(50)
         for node in nodes.all:
-            until("a failed flush", lambda: "state engine cannot write" in node.err.read_text())  # noqa: B023
+            until("a failed flush", lambda: "state engine cannot write" in node.output())  # noqa: B023
         assert_running(nodes)
         for node in nodes.all:
             assert_has_keys(node, [0, 99])

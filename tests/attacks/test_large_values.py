@@ -51,7 +51,7 @@ def test_lagging_node_catches_up_on_value_larger_than_a_frame(
             WAIT_S,
         )
         assert late.peak_memory_mb() < MAX_MEMORY_MB
-        assert "the storage engine failed" not in late.err.read_text()
+        assert "the storage engine failed" not in late.output()
 
 
 @pytest.mark.soak
@@ -67,6 +67,6 @@ def test_64_mb_value_replicates_from_every_node_without_an_election(tmp_path: Pa
                     lambda: has(other, key, length=LARGE_VALUE),  # noqa: B023
                     WAIT_S,
                 )
-        assert all("keyspace has no leader" not in node.err.read_text() for node in nodes.all)
+        assert all("keyspace has no leader" not in node.output() for node in nodes.all)
         peaks_mb = [node.peak_memory_mb() for node in nodes.all]
         assert max(peaks_mb) < MAX_MEMORY_FOR_THREE_VALUES_MB, peaks_mb

@@ -23,13 +23,7 @@ REJECTIONS = ("TRYAGAIN", "CLUSTERDOWN", "INDETERMINATE")
 
 def peak_memory_mb(nodes: Nodes) -> list[int]:
     """Return each node's peak resident memory in megabytes."""
-    found = []
-    for node in nodes.all:
-        assert node.process is not None
-        assert node.process.poll() is None, f"node {node.number} ended: {node.err.read_text()[-2000:]}"
-        status = Path(f"/proc/{node.process.pid}/status").read_text()
-        found.append(int(status.partition("VmHWM:")[2].split()[0]) // 1024)
-    return found
+    return [node.peak_memory_mb() for node in nodes.all]
 
 
 def expect(node: NodeProcess, wanted: Any, *words: str | bytes) -> None:
@@ -98,7 +92,7 @@ def test_concurrent_large_writes_stay_within_memory_limit(tmp_path: Path) -> Non
         for thread in clients:
             thread.join()
         assert set(found) <= {"2", *REJECTIONS}, Counter(found)
-        assert "over the limit" not in "".join(node.err.read_text() for node in nodes.all)
+        assert "over the limit" not in "".join(node.output() for node in nodes.all)
         check(nodes)
 
 

@@ -59,7 +59,7 @@ def test_clients_that_never_read_are_closed_within_memory_limit(nodes: Nodes) ->
             connection = node.connect()
             connection.send("MGET", *["k"] * 80)
             stalled.append(connection)
-        until("a stalled client is closed", lambda: "it does not take its answers" in node.err.read_text())
+        until("a stalled client is closed", lambda: "it does not take its answers" in node.output())
         assert node.call("GET", "k") == MEGABYTE
     for connection in stalled:
         connection.close()

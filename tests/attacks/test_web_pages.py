@@ -47,7 +47,7 @@ def test_http_body_on_redis_port_is_not_executed(nodes: Nodes) -> None:
         output = answer(node.port, post(node, body, "Content-Type: text/plain"))
         assert output == b"-ERR Protocol error: the request is HTTP, and this is a Redis port\r\n"
     assert node.call("GET", "stolen") is None
-    assert "the request is HTTP" in node.err.read_text()
+    assert "the request is HTTP" in node.output()
 
 
 def test_cross_site_request_cannot_change_membership(nodes: Nodes) -> None:

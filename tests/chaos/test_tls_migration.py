@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 import time
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -12,11 +11,10 @@ import pytest
 import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
+from tests.support.real_nodes import wait_for_ready_line
 from tests.support.waiting import until
 
-from comity.chaos.cluster import serve_command
-from comity.chaos.network import Loopback
-from comity.ops.processes import ServerProcess
+from comity.chaos.cluster import Cluster, serve_command
 from comity.server import pki_dir, tls
 
 NODES = (1, 2, 3)
@@ -24,39 +22,14 @@ REQUEST_TIMEOUT_S = 10.0
 """A request counts as failed if no node answers it within this time."""
 
 
-class Cluster:
-    """Three server processes that can be restarted with different options."""
-
-    def __init__(self, path: Path) -> None:
-        self.path = path
-        network = Loopback(NODES)
-        self.endpoints = {node: network.endpoint(node) for node in NODES}
-        self.processes: dict[int, ServerProcess] = {}
-
-    def start(self, node: int, *options: str) -> None:
-        """Start a node without waiting for it to become ready."""
-        members, data = list(self.endpoints.values()), self.path / f"data-{node}"
-        command = serve_command(self.endpoints[node], members, data, "rocksdb")
-        log = self.path / f"log-{node}"
-        log.unlink(missing_ok=True)
-        self.processes[node] = ServerProcess(f"node {node}", [*command, *options], log)
-        self.processes[node].start()
-
-    def has_logged(self, node: int, text: str) -> bool:
-        """Return whether the node has logged `text` since its last start."""
-        self.processes[node].expect_running()
-        return text in self.processes[node].log.read_text()
-
-    def wait(self, node: int) -> None:
-        """Wait until the node is ready."""
-        until(f"node {node} to serve", lambda: self.has_logged(node, "\nready "), 60)
-
-    def restart(self, *options: str) -> None:
-        """Restart the nodes one at a time. "NODE" in an option is replaced by the node's directory name."""
-        for node in NODES:
-            self.processes[node].stop()
-            self.start(node, *(option.replace("NODE", f"node-{node}") for option in options))
-            self.wait(node)
+def restart(cluster: Cluster, *options: str) -> None:
+    """Restart the nodes one at a time. "NODE" in an option is replaced by the node's directory name."""
+    for node in cluster.nodes:
+        node.stop()
+        node.command = serve_command(node.endpoint, cluster.endpoints, node.data, "rocksdb")
+        node.command += [option.replace("NODE", node.data.name) for option in options]
+        node.start()
+        wait_for_ready_line(node, 60)
 
 
 class Clients:
@@ -107,14 +80,13 @@ class Clients:
                     break
 
     def _connect(self, turn: int) -> Any:
-        port = self.cluster.endpoints[NODES[turn % 3]].redis_port
+        port = self.cluster.endpoints[turn % 3].redis_port
         login = self.logins[turn // 3 % len(self.logins)]
         return redis.Redis(port=port, retry=Retry(NoBackoff(), 0), socket_timeout=5, **login)
 
 
 @pytest.mark.soak
 def test_enabling_renewing_and_disabling_tls_fails_no_request(tmp_path: Path) -> None:
-    cluster = Cluster(tmp_path)
     kept, password = pki_dir.create_pki_directory(
         tmp_path / "secrets", "comity", {node: ["127.0.0.1"] for node in NODES}
     )
@@ -129,34 +101,30 @@ def test_enabling_renewing_and_disabling_tls_fails_no_request(tmp_path: Path) ->
     }
     admin: dict[str, Any] = {**secured, "username": pki_dir.ADMIN, "password": password}
     secrets = ("--secrets", str(tmp_path / "secrets/NODE"))
-    try:
-        for node in NODES:
-            cluster.start(node)
-        for node in NODES:
-            cluster.wait(node)
+    with Cluster(len(NODES), directory=tmp_path) as cluster:
+        cluster.start(60)
         with Clients(cluster, tmp_path) as clients:
-            cluster.restart(*secrets, "--tls", "optional")
+            restart(cluster, *secrets, "--tls", "optional")
             clients.logins = [admin, {}]
             clients.wait_for_progress()
             clients.logins = [admin]
-            cluster.restart(*secrets)
-            root: Any = redis.Redis(port=cluster.endpoints[1].redis_port, **admin)
+            restart(cluster, *secrets)
+            root: Any = redis.Redis(port=cluster.endpoints[0].redis_port, **admin)
             root.execute_command("ACL", "SETUSER", "default", "off", "resetpass")
             before = (tmp_path / "secrets/node-1/node.crt").read_bytes()
             assert len(kept.renew(within_days=10_000)) == 3
             assert (tmp_path / "secrets/node-1/node.crt").read_bytes() != before
-            for node in NODES:
-                until("new certificates", partial(cluster.has_logged, node, "certificates taken up"))
+            until(
+                "new certificates",
+                lambda: all("certificates taken up" in node.output() for node in cluster.nodes),
+            )
             clients.wait_for_progress()
             root.execute_command("ACL", "SETUSER", "default", "on", "nopass")
-            cluster.restart(*secrets, "--tls", "optional")
+            restart(cluster, *secrets, "--tls", "optional")
             clients.logins = [{}, admin]
             clients.wait_for_progress()
             clients.logins = [{}]
-            cluster.restart()
+            restart(cluster)
             clients.wait_for_progress()
         assert clients.failed == []
         assert clients.done > 1000
-    finally:
-        for process in cluster.processes.values():
-            process.kill()

@@ -65,7 +65,7 @@ def test_node_with_broken_protocol_files_serves_other_keyspaces_and_keeps_data(t
         for name in NAMES:
             (tmp_path / f"{name}.py").write_text("def (")
         node.start().ready()
-        assert "SyntaxError in line 1 of abd.py" in node.err.read_text()
+        assert "SyntaxError in line 1 of abd.py" in node.output()
         assert "lacks the protocol viewstamped" in node.call("SET", "viewstamped:key", "lost")
         assert len(until("status", node.status)["lacking"]) == 3
         for words in ("ALTER abd REPLICATION raft", "LEAD abd 1", "DROP abd KEEP", "EXPLAIN abd"):

@@ -114,14 +114,13 @@ def completed(node: NodeProcess) -> int:
 
 def wait_until_repaired(node: NodeProcess) -> None:
     def is_ready() -> bool:
-        assert node.process is not None
-        assert node.process.poll() is None, node.err.read_text()[-3000:]
+        assert node.process.running, node.output()[-3000:]
         return bool(completed(node) and (status := node.status()) and status["ready"])
 
     try:
         until("the repair", is_ready)
     except AssertionError as error:
-        raise AssertionError(node.err.read_text()[-3000:]) from error
+        raise AssertionError(node.output()[-3000:]) from error
 
 
 def assert_all_whole(nodes: Nodes, values: dict[str, bytes]) -> None:
@@ -186,7 +185,7 @@ def test_differing_shard_is_restored_in_each_mode(tmp_path: Path, prefix: str) -
             until("the repair begins", lambda: scrub_again(nodes.all[0], victim))
             wait_until_repaired(victim)
         assert_all_whole(nodes, values)
-        assert victim.err.read_text().count("shard restored") == 1
+        assert victim.output().count("shard restored") == 1
 
 
 def scrub_again(node: NodeProcess, victim: NodeProcess) -> bool:
@@ -205,7 +204,7 @@ def test_damage_found_by_a_read_is_repaired_and_readable_leaderless_data_is_kept
         flip_byte(victim)
         for key, value in values.items():
             with suppress(OSError, EOFError):
-                assert victim.call("GET", key) == value or "repair needed" in victim.err.read_text()
+                assert victim.call("GET", key) == value or "repair needed" in victim.output()
         wait_until_repaired(victim)
         assert_all_whole(nodes, values | {"locks:a": b"1"})
 
@@ -219,7 +218,7 @@ def test_node_that_cannot_start_waits_for_a_peer_and_survives_a_crash_meanwhile(
         delete_table(victim)
         tables = sorted((victim.data / "state").glob("*.sst"))
         victim.start()
-        until("the node waits", lambda: "no healthy peer has default" in victim.err.read_text())
+        until("the node waits", lambda: "no healthy peer has default" in victim.output())
         victim.kill()
         assert sorted((victim.data / "state").glob("*.sst")) == tables
         for node in nodes.all:

@@ -161,9 +161,7 @@ def assert_rejected_in_process(
 def test_second_process_on_same_directory_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path) as first, running_node(tmp_path) as second:
         first.start().ready()
-        assert first.process is not None
-        second.err = tmp_path / "second.err"
-        second.out = tmp_path / "second.out"
+        second.process.log = tmp_path / "second.log"
         assert_start_fails(
             second, 1, str(first.data), f"in use by process {first.process.pid}", "stop that process"
         )
@@ -334,7 +332,7 @@ def test_torn_wal_tail_is_truncated_and_node_starts(tmp_path: Path, rest: str) -
         cut = (whole.index(b"x" * 30_000) + 15_000) // 4096 * 4096
         segment.write_bytes(whole[:cut] + (bytes(len(whole) - cut) if rest == "zeros" else b""))
         node.start().ready()
-        assert "torn end of the log cut" in node.err.read_text()
+        assert "torn end of the log cut" in node.output()
         assert node.call("MGET", *(f"key{number}" for number in range(5))) == [b"v"] * 5
         assert node.call("GET", "torn") is None
 
@@ -398,7 +396,7 @@ def test_peer_of_another_cluster_is_rejected(tmp_path: Path) -> None:
         foreign_node.start()
         until(
             "the refusal is logged",
-            lambda: "this is cluster 'comity', not 'elsewhere'" in home.err.read_text(),
+            lambda: "this is cluster 'comity', not 'elsewhere'" in home.output(),
         )
         assert home.call("SET", "a", "1") in {b"OK", "OK"}
 

@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from tests.support.local_cluster import COMITY, free_base
-from tests.support.real_nodes import TIMEOUT_S, RespConnection
+from tests.support.real_nodes import TIMEOUT_S, NodeProcess, RespConnection
 from tests.support.waiting import until
 
 
@@ -194,18 +194,14 @@ def test_up_skips_removed_member_and_starts_added_member(
         assert first.ready_line().startswith("ready ")
         member(first, "remove", "3")
         first.wait_for_stderr("node 3 was removed from the cluster and will not run")
-        ports = [f"127.0.0.1:{first.base + offset + 3}" for offset in (0, 100, 200)]
-        flags = ["--redis", ports[0], "--peer", ports[1], "--admin", ports[2], "--data", str(data / "node-4")]
+        ports = (first.base + 3, first.base + 103, first.base + 203)
         contacts = ",".join(f"{node}=127.0.0.1:{first.base + 99 + node}" for node in (1, 2))
-        fourth = subprocess.Popen(
-            [*COMITY, "serve", "--node", "4", "--joining", "--members", contacts, *flags]
-        )
+        fourth = NodeProcess(tmp_path, 4, ports, data=data / "node-4", joining=True, members=contacts).start()
         try:
-            member(first, "add", "4", ports[1], ports[0])
+            member(first, "add", "4", fourth.flags["peer"], fourth.flags["redis"])
             until("node 4 has caught up", lambda: member(first, "promote", "4", check=False))
         finally:
-            fourth.terminate()
-            fourth.wait(TIMEOUT_S)
+            fourth.stop()
         first.end(signal.SIGTERM)
         # Restart without membership flags; node 4 is found by its data directory. The base port shifts by
         # one, so the addresses in the log now belong to other nodes.

@@ -224,10 +224,8 @@ def test_key_expires_on_every_node(nodes: Nodes, node: NodeProcess) -> None:
 
 @pytest.mark.parametrize("level", ["linearizable", "eventual"])
 def test_node_memory_is_bounded_when_client_does_not_read(node: NodeProcess, level: str) -> None:
-    assert node.process is not None
 
     def resident() -> int:
-        assert node.process is not None
         text = Path(f"/proc/{node.process.pid}/status").read_text()
         return int(text.partition("VmRSS:")[2].split()[0]) << 10
 

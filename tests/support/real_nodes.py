@@ -1,24 +1,23 @@
-"""Real `comity serve` processes on free ports, and a minimal RESP client for them."""
+"""Nodes of `comity.chaos.cluster` whose flags a test can change, and a minimal RESP client for them."""
 
 from __future__ import annotations
 
 import json
-import os
-import signal
 import socket
-import subprocess
 import sys
-import urllib.error
-import urllib.request
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from tests.support.replies import INCOMPLETE, ReplyParser
 from tests.support.waiting import until
 
+from comity.chaos.cluster import ENTRY_POINT, Cluster, Node
+from comity.chaos.network import Endpoint
 from comity.chaos.ports import free_ports
+from comity.ops.login import Login
+from comity.ops.processes import ServerProcess
 
 TIMEOUT_S = 30.0
 
@@ -57,34 +56,44 @@ class RespConnection:
         self.socket.close()
 
 
+def wait_for_ready_line(process: ServerProcess, timeout_s: float = TIMEOUT_S) -> None:
+    """Wait until a node has printed its `ready` line. Raise `ProcessFailed` if it exits."""
+
+    def is_ready() -> bool:
+        process.expect_running()
+        return process.ready or process.becomes_ready()
+
+    until(f"{process.name} is ready", is_ready, timeout_s)
+
+
 class NodeProcess:
     """One `comity serve` process. Keyword arguments override its flags, and None omits a flag."""
 
     def __init__(self, directory: Path, number: int, ports: tuple[int, int, int], **flags: Any) -> None:
-        self.directory = directory
         self.number = number
         self.port, self.peer, self.admin = ports
+        endpoint = Endpoint(number, "127.0.0.1", *ports)
         self.flags: dict[str, Any] = {
             "node": number,
             "data": directory / f"node-{number}",
-            "redis": f"127.0.0.1:{self.port}",
-            "peer": f"127.0.0.1:{self.peer}",
-            "admin": f"127.0.0.1:{self.admin}",
+            "redis": endpoint.redis_address,
+            "peer": endpoint.peer_address,
+            "admin": endpoint.admin_address,
             **flags,
         }
         self.environment: dict[str, str] = {}
         self.open_files = 0
         """The open file limit of the process, or 0 to inherit it."""
-        self.process: subprocess.Popen[bytes] | None = None
-        self.out = directory / f"node-{number}.out"
-        self.err = directory / f"node-{number}.err"
+        self.process = Node(endpoint, [], directory / f"node-{number}.log", self.data, Login())
+        self.process.stop_with_parent = True
 
     @property
     def data(self) -> Path:
         return Path(self.flags["data"])
 
     def start(self) -> NodeProcess:
-        command = [sys.executable, "-m", "comity", "serve"]
+        variables = [f"{name}={value}" for name, value in self.environment.items()]
+        command = ["env", *variables, sys.executable, "-m", ENTRY_POINT, "serve"]
         for name, value in self.flags.items():
             flag = "--" + name.replace("_", "-")
             if value is True:
@@ -93,30 +102,23 @@ class NodeProcess:
                 command += [flag, str(value)]
         if self.open_files:
             command = ["sh", "-c", f'ulimit -n {self.open_files} && exec "$0" "$@"', *command]
-        with self.out.open("wb") as out, self.err.open("wb") as err:
-            self.process = subprocess.Popen(
-                command,
-                stdin=subprocess.DEVNULL,
-                stdout=out,
-                stderr=err,
-                env={**os.environ, **self.environment},
-            )
+        assert not self.process.running, f"node {self.number} is already running"
+        self.process.command = command
+        self.process.start()
         return self
 
     def ready(self) -> NodeProcess:
-        def is_ready() -> bool:
-            assert self.process is not None
-            assert self.process.poll() is None, f"node {self.number} ended: {self.err.read_text()[-2000:]}"
-            return self.out.read_bytes().startswith(b"ready ")
-
-        until(f"node {self.number} ready", is_ready)
+        wait_for_ready_line(self.process)
         return self
 
+    def output(self) -> str:
+        """Return all that the node has logged since its latest start."""
+        return self.process.output()
+
     def wait_exit(self) -> tuple[int, str]:
-        """Wait for the process to exit, and return its exit code and stderr."""
-        assert self.process is not None
-        code = self.process.wait(TIMEOUT_S)
-        return code, self.err.read_text()
+        """Wait for the process to exit, and return its exit code and output."""
+        assert self.process.wait_or_kill(TIMEOUT_S), f"node {self.number} did not exit: {self.process.tail()}"
+        return self.process.exit_code, self.output()
 
     def connect(self) -> RespConnection:
         return RespConnection(self.port)
@@ -129,46 +131,39 @@ class NodeProcess:
             connection.close()
 
     def status(self) -> dict[str, Any] | None:
-        try:
-            with urllib.request.urlopen(f"http://127.0.0.1:{self.admin}/status", timeout=5) as answer:
-                found: dict[str, Any] = json.loads(answer.read())
-                return found
-        except (OSError, urllib.error.URLError, ValueError):
-            return None
+        code, body = self.process.admin_get("/status", timeout_s=5) or (0, b"")
+        return json.loads(body) if code == 200 else None
 
     def peak_memory_mb(self) -> int:
         """Return the node's peak resident memory in megabytes. Fail if the node has exited."""
-        assert self.process is not None
-        assert self.process.poll() is None, f"node {self.number} ended: {self.err.read_text()[-2000:]}"
+        self.process.expect_running()
         status = Path(f"/proc/{self.process.pid}/status").read_text()
         return int(status.partition("VmHWM:")[2].split()[0]) // 1024
 
     def kill(self) -> None:
         """Kill the process with SIGKILL and wait for it."""
-        if self.process is not None:
-            with suppress(ProcessLookupError):
-                self.process.kill()
-            self.process.wait(TIMEOUT_S)
+        self.process.kill()
 
     def stop(self) -> int:
         """Stop the process with SIGTERM and return its exit code."""
-        assert self.process is not None
-        self.process.send_signal(signal.SIGTERM)
-        return self.process.wait(TIMEOUT_S)
+        return self.process.stop(TIMEOUT_S)
 
 
 class Nodes:
     """The node processes of one cluster."""
 
     def __init__(self, directory: Path, count: int, **flags: Any) -> None:
-        ports = free_ports(3 * count)
-        triples = [(ports[3 * i], ports[3 * i + 1], ports[3 * i + 2]) for i in range(count)]
-        self.members = ",".join(
-            f"{i + 1}=127.0.0.1:{peer}/127.0.0.1:{redis}" for i, (redis, peer, _) in enumerate(triples)
-        )
+        layout = Cluster(count, directory=directory)
+        self.members = layout.members
         self.all = [
-            NodeProcess(directory, i + 1, triple, members=self.members, **flags)
-            for i, triple in enumerate(triples)
+            NodeProcess(
+                directory,
+                at.node,
+                (at.redis_port, at.peer_port, at.admin_port),
+                members=self.members,
+                **flags,
+            )
+            for at in layout.endpoints
         ]
 
     def leader(self) -> NodeProcess:
@@ -178,9 +173,7 @@ class Nodes:
             found = {
                 status["groups"]["default"]["leader"]
                 for node in self.all
-                if node.process is not None
-                and node.process.poll() is None
-                and (status := node.status()) is not None
+                if node.process.running and (status := node.status()) is not None
             }
             if len(found) != 1 or not (number := found.pop()):
                 return None
@@ -190,11 +183,7 @@ class Nodes:
 
     def follower(self) -> NodeProcess:
         leader = self.leader()
-        return next(
-            node
-            for node in self.all
-            if node is not leader and node.process is not None and node.process.poll() is None
-        )
+        return next(node for node in self.all if node is not leader and node.process.running)
 
 
 @contextmanager

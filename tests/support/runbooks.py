@@ -17,9 +17,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import redis
-from tests.support.waiting import until
+from tests.support.real_nodes import wait_for_ready_line
 
 from comity.chaos.ports import free_ports
+from comity.ops.processes import ServerProcess
 
 PAGES = Path(__file__).parents[2] / "docs" / "operating"
 ADMINISTRATION = 0
@@ -52,7 +53,7 @@ class Site:
         self.placeholders: dict[str, str] = {}
         self.exported: dict[str, str] = {}
         """The variables that the commands have exported on the administration machine."""
-        self.servers: dict[int, subprocess.Popen[bytes]] = {}
+        self.servers: dict[int, ServerProcess] = {}
         for machine in range(nodes + 1):
             for name in ("etc/comity-secrets", "var/lib/comity"):
                 (self.root(machine) / name).mkdir(parents=True)
@@ -107,24 +108,19 @@ class Site:
         return output
 
     def start(self, node: int, line: str = "comity serve --config /etc/comity.toml") -> None:
-        with (self.root(node) / "log").open("wb") as log:
-            self.servers[node] = subprocess.Popen(
-                self._shell(node, line), cwd=self.root(node), stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        root = self.root(node)
+        self.servers[node] = ServerProcess(f"node {node}", self._shell(node, line), root / "log", root)
+        self.servers[node].start()
 
     def log(self, node: int) -> str:
-        return (self.root(node) / "log").read_text()
+        return self.servers[node].output()
 
     def wait_until_ready(self, node: int) -> None:
-        server = self.servers[node]
-        until(f"node {node} is ready", lambda: "ready node=" in self.log(node) or server.poll() is not None)
-        assert server.poll() is None, self.log(node)
+        wait_for_ready_line(self.servers[node])
 
     def kill(self, *nodes: int) -> None:
         for node in nodes:
-            server = self.servers.pop(node)
-            server.kill()
-            server.wait()
+            self.servers[node].kill()
 
     def client(self, node: int, user: str = "admin", password: str = "") -> redis.Redis:
         return redis.Redis(

@@ -1,11 +1,47 @@
 """Test files do not import each other. Shared helpers are in `tests/support`."""
 
 import re
+from functools import cache
 from pathlib import Path
 
+import pytest
+
 TESTS = Path(__file__).parents[1]
+RUN_BY_OTHER_INTERPRETERS = ("releases/surface/", "chaos/applications/")
+"""These run with an earlier release or as an application, where the helpers cannot be imported."""
+COPIES = {
+    # The helper to use: the pattern of a copy, an example of one, and the files that may match.
+    "tests.support.replies": (r"hiredis(\.| import .*)Reader", "hiredis.Reader()", {"support/replies.py"}),
+    "tests.support.waiting": (
+        r"while (not |.* != ).*:\n( +assert .*\n)? +(time|await asyncio)\.sleep\(|import .*\bwait_until\b",
+        "while not done():\n    time.sleep(1)",
+        set(),
+    ),
+    "comity.chaos.ports": (r"def _?(free|unused)_\w*ports?\(", "def free_port():", set()),
+    "comity.chaos.cluster or tests.support.real_nodes": (
+        r'(COMITY|"comity[\w.]*"|ENTRY_POINT),\s+"serve"(?!, "--gateway")',
+        'Popen([*COMITY, "serve"])',
+        {"support/real_nodes.py"},
+    ),
+}
+
+
+@cache
+def sources():
+    paths = set(TESTS.rglob("*.py")) - {Path(__file__)}
+    return {str(path.relative_to(TESTS)): path.read_text() for path in paths}
 
 
 def test_no_module_imports_from_a_test_file():
     imports_test = re.compile(r"^\s*from tests[\w.]*(\.| import )test_", re.MULTILINE)
-    assert [path for path in TESTS.rglob("*.py") if imports_test.search(path.read_text())] == []
+    assert [name for name, text in sources().items() if imports_test.search(text)] == []
+
+
+@pytest.mark.parametrize("helper", COPIES)
+def test_shared_helper_has_no_copy(helper):
+    pattern, example, owners = COPIES[helper]
+    assert re.search(pattern, example)
+    found = {name for name, text in sources().items() if re.search(pattern, text)}
+    assert {name for name in found if not name.startswith(RUN_BY_OTHER_INTERPRETERS)} == owners, (
+        f"use {helper}"
+    )

@@ -179,6 +179,10 @@ class ServerProcess:
         reasons = [line.removeprefix("comity: ") for line in lines if line.startswith("comity: ")]
         return reasons[-1:] or lines[-EXIT_REASON_LINES:]
 
+    def output(self) -> str:
+        """Return all that the latest run has logged."""
+        return self._read_log(self._run_offset).decode(errors="replace")
+
     def tail(self, lines: int = 12) -> str:
         """Return the last lines of the log, which may include those of earlier runs."""
         return "\n".join(self._read_log(0).decode(errors="replace").splitlines()[-lines:])

@@ -75,7 +75,7 @@ class FuzzRun:
         return list(self._judge(kinds, writers, monitors))
 
     def _all_run(self) -> bool:
-        return all(_runs(node) or _stopped_by_contradiction(node) for node in self.nodes.all)
+        return all(node.process.running or _stopped_by_contradiction(node) for node in self.nodes.all)
 
     def _restart_contradicted(self, kinds: Sequence[str]) -> None:
         """A node stops on purpose when a member contradicts its committed entries. It must start again."""
@@ -87,10 +87,9 @@ class FuzzRun:
         self, kinds: Sequence[str], writers: list[Writer], monitors: list[LatencyMonitor]
     ) -> Iterator[str]:
         for node in self.nodes.all:
-            assert node.process is not None
-            if node.process.poll() is not None:
-                yield f"node {node.number} ended: {node.err.read_text()[-3000:]}"
-        if not all(map(_runs, self.nodes.all)):
+            if not node.process.running:
+                yield f"node {node.number} ended: {node.output()[-3000:]}"
+        if not all(node.process.running for node in self.nodes.all):
             return
         for monitor in monitors:
             if monitor.stalled_s >= STALL_S:
@@ -121,12 +120,8 @@ class FuzzRun:
             yield f"the replicas of {name} differ"
 
 
-def _runs(node: NodeProcess) -> bool:
-    return node.process is not None and node.process.poll() is None
-
-
 def _stopped_by_contradiction(node: NodeProcess) -> bool:
-    return not _runs(node) and "contradicts entries that this node has committed" in node.err.read_text()
+    return not node.process.running and "contradicts entries that this node has committed" in node.output()
 
 
 def describe(writers: Sequence[Writer], monitors: Sequence[LatencyMonitor]) -> str:
