@@ -112,8 +112,8 @@ TARGETS = (
     speedup("SET, 64 clients, on a follower / on the leader", 0.7, "set64-follower", "comity", "set64"),
     speedup("GET, 64 clients, on a follower / on the leader", 0.7, "get64-follower", "comity", "get64"),
     *(
-        speedup(f"{BY_NAME[row].title} / previous release", least, row, "release")
-        for group, least in (("types", 1.5), ("pipelined", 1), ("modes", 1))
+        speedup(f"{BY_NAME[row].title} / previous release", 1, row, "release")
+        for group in ("types", "pipelined", "modes")
         for row in GROUPS[group].rows
     ),
     Target(

@@ -7,6 +7,7 @@ import shutil
 from pathlib import Path
 
 import pytest
+from tests.releases.old_sources import LAST, LAST_FORMAT
 from tests.support.chaos_command import comity as run
 from tests.support.cli_output import run_cli
 from tests.support.waiting import until
@@ -16,8 +17,6 @@ from comity.chaos.cluster import Cluster, Node
 from comity.formats.versions import SUPPORTED
 
 pytestmark = pytest.mark.slow
-
-LAST_RELEASE, LAST_RELEASE_FORMAT = "4cec186f", 9
 
 
 @pytest.fixture
@@ -102,12 +101,12 @@ def rolling_upgrade(source: str, written: int, faults: str, directory: Path) -> 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
 def test_rolling_upgrade_from_last_release_loses_no_write(faults: str, tmp_path: Path) -> None:
-    rolling_upgrade(LAST_RELEASE, LAST_RELEASE_FORMAT, faults, tmp_path)
+    rolling_upgrade(LAST, LAST_FORMAT, faults, tmp_path)
 
 
 @pytest.mark.soak
 @pytest.mark.parametrize("faults", ["none", "kill,pause,move"])
-@pytest.mark.parametrize(("source", "written"), [("bb57eea3", 6), ("0da88543", 7)])
+@pytest.mark.parametrize(("source", "written"), [("bb57eea3", 6), ("0da88543", 7), ("4cec186f", 9)])
 def test_rolling_upgrade_across_formats_loses_no_write(source, written, faults, tmp_path) -> None:
     rolling_upgrade(source, written, faults, tmp_path)
 

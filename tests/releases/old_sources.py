@@ -9,7 +9,8 @@ import textwrap
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
-FIRST, SECOND, THIRD = "8432aa1", "0da88543", "4cec186f"
+RELEASES = FIRST, SECOND, THIRD, FOURTH = "8432aa1", "0da88543", "4cec186f", "b195f65a"
+LAST, LAST_FORMAT = FOURTH, 10
 
 _FENCED = re.compile(r"^ *```python\n(.*?)^ *```", re.MULTILINE | re.DOTALL)
 _INDENTED = re.compile(r"(?<=\n\n)    (?:from comity\S* import|import comity).*\n(?:    .*\n)*")

@@ -3,18 +3,19 @@
 import copy
 import json
 import socket
-import time
 from contextlib import ExitStack, contextmanager
 
 import msgspec
 import pytest
-from tests.support.real_nodes import free_ports
+from tests.releases.old_sources import FIRST, LAST, RELEASES
+from tests.support.waiting import until
 from tools.fixtures import contents
 from tools.fixtures.archive import FIXTURES, manifest_of
 from tools.fixtures.cluster import Cluster
 from tools.fixtures.connections import TIMEOUT_S, wait_for
 from tools.fixtures.program import Program
 
+from comity.chaos.ports import free_ports
 from comity.formats.versions import SUPPORTED
 from comity.node.runtime.scrub_messages import ScrubStatus
 from comity.server.charters import read_charter_file, read_signing_key_file
@@ -25,11 +26,23 @@ MANIFESTS = {
 }
 
 
+def is_subsumed(name):
+    """Whether other fixtures cover this one, so that only `make soak` opens it."""
+    if not name.startswith(RELEASES):
+        released = {manifest["format"] for each, manifest in MANIFESTS.items() if each.startswith(RELEASES)}
+        return MANIFESTS[name]["format"] in released
+    # A killed store also has the files of an earlier clean stop.
+    return name.endswith(("-stopped", "-closed")) and not name.startswith((FIRST, LAST))
+
+
 def each_fixture(kind):
     """Parametrize a test by `fixture`, the path of each fixture of that kind."""
     names = [name for name, manifest in MANIFESTS.items() if manifest["kind"] == kind]
     assert names, f"there is no fixture of kind {kind}"
-    return pytest.mark.parametrize("fixture", [FIXTURES / name for name in names], ids=names)
+    cases = [
+        pytest.param(FIXTURES / name, marks=pytest.mark.soak if is_subsumed(name) else ()) for name in names
+    ]
+    return pytest.mark.parametrize("fixture", cases, ids=names)
 
 
 @contextmanager
@@ -96,10 +109,12 @@ def assert_logins(cluster, expected):
 
 def _assert_eventually(read, arguments, expected):
     """Some keyspaces promise only eventual consistency, so a replica may need a moment."""
-    deadline = time.monotonic() + TIMEOUT_S / 3
-    while (found := read(*arguments)) != expected and time.monotonic() < deadline:
-        time.sleep(0.05)
-    _assert_equal(found, expected)
+
+    def agrees():
+        _assert_equal(read(*arguments), expected)
+        return True
+
+    until("the replica has the expected data", agrees, TIMEOUT_S / 3, retry_on=AssertionError)
 
 
 def _assert_equal(found, expected):

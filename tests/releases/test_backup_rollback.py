@@ -1,4 +1,4 @@
-"""The last release can restore and continue a backup that this version wrote before the upgrade was final."""
+"""Release 0da88543 can restore and continue a backup that this version wrote before the upgrade was final."""
 
 import subprocess
 from contextlib import contextmanager
@@ -6,11 +6,11 @@ from contextlib import contextmanager
 import pytest
 from tests.releases.old_sources import ROOT, SECOND
 from tests.releases.stored_data import TODAY
-from tests.support.real_nodes import free_ports
 from tools.fixtures.cluster import CLUSTER_NAME, Cluster
 from tools.fixtures.connections import TIMEOUT_S, wait_for
 from tools.fixtures.program import Program
 
+from comity.chaos.ports import free_ports
 from comity.chaos.upgrade import unpack_release
 from comity.ops.backup.control import backup_progress
 

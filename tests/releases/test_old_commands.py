@@ -5,8 +5,10 @@ import subprocess
 import sys
 
 import pytest
-from tests.support.real_nodes import NodeProcess, free_ports, running_cluster
+from tests.support.real_nodes import NodeProcess, running_cluster
 from tests.support.waiting import until
+
+from comity.chaos.ports import free_ports
 
 pytestmark = pytest.mark.slow
 

@@ -1,10 +1,10 @@
-"""Clients of the last release share leases with current clients."""
+"""Clients of earlier releases share leases with current clients."""
 
 import sys
 from types import ModuleType
 
 import pytest
-from tests.releases.old_sources import THIRD, files_of
+from tests.releases.old_sources import LAST, THIRD, files_of
 from tests.support.lease_cluster import COUNTER, DAY_MS, WEEK_MS, YEAR_MS, LeaseCluster, assert_increasing
 
 from comity.client import leases
@@ -15,12 +15,12 @@ pytestmark = pytest.mark.slow
 PATH = "src/comity/client/leases.py"
 
 
-@pytest.fixture
-def old(monkeypatch):
+@pytest.fixture(params=[THIRD, LAST])
+def old(request, monkeypatch):
     """The release's module `comity.client.leases`."""
     monkeypatch.setitem(sys.modules, "comity.elapsed", elapsed)
     module = ModuleType("old_leases")
-    exec(files_of(THIRD, (PATH,))[PATH], vars(module))
+    exec(files_of(request.param, (PATH,))[PATH], vars(module))
     return module
 
 
@@ -67,6 +67,7 @@ def test_old_client_gets_a_higher_token_from_a_slow_clock_after_the_counter_has_
     assert node.next_token(old.Lease) > token
 
 
+@pytest.mark.parametrize("old", [THIRD], indirect=True)
 def test_permanent_counter_of_an_old_client_expires_once_a_new_client_has_used_it(old):
     node = LeaseCluster()
     node.next_token(old.Lease)

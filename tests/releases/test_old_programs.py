@@ -5,20 +5,35 @@ tests redirect such connections to a node of their own.
 """
 
 import ast
+import asyncio
 import pwd
 import re
 import shutil
 import socket
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from pathlib import Path
+from threading import Event, Thread
 
 import pytest
 import redis
-from tests.releases.old_sources import FIRST, SECOND, THIRD, blocks_of, files_of, write_examples
-from tests.support.real_nodes import free_ports, running_cluster
+from tests.releases.old_sources import (
+    FIRST,
+    FOURTH,
+    RELEASES,
+    SECOND,
+    THIRD,
+    blocks_of,
+    files_of,
+    write_examples,
+)
+from tests.support.real_nodes import running_cluster
+from tests.support.waiting import until
 
 import comity
+from comity.chaos.ports import free_ports
 from comity.checkers import Recording, check_history
 from comity.replica import CoreContext, Members, Recovered, SeededRng
 
@@ -32,7 +47,9 @@ SELF_CONTAINED = {
     *("laboratory#0", "model-checker#0", "workbench#0", "writing-a-protocol#0"),
 }
 """The blocks of the third release that are whole programs."""
+ETCD_RECIPES = [f"migrating-from-etcd#{number}" for number in range(5)]
 RUN = {
+    FOURTH: {"change-feed#0", "leases#1", *ETCD_RECIPES},
     THIRD: SELF_CONTAINED,
     FIRST: {
         *("README#0", "README#1", "clocks#0", "choose-a-guarantee#0", "histories#0", "histories#1"),
@@ -61,9 +78,14 @@ NOT_RUN = {
         "monitoring#0": "needs an application that has set up OpenTelemetry",
         "byzantine-keyspaces#0": "needs four nodes and a signed charter",
     },
+    FOURTH: {
+        **{f"source-guide#{number}": "a patch to comity's own source" for number in (1, 3)},
+        "cluster-clients#1": "needs Valkey GLIDE",
+        "deployment#0": "needs a deployed cluster with TLS",
+    },
 }
 both_releases = pytest.mark.parametrize("release", [FIRST, SECOND])
-all_releases = pytest.mark.parametrize("release", [FIRST, SECOND, THIRD])
+all_releases = pytest.mark.parametrize("release", RELEASES)
 
 
 @pytest.fixture(autouse=True)
@@ -115,8 +137,10 @@ def cli(words):
 
 
 @all_releases
-def test_every_block_is_run_or_has_a_reason_not_to(release):
-    assert blocks_of(release).keys() == RUN[release] | NOT_RUN[release].keys()
+def test_every_new_block_is_run_or_has_a_reason_not_to(release):
+    earlier = {code for each in RELEASES[: RELEASES.index(release)] for code in blocks_of(each).values()}
+    repeated = {name for name, code in blocks_of(release).items() if code in earlier}
+    assert blocks_of(release).keys() == RUN[release] | NOT_RUN[release].keys() | repeated
 
 
 @all_releases
@@ -316,8 +340,9 @@ def test_protocol_example_of_the_second_release_passes_a_seed(name):
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_client_examples_of_the_second_release_run(node, store):
-    write_examples(SECOND, Path())
+@pytest.mark.parametrize("release", [SECOND, FOURTH])
+def test_client_examples_run(release, node, store):
+    write_examples(release, Path())
     address = f"127.0.0.1:{node.port}"
     done = python("examples/pool_and_cache.py", f"redis://{address}")
     assert done.returncode == 0, done.stderr
@@ -342,3 +367,59 @@ def test_block_of_the_third_release_prints_what_its_comments_say(name, store, ca
     run_block(THIRD, name)
     expected = re.findall(r"print\(.*\)  # (.*)", blocks_of(THIRD)[name])
     assert not expected or capsys.readouterr().out.splitlines() == expected
+
+
+# -- the fourth release
+
+
+def test_change_feed_block_and_mirror_example_see_a_write(node, store, capsys):
+    def mirrored():
+        with closing(sqlite3.connect("mirror.db")) as database:
+            return database.execute("SELECT key, value FROM keys").fetchall()
+
+    store.execute_command("KEYSPACE CREATE products")
+    store.config_set("products:comity-changes", "yes")
+    write_examples(FOURTH, Path())
+    words = ["examples/sqlite_mirror.py", f"redis://127.0.0.1:{node.port}", "products", "mirror.db"]
+    with subprocess.Popen([sys.executable, *words]) as mirror:
+        try:
+            run_block(FOURTH, "change-feed#0")
+            rows = until("a mirrored key", mirrored, retry_on=sqlite3.OperationalError)
+        finally:
+            mirror.kill()
+    assert rows == [(b"products:1", b"lamp")]
+    assert capsys.readouterr().out == "b'products:1' b'lamp'\n"
+
+
+def test_async_lease_block_writes_its_report(node, store):
+    async def report():
+        async with comity.AsyncClient(host="127.0.0.1", port=node.port) as client:
+            return await run_block(FOURTH, "leases#1")["report"](client)
+
+    assert asyncio.run(report())
+    assert "done" in store.hvals("report")
+
+
+def test_etcd_recipes_lock_update_elect_and_register(node, store):
+    def work(_token):
+        assert next(recipes["observe"](client)) == b"candidate"
+        raise InterruptedError
+
+    recipes, stopped = {}, Event()
+    for name in ETCD_RECIPES:
+        recipes = run_block(FOURTH, name, **recipes)
+    store.config_set("comity-changes", "yes")
+    with comity.Client("127.0.0.1", node.port) as client:
+        assert recipes["publish"](client, "draft")
+        assert "draft" in store.hvals("report")
+        store.set("title", "draft")
+        recipes["update"](client, "title", bytes.upper)
+        assert store.get("title") == "DRAFT"
+        with pytest.raises(InterruptedError):
+            recipes["campaign"](client, "candidate", work)
+        service = Thread(target=recipes["register"], args=(client, "web", "a:80", stopped), daemon=True)
+        service.start()
+        until("the service is registered", lambda: store.hgetall("services:web") == {"a:80": "ready"})
+        stopped.set()
+        service.join()
+    assert not store.exists("services:web")

@@ -9,11 +9,11 @@ import sys
 from pathlib import Path
 
 import pytest
+from tests.releases.old_sources import FIRST, LAST
 
 pytestmark = pytest.mark.slow
 
 REPOSITORY = Path(__file__).parents[2]
-FIRST_RELEASE, LAST_RELEASE = "8432aa1", "4cec186f"
 
 
 def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
@@ -26,7 +26,7 @@ def chaos(directory: Path, *options: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) -> None:
-    options = ("--earlier", LAST_RELEASE, "--faults", "none", "--minutes", "0.05", "--seed", "1")
+    options = ("--earlier", LAST, "--faults", "none", "--minutes", "0.05", "--seed", "1")
     done = chaos(tmp_path, *options, "--all-keyspaces", "--json")
     assert done.returncode == 0, done.stdout + done.stderr
     report = json.loads(done.stdout)
@@ -38,6 +38,6 @@ def test_a_rolling_upgrade_and_rollback_under_load_lose_nothing(tmp_path: Path) 
 
 
 def test_a_rolling_upgrade_from_the_first_release_is_refused_with_advice(tmp_path: Path) -> None:
-    done = chaos(tmp_path, "--earlier", FIRST_RELEASE)
+    done = chaos(tmp_path, "--earlier", FIRST)
     assert done.returncode == 2
     assert "stopping the whole cluster" in " ".join(done.stderr.split())

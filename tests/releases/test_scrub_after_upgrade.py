@@ -6,7 +6,7 @@ import subprocess
 from contextlib import closing
 
 import pytest
-from tests.releases.old_sources import ROOT, THIRD
+from tests.releases.old_sources import LAST, LAST_FORMAT, ROOT
 from tests.releases.stored_data import assert_scrub_is_clean, format_in_force
 from tests.support.real_nodes import Nodes
 from tools.fixtures import workload
@@ -17,7 +17,7 @@ from comity.formats.versions import SUPPORTED
 
 @pytest.mark.slow
 def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_path):
-    archive = subprocess.run(["git", "archive", THIRD, "src"], cwd=ROOT, capture_output=True, check=True)
+    archive = subprocess.run(["git", "archive", LAST, "src"], cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     nodes = Nodes(tmp_path, 3).all
 
@@ -37,7 +37,7 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
         for node in nodes:
             node.ready()
         with closing(SocketConnection(nodes[0].port)) as connection:
-            wait_for("the last release's format", lambda: format_in_force(connection) == 9)
+            wait_for("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
             keyspaces = workload.create_keyspaces(connection, ["raft", "chain", "ranged"])
         write(1, nodes[0])
         assert nodes[1].stop() == 0  # This replica keeps the records that the last release has flushed.
@@ -52,7 +52,9 @@ def test_rolling_upgrade_with_writes_at_every_step_causes_no_false_alarm(tmp_pat
             closing(SocketConnection(nodes[2].port)) as three,
         ):
             wait_for("the upgrade is finalized", lambda: one.call("COMITY.FINALIZE") == SUPPORTED.newest)
-            wait_for("the newest format", lambda: format_in_force(two) == format_in_force(three) > 9)
+            wait_for(
+                "the newest format", lambda: format_in_force(two) == format_in_force(three) > LAST_FORMAT
+            )
             workload.write([one, two, three], keyspaces, 3, large=False)
             assert_scrub_is_clean([one, two, three])
     finally:
