@@ -275,7 +275,7 @@ class Connection(msgspec.Struct, eq=False):
 
     The kind is `p` for a pattern and `s` for a shard channel.
     """
-    close_callbacks: set[Callable[[Connection], None]] = set()
+    close_callbacks: dict[Callable[[Connection], None], None] = {}
     """The callbacks to run when the connection closes."""
     tracking: Tracking | None = None
     """The CLIENT TRACKING state, or None if tracking is off."""
@@ -384,6 +384,10 @@ class Connection(msgspec.Struct, eq=False):
             self.parser = RequestParser()
         self.partial_bytes = 0
         self.discard_transaction()
+
+    def call_on_close(self, callback: Callable[[Connection], None]) -> None:
+        """Add to `close_callbacks`. They run once each, in the order in which they were first added."""
+        self.close_callbacks[callback] = None
 
     def discard_transaction(self) -> None:
         """Leave MULTI and unwatch all keys."""

@@ -245,7 +245,7 @@ class Authenticator:
         self.access.log_in(connection, rights)
         if result.token is not None:
             self._token_logins[connection.number] = (result.token.number, result.token.expires_ms)
-            connection.close_callbacks.add(self._forget_token_login)
+            connection.call_on_close(self._forget_token_login)
             self.timer.advance(self.context.now_ns + SECOND_NS)
         return then()
 

@@ -155,7 +155,7 @@ class BackupCommands(Commands):
         """
         if len(args) == 1:
             return resp.bulk(msgspec.json.encode(self.progress()))
-        connection.close_callbacks.add(self._on_disconnect)
+        connection.call_on_close(self._on_disconnect)
         answer = self.respond(connection.number, args[1], partial(self._defer_reply, connection))
         return None if answer is REPLY_LATER else resp.bulk(backup_messages.encode(answer))
 

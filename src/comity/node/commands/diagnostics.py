@@ -58,7 +58,7 @@ class DiagnosticCommands(Commands):
         )  # fmt: skip
 
     def _monitor(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.close_callbacks.add(self.monitor.remove)
+        connection.call_on_close(self.monitor.remove)
         self.monitor.monitors[connection.number] = connection
         return resp.OK
 

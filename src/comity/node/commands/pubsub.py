@@ -150,7 +150,7 @@ class PubSub(Commands):
             if subscribers is self.patterns:
                 for pattern in args[1:]:  # `matcher` raises if a pattern is too long.
                     self._matchers[pattern] = matcher(pattern)
-            connection.close_callbacks.add(self.unsubscribe_all)
+            connection.call_on_close(self.unsubscribe_all)
             self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
             count, confirmations = self._subscription_count(connection, subscribers), []
             for channel in args[1:]:

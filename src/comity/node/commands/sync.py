@@ -90,7 +90,7 @@ class SyncCommands(Commands):
         self._timer = self.context.timers.register(TimerId.EXPORTS, self._on_timer)
 
     def _options_of(self, connection: Connection) -> _Options:
-        connection.close_callbacks.add(self._on_disconnect)
+        connection.call_on_close(self._on_disconnect)
         return self._options.setdefault(connection.number, _Options())
 
     def _on_disconnect(self, connection: Connection) -> None:

@@ -123,7 +123,7 @@ class WaitCommands(Commands):
         if connection.closed or self._is_over(wait):
             return self._conclude(wait)
         connection.add_outstanding(LOG, NO_GROUP)
-        connection.close_callbacks.add(self._on_close)
+        connection.call_on_close(self._on_close)
         self.waits[request], self.request_by_connection[connection.number] = wait, request
         self._ask_peers(request, wait)
         return None
@@ -333,7 +333,7 @@ class WaitCommands(Commands):
                 del connection.written[number, keyspace, term]
         if lost and not connection.closed:
             self._written_at_loss[connection.number] = connection.written.copy()
-            connection.close_callbacks.add(self._on_close)
+            connection.call_on_close(self._on_close)
         return _reply(wait.name, copies)
 
     def _finish(self, request: int, reply: bytes = b"") -> None:

@@ -53,8 +53,9 @@ class IndexActivation(LoggedSettings[GroupIndexes]):
             return None
         found = indexes.indexes_by_group(catalogue)
         for home, definition in indexes.all_indexes(catalogue):
-            for name in indexes.keyspaces_reached(home, definition, self._static_groups).keys() - {home}:
-                found.setdefault(self._static_groups[name], []).append(definition)
+            for name in indexes.keyspaces_reached(home, definition, self._static_groups):
+                if name != home:
+                    found.setdefault(self._static_groups[name], []).append(definition)
         return {
             number: GroupIndexes(catalogue.version, {each.number: each for each in definitions})
             for number, definitions in found.items()

@@ -712,7 +712,7 @@ def _groups_losing_keys(before: Catalogue, now: Catalogue) -> set[int]:
     """
     numbers = {number for number, _ in _frozen_sources(before).symmetric_difference(_frozen_sources(now))}
     had, have = ({DEFAULT: METADATA_SHARDS, **catalogue.shard_maps()} for catalogue in (before, now))
-    for name in had.keys() | have.keys():
+    for name in had | have:
         if had.get(name) != have.get(name):
             numbers.update((had.get(name) or had[DEFAULT]).groups)
     for database in database_swaps.changed_databases(before, now):

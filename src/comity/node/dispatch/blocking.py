@@ -317,7 +317,7 @@ class BlockedClients(Commands):
             if timeout:
                 waiter.deadline_ns = now_ns + int(timeout * MILLISECOND_NS)
                 self._schedule(waiter, waiter.deadline_ns)
-            request.connection.close_callbacks.add(self.on_disconnect)
+            request.connection.call_on_close(self.on_disconnect)
             self.waiters[number] = waiter
             waiter.blocked = True
             self.context.interruptions.listen(self)
@@ -447,7 +447,7 @@ class BlockedClients(Commands):
                 for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
                     wait_key = (number, key)
                     for wait_class in {
-                        waiter.wait_class for waiter in self._waiters_by_key.get(wait_key, {}).values()
+                        waiter.wait_class: None for waiter in self._waiters_by_key.get(wait_key, {}).values()
                     }:
                         self._wake(wait_key, wait_class, 1)
             else:  # The group's handle was replaced or its database swapped, so register and try again.

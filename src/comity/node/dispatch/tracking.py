@@ -56,7 +56,7 @@ class TrackingTable:
         else:  # Update in place, because `readers_by_key` refers to the existing object.
             for name in tracking.__struct_fields__:
                 setattr(connection.tracking, name, getattr(tracking, name))
-        connection.close_callbacks.add(self.disable)
+        connection.call_on_close(self.disable)
         self.tracking_connections[connection.number] = connection
         self.context.changes.listen(self._on_change, wanted=True)
         self.context.interruptions.listen(self)
@@ -90,7 +90,7 @@ class TrackingTable:
             None,
         )  # CLIENT CACHING applies to the first command only.
         if tracking.script_reads:
-            keys, tracking.script_reads = tracking.script_reads, set()
+            keys, tracking.script_reads = sorted(tracking.script_reads), set()
             self._track(connection, tracking, keys, caching)
         for args in commands:
             self._track(connection, tracking, keys_read(args), caching)
@@ -136,7 +136,9 @@ class TrackingTable:
         keys = dict.fromkeys(
             [key for _, touched in changes.changes_by_command for key in touched] + changes.locked_keys
         )
-        expired = {key for args, touched in changes.changes_by_command if args is EXPIRED for key in touched}
+        expired = dict.fromkeys(
+            key for args, touched in changes.changes_by_command if args is EXPIRED for key in touched
+        )
         for key in keys:
             for number, tracking in self.readers_by_key.pop(key, {}).items():
                 if tracking.noloop and number in alone and key not in expired:

@@ -117,7 +117,7 @@ class FeedReaders(Commands):
         question = query.cursor and (query.start, query.prefix, query.count, connection.protocol)
         reader = Reader(request, query, deadline_ns, give_up_ns, query.cursor is None, question)
         self.readers[connection.number] = reader
-        connection.close_callbacks.add(self._on_close)
+        connection.call_on_close(self._on_close)
         self._attempt(reader)
 
     # -- attempts

@@ -120,7 +120,7 @@ class Runner(Commands):
             self._timer.advance(run.cancel_ns)
         self._runs[connection.number] = run
         connection.settle_retired_replica()
-        connection.close_callbacks.add(self._on_close)
+        connection.call_on_close(self._on_close)
         self._attempt(run)
 
     def deliver(self, run: Run, reply: bytes) -> None:

@@ -180,7 +180,7 @@ class AlertManager:
             self._evaluate_soon()
             if reply == resp.OK:
                 self._notified_alerts -= notified
-                for name in ended:
+                for name in sorted(ended):
                     self._detected_ns.pop(name, None)
                     self._send(name, "resolved", self.context.wall_ms, firing=False)
 

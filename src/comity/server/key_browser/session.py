@@ -41,7 +41,7 @@ class Session:
         self._closed = connection is None or connection.permissions is not rights
         if connection is not None:
             connection.name, connection.library[b"LIB-NAME"] = CLIENT_NAME, TOOL_LIB_NAME
-            connection.close_callbacks.add(lambda _: self._on_closed())
+            connection.call_on_close(lambda _: self._on_closed())
 
     def _receive(self, data: bytes) -> None:
         self._reader.feed(data)

@@ -162,7 +162,7 @@ class StateMachine:
         context.configure_indexes = self._configure_indexes
         self._indexer = self._new_indexer(context) if context.search_indexes else None
         self._adopt_feed_settings(context)
-        context.ready_keys = dict.fromkeys(self.blocked_keys)
+        context.ready_keys = dict.fromkeys(sorted(self.blocked_keys))
         self._last_batch_cache_misses = 0
         self.applied = self.flushed = self.durable = meta.applied
         self.applied_term = meta.term
@@ -431,7 +431,8 @@ class StateMachine:
         self._context.changes.on_flush()
         self._context.record_flush()
         self._context.restart(MemoryEngine())
-        self._context.ready_keys.update(dict.fromkeys(self.blocked_keys))  # Wake clients blocked on streams.
+        # Wake clients blocked on streams.
+        self._context.ready_keys.update(dict.fromkeys(sorted(self.blocked_keys)))
 
     def drain_ready_keys(self) -> Collection[bytes]:
         """Return and clear the keys that clients are blocked on and that have changed since the previous

@@ -484,7 +484,7 @@ class Lua:
             self.exceeded_size_limit = True
             return self._abort(b"ERR this reply has too many elements for a script")
         parsed = self._parse_reply(reply)
-        converted = self._to_lua(set(parsed) if kind == b"~" else parsed)
+        converted = self._to_lua(tuple(parsed) if kind == b"~" else parsed)
         return (self._interruption[1:-2], False) if self._interruption else converted
 
     def _parse_reply(self, reply: bytes) -> Any:
@@ -501,7 +501,7 @@ class Lua:
         return self._runtime.table_from({b"err": text})
 
     def _to_lua(self, value: Any) -> Any:
-        """Convert a parsed RESP reply to a Lua value."""
+        """Convert a parsed RESP reply to a Lua value. A tuple stands for a set, in the order of the reply."""
         table = self._runtime.table_from
         if value is None:
             return None if self._protocol == 3 else False
@@ -512,7 +512,7 @@ class Lua:
         if isinstance(value, dict):
             pairs = ((self._to_lua(key), each) for key, each in value.items())
             return table({b"map": self._to_table(pairs, len(value) > MAX_UNSLICED_ELEMENTS)})
-        if isinstance(value, set | frozenset):
+        if isinstance(value, tuple):
             members = ((self._to_lua(each), True) for each in value)
             return table({b"set": self._to_table(members, len(value) > MAX_UNSLICED_ELEMENTS)})
         if isinstance(value, float):

@@ -17,6 +17,7 @@ from comity.store.search.distances import Block, Selection, block_rows, decode_b
 from comity.store.search.vector_matrix import Matrix
 from comity.store.state.index_definition import VectorSpace
 from comity.store.state.vector_cache import VectorCache, VectorJournal
+from comity.store.types.large_sort import large_sorted
 from comity.store.values.tree import Tree
 
 SPARSE_DIVISOR = 8
@@ -134,7 +135,7 @@ class CachedScan:
                 self._entry.matrix = None
         with self._locked_matrix() as matrix:
             matrix.show(self._selection, self._allowed)
-            return list(matrix.missing), matrix.end
+            return large_sorted(list(matrix.missing)), matrix.end
 
     def _refill(self, keys: list[bytes], block: Block, upcoming: int) -> None:
         """Add the block that was found for these missing keys."""

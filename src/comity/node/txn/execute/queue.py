@@ -21,8 +21,8 @@ def merge_overlapping(index: dict[object, ConflictSet], footprint: set[object]) 
     """Merge all conflict sets that share a key or connection with `footprint` into one, and return it.
     `index` maps each key and connection number to its set, and is updated.
     """
-    found = {id(index[element]): index[element] for element in footprint if element in index}
-    conflict_set, *others = found.values() or (ConflictSet(),)
+    found = {index[element] for element in footprint if element in index}
+    conflict_set, *others = sorted(found, key=lambda each: next(iter(each.items), -1)) or (ConflictSet(),)
     for other in others:
         conflict_set.items |= other.items
         conflict_set.effects |= other.effects

@@ -218,7 +218,7 @@ class ReplicaExecutor(Stage):
         if any(is_starving(txn) for txn in txns):
             self._statuses.update(group.number, holds_writes=True)
         below = group.machine.context
-        below.prefetch([element for txn in txns for element in txn.footprint if isinstance(element, bytes)])
+        below.prefetch(sorted([each for txn in txns for each in txn.footprint if isinstance(each, bytes)]))
         overlay = self._new_overlay(group)
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
@@ -432,7 +432,7 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
     listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
     txn.reply = txn.execute(overlay)
     if group.access_tracker is not None:
-        group.access_tracker.record_local(overlay.touched_keys)
+        group.access_tracker.record_local(sorted(overlay.touched_keys))
     if overlay.listing_count > listing_count and overlay.listings is None and not txn.is_replica_current:
         overlay.abort_reason = overlay.abort_reason or NEEDS_CURRENT_REPLICA
     may_flush = overlay.script_flushes or txn.request.connection.recording
