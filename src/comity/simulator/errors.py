@@ -31,9 +31,11 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - cache, message: a client missed a cache invalidation, or got a Pub/Sub message twice or out of order.
     - reply: a client got an error that a correct node never returns.
     - digest: replicas have different data at the same index.
+    - derived-state: an index, a count or a feed's size does not fit a replica's data.
     - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - liveness: the cluster did not recover after the faults ended.
+    - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
     - mutant-crash: a mutant crashed instead of breaking a rule.
     - format: a frame did not survive encoding, or stored state was too new for its node.

@@ -17,6 +17,8 @@ from comity.replica import Core, KeyedCore, KeyedProtocol, Protocol
 from comity.simulator.errors import ViolationFound
 from comity.simulator.plugins import include
 from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.runtime.event_loop import STEP_LIMIT
+from comity.simulator.runtime.step_limit import step_limit
 from comity.simulator.settings import Case
 from comity.simulator.sim_profiles import trial_of
 from comity.simulator.simulation import create_keyspace
@@ -36,13 +38,14 @@ def startup_failure(case: Case) -> str | None:
     cluster = Cluster(replace(case, settings=settings, faults=(), delays=(), mutant="", liars=(), lies=()))
     cluster.protocols[trial.replication] = _with_checked_build(cluster.protocols[trial.replication])
     try:
-        for process in cluster.processes.values():
-            process.boot()
-        create_keyspace(cluster)
+        with step_limit(cluster.world, case):
+            for process in cluster.processes.values():
+                process.boot()
+            create_keyspace(cluster)
     except _BuildError as error:
         return str(error)
     except ViolationFound as found:
-        if found.kind == "liveness":
+        if found.kind in ("liveness", STEP_LIMIT):
             return found.detail
         cause = found.__cause__
         if cause and any(frame.name == "start" for frame in traceback.extract_tb(cause.__traceback__)):

@@ -20,6 +20,7 @@ from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.environment import Protocols
 from comity.simulator.runtime.process import Process
 from comity.simulator.runtime.recorded_choices import Timing
+from comity.simulator.runtime.step_limit import step_limit
 from comity.simulator.scrubs import check_final_scrub, schedule_scrubs
 from comity.simulator.settings import Case, Client, Operation
 from comity.simulator.sim_profiles import NAME
@@ -179,9 +180,10 @@ class Simulation:
         violation: Violation | None = None
         unknown = 0
         try:
-            self._start()
-            if self.recovers:
-                self._recover()
+            with step_limit(self.world, self.case):
+                self._start()
+                if self.recovers:
+                    self._recover()
             unknown = self._check_histories()
         except ViolationFound as found:
             violation = self._violation(found.kind, found.detail, found.node, found.guilt)

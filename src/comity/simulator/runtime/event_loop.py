@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import struct
+import sys
 from collections.abc import Callable
 from hashlib import blake2b
 from heapq import heappop, heappush
 from typing import Any
 
+from comity.simulator.errors import ViolationFound
+
+STEP_LIMIT = "step-limit"
+"""The kind of violation of a run that does not end."""
 TRACE_BUFFER_BYTES = 16 << 10
 """Trace data is hashed in chunks of about this size."""
 _EVENT = struct.Struct("<QQ")
@@ -21,11 +26,24 @@ class EventLoop:
     hash covers each event's time and sequence number, and the data that handlers add with `trace`.
     """
 
-    __slots__ = ("_hash", "_queue", "_sequence", "_unhashed", "event_count", "now_ns")
+    __slots__ = (
+        "_count_before_instant",
+        "_hash",
+        "_queue",
+        "_sequence",
+        "_unhashed",
+        "event_count",
+        "max_events",
+        "max_events_per_instant",
+        "now_ns",
+    )
 
     def __init__(self) -> None:
         self.now_ns = 0
         self.event_count = 0
+        self.max_events = self.max_events_per_instant = sys.maxsize
+        """One more event than this, in all or at one virtual time, raises `ViolationFound`."""
+        self._count_before_instant = 0
         self._queue: list[tuple[int, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
         self._hash = blake2b(digest_size=16)
@@ -48,14 +66,21 @@ class EventLoop:
         trace = self._unhashed
         pack = _EVENT.pack
         while queue and queue[0][0] <= time_ns:
-            self.now_ns, sequence, action, arguments = pop(queue)
+            event_ns, sequence, action, arguments = pop(queue)
+            if event_ns != self.now_ns:
+                self.now_ns, self._count_before_instant = event_ns, self.event_count
+            elif self.event_count - self._count_before_instant >= self.max_events_per_instant:
+                raise _endless(f"time stands still for {self.max_events_per_instant} events", action)
+            if self.event_count >= self.max_events:
+                raise _endless(f"the run has not ended after {self.max_events} events", action)
             self.event_count += 1
             trace += pack(self.now_ns, sequence)
             if len(trace) > TRACE_BUFFER_BYTES:
                 self._hash.update(trace)
                 trace.clear()
             action(*arguments)
-        self.now_ns = max(self.now_ns, time_ns)
+        if time_ns > self.now_ns:
+            self.now_ns, self._count_before_instant = time_ns, self.event_count
 
     def trace(self, data: bytes | memoryview) -> None:
         """Add content to the trace hash."""
@@ -66,3 +91,8 @@ class EventLoop:
         self._hash.update(self._unhashed)
         self._unhashed.clear()
         return self._hash.hexdigest()
+
+
+def _endless(reason: str, action: Callable[..., None]) -> ViolationFound:
+    name = getattr(action, "__qualname__", type(action).__name__)
+    return ViolationFound(STEP_LIMIT, f"{reason}; the next is {name}")
