@@ -9,6 +9,7 @@ from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
 from comity.simulator.errors import ViolationFound
 from comity.simulator.model.data import LIBRARIES, Data, Key, Stored, freeze
+from comity.simulator.rounds.derived_state import find_stale_state
 from comity.simulator.runtime.cluster import Cluster
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.state.probe_keys import is_probe_key
@@ -74,7 +75,7 @@ class Observer:
         return applied
 
     def data(self) -> Data:
-        """Return the data of a cluster at rest. Raise `ViolationFound` if two replicas differ."""
+        """Return the data of a cluster at rest. Raise `ViolationFound` if a replica is wrong."""
         router = self.hosts[0].router
         libraries = self.hosts[0].metadata_group.catalogue.libraries
         data = {(LIBRARIES, name.encode()): Stored(source) for name, source in libraries.items()}
@@ -82,6 +83,11 @@ class Observer:
             machines = [each.machine for each in replicas if each is not None]
             applied = machines[0].applied
             if number not in self._contents or self._contents[number][0] != applied:
+                for machine in machines:
+                    if stale := find_stale_state(machine.context):
+                        raise ViolationFound(
+                            "derived-state", f"in group {number} at index {applied}, {stale}"
+                        )
                 if len({machine.digest() for machine in machines}) > 1:
                     raise ViolationFound("digest", f"replicas differ in group {number} at index {applied}")
                 cells = machines[0].context.walk_unexpired()

@@ -94,6 +94,13 @@ class ExpiryIndex:
         below = self._first_stored_entry()
         return below if first is None or (below is not None and below < first) else first
 
+    def entries(self) -> list[Entry]:
+        """Return all entries in order. This reads the whole index, so it is only for checks."""
+        records = dict(self.engine.scan(self._family, layout.prefix_end(self._family)))
+        stored = set(layout.decode_expiry_keys(self._family, records))
+        flushed = stored.difference(self.flushing_removed).union(self.flushing_added)
+        return sorted(flushed.difference(self.removed).union(self.added))
+
     def take_due(self, now_ms: int, limit: int) -> list[Entry]:
         """Remove and return up to `limit` of the earliest entries that expire by `now_ms`, in order.
 
