@@ -73,6 +73,11 @@ _TABLE: tuple[tuple[str, tuple[object, ...], tuple[object, ...]], ...] = (
 _CHOICES = {name: (usual, unusual) for names, usual, unusual in _TABLE for name in names.split()}
 
 
+def long_ttl_s(random: SeededRng) -> int:
+    """Return a TTL that outlasts the run. No two are close, or the clock would decide GT and LT."""
+    return 10_000 * random.between(10, 100_000)
+
+
 class Values:
     """Makes the words of commands."""
 
@@ -190,8 +195,7 @@ class Values:
             case "block-ms":
                 return features.block_ms
             case "seconds" | "milliseconds":
-                # No two are close, or the clock would decide the options GT and LT.
-                seconds = 10_000 * random.between(10, 100_000)
+                seconds = long_ttl_s(random)
                 if self._name != "GETEX" and random.chance(0.1):  # Redis and Valkey disagree on its errors.
                     seconds = random.pick((0, -1))
                 return seconds if name == "seconds" else 1000 * seconds

@@ -4,7 +4,7 @@ A guarantee counts as verified when thousands of seeds pass and every mutant is 
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
 cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
-`change_feed` and `search`.
+`change_feed`, `expiry` and `search`.
 """
 
 from comity.simulator.mutants import (
@@ -14,6 +14,7 @@ from comity.simulator.mutants import (
     change_feed,
     clocks,
     engine,
+    expiry,
     gossip,
     lost_disk,
     moving,
@@ -48,6 +49,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *transactions.MUTANTS,
     *atomicity.MUTANTS,
     *change_feed.MUTANTS,
+    *expiry.MUTANTS,
     *search.MUTANTS,
     *paxos.MUTANTS,
     *quorum.MUTANTS,

@@ -12,6 +12,8 @@ import hiredis
 from comity.formats.resp import OK
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import Connection
+from comity.node.dispatch import catalogue_lease
+from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.lua.memory import OomCheck
@@ -19,11 +21,14 @@ from comity.node.txn.validate import read_only, read_sets
 from comity.simulator.mutants.mutation import Mutant, Replacement, always
 from comity.store.command import Command
 from comity.store.command_table import keys_of
+from comity.store.commands import two_phase
 from comity.store.errors import CommandError
 from comity.store.scripts.effects import Read
 from comity.store.scripts.lua import Lua
 from comity.store.scripts.overlay import Overlay
 from comity.store.state.context import CommandContext
+
+_are_unchanged = vars(two_phase)["_are_unchanged"]
 
 
 def fail_past_budget(self: CommandContext, error: bytes) -> None:
@@ -58,6 +63,13 @@ def check_memory_at_every_write(self: OomCheck, command: Command, args: list[byt
 def accept_reads_unchecked(group: GroupHandle, reads: list[Read], done: Callable[[bytes], None]) -> None:
     """Report a script's reads as current without asking the leader."""
     done(OK)
+
+
+def check_and_forget_watches(ctx: CommandContext, watches: list[Read]) -> bool:
+    """Validate the watched keys of a prepare, and then leave none for it to lock."""
+    are_unchanged: bool = _are_unchanged(ctx, watches)
+    watches.clear()
+    return are_unchanged
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
@@ -112,5 +124,18 @@ MUTANTS = (
         "A script that writes nothing is answered from the local replica, which may be behind",
         "A script sees every write that was acknowledged before it began",
         (read_only, "validate", accept_reads_unchecked),
+    ),
+    _mutant(
+        "watch-takes-no-lock",
+        "A cross-shard transaction validates its watched keys, but does not lock them",
+        "A watched key stays unchanged until the transaction is decided",
+        (two_phase, "_are_unchanged", check_and_forget_watches),
+    ),
+    _mutant(
+        "fcall-runs-replaced-code",
+        "A node runs a function without knowing that its copy of the library is current",
+        "FCALL runs the library of the last FUNCTION LOAD that has replied",
+        (CatalogueLease, "is_valid", always(True)),
+        (catalogue_lease, "EXPIRY_WAIT_NS", 0),
     ),
 )

@@ -1,4 +1,4 @@
-"""Mutants of the change feed. The generated workload has to find them, with its feeds on."""
+"""Mutants of the change feed. The generated workload has to find them, most with feeds on in every seed."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from comity.store.feed.log import FeedLog
 from comity.store.feed.records import Page
 
 _read = FeedLog.read
+_end_flush = FeedLog.end_flush
 _confirm = FeedActivation.confirm
 _past_handovers = Cursor.past_handovers
 
@@ -33,6 +34,12 @@ def confirm_without_waiting(
     """Propose the groups' settings, and report them as adopted at once."""
     _confirm(self, numbers, on_progress)
     return True
+
+
+def release_unwritten_records(self: FeedLog) -> None:
+    """Take the records that were added during a flush for a part of it."""
+    self._flushing_through = self.last_index
+    _end_flush(self)
 
 
 def _mutant(name: str, wrong: str, rule: str, *replacements: Replacement) -> Mutant:
@@ -57,5 +64,12 @@ MUTANTS = (
         "A migration copies keys and cuts over without waiting for its groups' feed settings",
         "The targets of a migration record no copies, and every write after the cutover",
         (FeedActivation, "confirm", confirm_without_waiting),
+    ),
+    Mutant(
+        name="feed-loses-events-in-flush",
+        wrong="The end of a flush to disk also releases the events that were recorded while it ran",
+        rule="An event stays in memory until a flush has written it",
+        replacements=((FeedLog, "end_flush", release_unwritten_records),),
+        generated=True,
     ),
 )

@@ -88,6 +88,7 @@ class GeneratedClient(RespConnection):
             self.write(part)
 
     def _continue(self) -> None:
+        self._awaits_replies = False  # The session may close its connection.
         delay_ns = next(self._program, -1)
         self._awaits_replies = delay_ns is None
         if delay_ns is not None and delay_ns >= 0:

@@ -18,6 +18,7 @@ from comity.simulator.generated.searches import INDEXED_TYPES, Searches
 from comity.simulator.generated.steps import Command, Step, SwitchProtocol, Transaction, command
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
+from comity.simulator.rounds.themes import with_themes
 from comity.simulator.rounds.thresholds import WORK_BUDGETS, draw_thresholds
 from comity.simulator.settings import Case, Fault, Round, Session, Settings
 
@@ -97,6 +98,8 @@ def generated_case(
         stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, is_focused
     )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
+    in_all_keyspaces = replace(features, prefixes=prefixes)
+    rounds = with_themes(SeededRng(seed, "generated themes"), in_all_keyspaces, rounds, NODES, feeds)
     if searches:
         rounds = _with_removals(SeededRng(seed, "generated removals"), features, rounds, limits_memory, feeds)
     case = Case(

@@ -1,0 +1,204 @@
+"""Rounds in which all clients play parts of one pattern, on keys of their own.
+
+Some faults need several requests that fit together, such as two transactions that each write what the other
+reads. Independent clients seldom send those. A theme fixes how the requests relate, and leaves the commands,
+nodes and timing to chance. The model checks these rounds like all others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from itertools import count
+
+from msgspec.structs import replace
+
+from comity.placement.slots import SLOTS, slot_of
+from comity.replica import SeededRng
+from comity.simulator.generated.features import Features
+from comity.simulator.generated.steps import (
+    Command,
+    LoadFunctions,
+    Pause,
+    Pipeline,
+    Script,
+    Step,
+    Transaction,
+    command,
+)
+from comity.simulator.generated.values import SHORT_TTL_MS, long_ttl_s
+from comity.simulator.settings import Round, Session
+
+THEMED_SHARE = 0.3
+"""The share of a seed's ordinary rounds that get a theme instead."""
+
+_ACCESSES = {
+    "string": ("GET {key}", "SET {key} {value}"),
+    "counter": ("STRLEN {key}", "APPEND {key} {value}"),
+    "hash": ("HGET {key} a", "HSET {key} a {value}"),
+    "list": ("LINDEX {key} -1", "RPUSH {key} {value}"),
+}
+"""For each kind of key, a read and a write that changes the read's reply."""
+_KEY_TTL_CHANGES = (
+    *("PEXPIRE {key} {ttl}", "PEXPIRE {key} {ttl}", "PEXPIRE {key} {long} GT", "PEXPIRE {key} {long} LT"),
+    *("PERSIST {key}", "RENAME {key} {other}", "COPY {key} {other} REPLACE", "DEL {key}"),
+)
+_TTL_CHANGES = {
+    "string": (
+        *("SET {key} {value} PX {ttl}", "SET {key} {value} KEEPTTL", "MSET {key} {value} {other} {value}"),
+        *("GETEX {key} PX {ttl}", "GETEX {key} PERSIST", "APPEND {key} {value}"),
+    ),
+    "hash": (
+        *["HPEXPIRE {key} {ttl} FIELDS 1 {field}"] * 3,
+        *("HPERSIST {key} FIELDS 1 {field}", "HSET {key} {field} {value}", "HDEL {key} {field}"),
+        "HINCRBY {key} {field} 1",
+    ),
+    "list": ("LTRIM {key} 1 0", "RPOPLPUSH {key} {other}", "SORT {other} STORE {key}"),
+}
+"""For each kind of key, its own commands that replace, keep or remove a TTL."""
+_BULKY_BYTES = 600
+"""A few values of this size make a simulated replica flush."""
+
+
+def with_themes(
+    stream: SeededRng, features: Features, rounds: Sequence[Round], nodes: int, feeds: bool
+) -> tuple[Round, ...]:
+    """Give some rounds a theme. Their setup stays, and so does what the model does not follow, such as a
+    migration. The first round, which fills the keys, and the last, which may be special, are left alone.
+    """
+    themes, result = _Themes(stream, features, nodes), list(rounds)
+    choices = [*[themes.crossed_transactions] * 3, themes.changing_ttls, themes.changing_ttls]
+    choices += [themes.moving_clients, *[themes.writes_across_flushes] * (2 * feeds)]
+    for at, each in enumerate(rounds[1:-1], 1):
+        if stream.chance(THEMED_SHARE):
+            unchecked = [session for session in each.sessions if not session.is_checked]
+            result[at] = replace(each, sessions=(*stream.pick(choices)(), *unchecked))
+    return tuple(result)
+
+
+class _Themes:
+    """Each public method returns the sessions of one round."""
+
+    def __init__(self, stream: SeededRng, features: Features, nodes: int) -> None:
+        self._stream = stream
+        self._features = features
+        self._nodes = list(range(1, nodes + 1))
+        self._serials = count(1)
+
+    def crossed_transactions(self) -> list[Session]:
+        """Each client writes one key on the strength of another, which its neighbour writes. Without a lock
+        on what they have read, both commit (write skew). A third client looks on, or writes in between.
+        """
+        stream = self._stream
+        kind = stream.pick(list(_ACCESSES))
+        first, second = self._distant_keys(kind)
+        ways = (self._watching, self._watching, self._reading, self._scripted)
+        way = stream.pick(ways)
+        other_way = way if stream.chance(0.7) else stream.pick(ways)
+        return self._sessions(
+            [way(kind, first, second) for _ in range(3)],
+            [other_way(kind, second, first) for _ in range(3)],
+            [self._bystander(kind, *stream.shuffled([first, second])) for _ in range(stream.pick((0, 3)))],
+        )
+
+    def _watching(self, kind: str, read: str, written: str) -> Step:
+        write = self._write(kind, written)
+        return Transaction((Script((write,), (written,)) if self._stream.chance(0.2) else write,), (read,))
+
+    def _reading(self, kind: str, read: str, written: str) -> Step:
+        return Transaction((self._read(kind, read), self._write(kind, written)))
+
+    def _scripted(self, kind: str, read: str, written: str) -> Step:
+        declared = self._stream.pick(((read, written), (read, written), (written,)))
+        return Script((self._read(kind, read), self._write(kind, written)), declared)
+
+    def _bystander(self, kind: str, first: str, second: str) -> Step:
+        reads = self._read(kind, first), self._read(kind, second)
+        choices: list[Step] = [Transaction(reads), Script(reads, (first, second)), self._write(kind, first)]
+        return self._stream.pick([*choices, reads[0]])
+
+    def changing_ttls(self) -> list[Session]:
+        """Clients give keys or fields a TTL, change or move it, and read them again after its old end."""
+        return self._sessions(*map(self._ttl_history, self._stream.shuffled(list(_TTL_CHANGES))[:2]))
+
+    def _ttl_history(self, kind: str) -> list[Step]:
+        stream, keys = self._stream, self._distant_keys(kind)
+        steps: list[Step] = []
+        for key in stream.shuffled(keys):
+            other = stream.pick((f"{key}{{{key}}}", *(each for each in keys if each != key)))
+            start = [_ACCESSES[kind][1], "PEXPIRE {key} {ttl}"]
+            if kind == "hash" and stream.chance(0.7):
+                start = ["HSET {key} a 1 b 2", "HPEXPIRE {key} {ttl} FIELDS 2 a b"]
+            choices = (*_KEY_TTL_CHANGES, *_TTL_CHANGES[kind], start[0])
+            changes = [stream.pick(choices) for _ in range(stream.between(1, 3))]
+            steps += [
+                self._together([self._fill(each, key, other) for each in part], (key, other))
+                for part in stream.pick(([start, changes], [start + changes]))
+            ]
+        reads = Pipeline(tuple(self._read(kind, key) for key in keys))
+        return [*steps, Pause(reads, SHORT_TTL_MS), reads]
+
+    def moving_clients(self) -> list[Session]:
+        """A client changes a key or a library, and at once uses it at another node."""
+        stream = self._stream
+        kind = stream.pick(list(_ACCESSES))
+        steps: list[Step] = []
+        for key in self._distant_keys(kind) * 2:
+            read = self._read(kind, key)
+            if self._features.functions:
+                call = Script((read,), (key,), stream.pick(("FCALL", "FCALL_RO")))
+                steps += [LoadFunctions(next(self._serials)), call]
+            if not self._features.functions or stream.chance(0.3):
+                steps += [self._write(kind, key), self._together([read], (key,))]
+        return [replace(session, moves=True) for session in self._sessions(steps)]
+
+    def writes_across_flushes(self) -> list[Session]:
+        """Clients write enough to start a flush to disk, and go on while it runs. One may send FLUSHDB."""
+        stream = self._stream
+        writers: list[list[Step]] = [
+            [command("SET", key, f"{next(self._serials):0{_BULKY_BYTES}}") for _ in range(6)]
+            for key in self._distant_keys("string")
+        ]
+        if stream.chance(0.5) and not self._features.searches:  # It would drop the indexes.
+            writers[0].insert(stream.between(1, 5), command("FLUSHDB"))
+        return self._sessions(*writers)
+
+    def _sessions(self, *clients: Sequence[Step]) -> list[Session]:
+        """Return sessions at different nodes, because a node orders its own clients' transactions."""
+        nodes = self._stream.shuffled(self._nodes)
+        return [Session(node=nodes[at], steps=tuple(steps)) for at, steps in enumerate(clients) if steps]
+
+    def _distant_keys(self, kind: str) -> list[str]:
+        """Return two keys that are in different groups, if the database has several."""
+        prefixes = self._features.prefixes
+        return [
+            _key_in(f"{prefixes[0]}_{kind}", range(SLOTS // 4)),
+            _key_in(f"{prefixes[-1]}_{kind}", range(SLOTS - SLOTS // 4, SLOTS)),
+        ]
+
+    def _together(self, commands: Sequence[Command], keys: tuple[str, ...]) -> Step:
+        calls = tuple(commands)
+        choices: list[Step] = [Pipeline(calls), Pipeline(calls), Transaction(calls), Script(calls, keys)]
+        return self._stream.pick(choices)
+
+    def _read(self, kind: str, key: str) -> Command:
+        return self._fill(_ACCESSES[kind][0], key)
+
+    def _write(self, kind: str, key: str) -> Command:
+        return self._fill(_ACCESSES[kind][1], key)
+
+    def _fill(self, template: str, key: str, other: str = "") -> Command:
+        stream = self._stream
+        long_ms = 1000 * long_ttl_s(stream)
+        text = template.format(
+            key=key,
+            other=other,
+            value=next(self._serials),
+            field=stream.pick(("a", "b")),
+            long=long_ms,
+            ttl=stream.pick((SHORT_TTL_MS, long_ms)),
+        )
+        return command(*text.split())
+
+
+def _key_in(stem: str, slots: range) -> str:
+    return next(key for number in count() if slot_of((key := f"{stem}{number}").encode()) in slots)
