@@ -97,9 +97,9 @@ def test_entries_must_come_in_order() -> None:
     machine = StateMachine(1, MemoryEngine())
     machine.advance(1, 1)
     for index in (1, 3):
-        with pytest.raises(StateError, match="cannot apply entry . after entry 1"):
+        with pytest.raises(StateError, match=f"cannot apply entry {index} after entry 1"):
             machine.advance(index, 1)
-        with pytest.raises(StateError, match="cannot apply entry . after entry 1"):
+        with pytest.raises(StateError, match=f"cannot apply entry {index} after entry 1"):
             machine.apply(index, 1, b"")
 
 
