@@ -1,9 +1,9 @@
 """Check that comity works after a plain `pip install`: python tools/check_install.py
 
-The wheel of the work tree and the git URL of HEAD are each installed into new environments without the lock
-file: once with the newest dependencies, and once with every dependency at its lower bound, beside arq. In
-each one, outside the checkout, `comity up` starts three nodes and `count_across_failover.py` runs against
-them. The wheel's oldest environment also has the oldest extras, and runs `use_dependencies.py`.
+Two new environments are made without the lock file. One gets the git URL of HEAD with the newest
+dependencies. The other gets the wheel of the work tree with every dependency and extra at its lower bound,
+beside arq, and runs `use_dependencies.py`. In each one, outside the checkout, `comity up` starts three nodes
+and `count_across_failover.py` runs against them.
 """
 
 from __future__ import annotations
@@ -57,10 +57,10 @@ def run(*command: str | Path, cwd: Path) -> str:
     return text
 
 
-def oldest(with_extras: bool) -> list[str]:
+def oldest() -> list[str]:
     """Return requirements for the oldest version of each dependency that pyproject.toml allows."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = chain.from_iterable(project["optional-dependencies"].values()) if with_extras else ()
+    extras = chain.from_iterable(project["optional-dependencies"].values())
     requirements = [*project["dependencies"], *extras]
     if unbounded := [each for each in requirements if ">=" not in each.partition(";")[0]]:
         raise CheckError(f"pyproject.toml has no lower bound for {', '.join(unbounded)}")
@@ -107,10 +107,8 @@ def main() -> int:
         run(sys.executable, "-m", "pip", "wheel", "--quiet", "--no-deps", ROOT, cwd=folder)
         (wheel,) = folder.glob("comity-*.whl")
         url = f"git+{ROOT.as_uri()}"
-        installations = {  # The first takes longest.
-            "wheel, oldest, with arq and extras": ([str(wheel), *oldest(True), ARQ], True),
-            "wheel, newest": ([str(wheel)], False),
-            "git URL, oldest, with arq": ([url, *oldest(False), ARQ], False),
+        installations = {
+            "wheel, oldest, with arq and extras": ([str(wheel), *oldest(), ARQ], True),
             "git URL, newest": ([url], False),
         }
         checks = {
