@@ -36,6 +36,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.slow)
 
 
+def pytest_sessionstart() -> None:
+    """Pause the garbage collector while the tests are collected, which frees almost nothing."""
+    gc.set_threshold(1_000_000)
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from walking all imported modules and collected tests again and again."""
     gc.freeze()

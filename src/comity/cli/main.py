@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import re
@@ -112,6 +113,8 @@ UsageError: Final = cast("type[Exception]", typer.BadParameter.__base__)
 
 def main(arguments: Sequence[str] | None = None) -> None:
     """Run the command line. `comity.chaos.exit_codes` describes the exit codes."""
+    # Starting imports up to a thousand modules. At the default threshold, collections take a tenth of that.
+    gc.set_threshold(10_000)
     words = list(sys.argv[1:] if arguments is None else arguments)
     if words[:1] in (["help"], ["version"]):
         words = [*words[1:], f"--{words[0]}"]
