@@ -6,20 +6,20 @@ unexport PYTHONDONTWRITEBYTECODE
 PYTHON ?= python3
 VENV   ?= .venv
 BIN    := $(VENV)/bin
-PIP    := $(BIN)/python -m pip install -qq --disable-pip-version-check
+PIP    := $(BIN)/python -m pip install -qq --no-compile --disable-pip-version-check
 JOBS   ?= auto
 ARGS   ?=
 # If pytest loaded comity's own plugin, it would rewrite the assertions of the whole package, which is slow.
 PLUGINS := --disable-plugin-autoload -p xdist -p hypothesispytest
-PYTEST := $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal
-MUTANT_TESTS := tests/simulation/test_mutants.py
+PYTEST := $(BIN)/python -m pytest $(PLUGINS) -n $(JOBS) --dist worksteal --durations 15
+SIMULATIONS := tests/simulation tests/conformance
 # Stamp files for the runtime and the development dependencies, which share one virtual environment.
 FOR_USERS      := $(VENV)/.user
 FOR_DEVELOPERS := $(VENV)/.developer
 # Why this Python cannot run comity; empty if it can.
 UNSUPPORTED = $(shell $(PYTHON) tools/environment.py --check 2>&1)
 
-.PHONY: help up demo tour setup test test-all test-slow test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence proof targets bench soak dist release lock clean again
+.PHONY: help up demo tour setup test test-all test-slow test-simulations test-mutants test-install lint format docs docs-serve docs-generate mutants compatibility evidence proof targets bench soak dist release lock clean again
 
 help:
 	@echo "make up             start three nodes on Redis ports 7001 to 7003, with data in comity-data, until Ctrl-C"
@@ -70,14 +70,16 @@ $(FOR_DEVELOPERS): $(FOR_USERS) requirements-dev.lock
 test: setup
 	$(PYTEST) -m "not slow and not soak"
 
-test-all: test test-slow test-mutants
+test-all: test test-slow test-simulations
 
 test-slow: setup
-	$(PYTEST) -m "slow and not soak" --ignore $(MUTANT_TESTS)
+	$(PYTEST) -m "slow and not soak" $(addprefix --ignore ,$(SIMULATIONS))
 
-# With exec, pytest also stops if .ci/run ends this target early.
+test-simulations: setup
+	$(PYTEST) -m "slow and not soak" $(SIMULATIONS)
+
 test-mutants: setup
-	exec $(PYTEST) -m "not soak" $(MUTANT_TESTS)
+	$(PYTEST) tests/simulation/test_mutants.py
 
 test-install: setup
 	$(BIN)/python tools/check_install.py
