@@ -10,6 +10,7 @@ from __future__ import annotations
 import importlib
 import pkgutil
 from collections.abc import Iterator
+from functools import cache
 from importlib.util import find_spec
 from types import ModuleType
 
@@ -18,11 +19,16 @@ from comity.replica import KeyedProtocol, Protocol
 __all__ = ["beside", "load"]
 
 
+@cache
+def _package_names() -> tuple[str, ...]:
+    return tuple(sorted(module.name for module in pkgutil.iter_modules(__path__) if module.ispkg))
+
+
 def _builtin_protocols() -> Iterator[tuple[str, Protocol | KeyedProtocol]]:
     """Yield (package name, protocol) for each built-in protocol, ordered by package name."""
-    for module in sorted(pkgutil.iter_modules(__path__), key=lambda module: module.name):
-        folder = f"{__name__}.{module.name}"
-        protocol = getattr(importlib.import_module(folder), "PROTOCOL", None) if module.ispkg else None
+    for name in _package_names():
+        folder = f"{__name__}.{name}"
+        protocol = getattr(importlib.import_module(folder), "PROTOCOL", None)
         if protocol is not None:
             yield folder, protocol
 

@@ -7,6 +7,7 @@ reference documentation.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import cache
 from types import MappingProxyType
 
 from comity.formats.versions import SUPPORTED, WITH_PARSED_STREAM_KEYS
@@ -122,6 +123,7 @@ def with_normalized_arguments(commands: list[list[bytes]]) -> tuple[list[list[by
     return logged, positions
 
 
+@cache
 def names_with_flag(flag: str) -> frozenset[bytes]:
     """Return the upper-case names of the commands that have a flag. Raise `ValueError` if none has it."""
     names = frozenset(name for name, entry in TABLE.items() if flag in entry.flags)

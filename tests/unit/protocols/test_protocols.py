@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pkgutil
 from typing import Any
 
 import msgspec
@@ -27,8 +26,8 @@ def test_every_folder_with_a_protocol_is_found_by_name() -> None:
 
 
 def test_duplicate_protocol_name_raises(monkeypatch: pytest.MonkeyPatch) -> None:
-    twice = list(pkgutil.iter_modules(protocols.__path__)) * 2
-    monkeypatch.setattr(pkgutil, "iter_modules", lambda path: twice)
+    twice = protocols._package_names() * 2
+    monkeypatch.setattr(protocols, "_package_names", lambda: twice)
     with pytest.raises(ValueError, match="two protocols have the name 'byzantine'"):
         protocols.load()
 

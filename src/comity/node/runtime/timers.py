@@ -87,7 +87,8 @@ class TimerQueue:
 
     def __init__(self) -> None:
         self._timers: dict[TimerId, Timer] = {}
-        """Sorted by key, which is the firing order."""
+        self._firing_order: list[tuple[TimerId, Timer]] = []
+        """The timers sorted by ID, or empty if one has been added since they last fired."""
         self._computed: dict[TimerId, Callable[[], int]] = {}
         self._stale: set[TimerId] = set()
         """The timers added with `register_computed` whose deadline must be computed again before it
@@ -101,8 +102,8 @@ class TimerQueue:
     def register(self, name: TimerId, callback: Callable[[], None]) -> Timer:
         """Add a timer that is not due until its owner sets a deadline."""
         assert name not in self._timers, f"timer {name.name} is registered twice"
-        timer = Timer(callback, self._on_change)
-        self._timers = dict(sorted({**self._timers, name: timer}.items()))
+        timer = self._timers[name] = Timer(callback, self._on_change)
+        self._firing_order = []
         return timer
 
     def register_computed(
@@ -137,8 +138,11 @@ class TimerQueue:
         """Call each timer that is due, once. A callback can make a later timer due in the same call."""
         if now_ns < (self.cached_deadline_ns or self.deadline_ns()):
             return
-        for name, timer in self._timers.items():
-            if name in self._stale:
+        if not self._firing_order:
+            self._firing_order = sorted(self._timers.items())
+        stale = self._stale
+        for name, timer in self._firing_order:
+            if stale and name in stale:
                 self._recompute(name)
             if now_ns >= timer.deadline_ns:
                 timer.callback()

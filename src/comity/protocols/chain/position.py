@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+from functools import lru_cache
 
 import msgspec
 
@@ -63,6 +64,7 @@ class ChainPosition(msgspec.Struct, frozen=True):
         return self.role > JOINING
 
 
+@lru_cache(maxsize=64)
 def position_of(node: NodeId, view: View) -> ChainPosition:
     """Return the position of `node` in `view`."""
     nodes = view.nodes

@@ -507,5 +507,8 @@ class GossipCore(RegisterCore):
             return "the state transfer is complete, but the replica is not serving"
         if len(self.requests.waiting_for_session) > self.options.max_waiting:
             return f"{len(self.requests.waiting_for_session)} operations wait"
-        parts = (self.membership, self.broadcast, self.pending_acks)
-        return next((flaw for part in parts if (flaw := part.find_violation())), "")
+        return (
+            self.membership.find_violation()
+            or self.broadcast.find_violation()
+            or self.pending_acks.find_violation()
+        )

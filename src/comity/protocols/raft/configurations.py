@@ -108,8 +108,10 @@ class Configurations:
         members, (previous_index, previous) = self.members, self.entries[0]
         if members is not self.entries[-1][1] or previous_index > commit:
             return f"the latest configuration is not active, or {previous_index} is wrongly marked committed"
-        if any(members.votes(node) for node in members.learners):
+        if members.learners and any(map(members.votes, members.learners)):
             return "a learner has a vote"
+        if len(self.entries) == 1:
+            return ""
         for index, later in self.entries[1:]:
             if index <= commit:
                 return f"configuration {index} is committed, but still marked as pending"

@@ -687,16 +687,20 @@ class KeyedReplica(KeyedReplicaBase):
     def check(self) -> None:
         self.core.check()
         assert self.queued_operations >= 0, "the count of queued operations is negative"
-        assert self.waiting_bytes == sum(
-            owner.client_request.size for owner in self.pending_requests.values()
-        ), f"waiting_bytes is {self.waiting_bytes}, which is not the total size of the pending requests"
-        kept = sum(owner.large_reply_bytes for owner in self.pending_requests.values())
+        size = kept = in_flight = 0
+        for owner in self.pending_requests.values():
+            size += owner.client_request.size
+            kept += owner.large_reply_bytes
+            in_flight += len(owner.in_flight)
+        assert self.waiting_bytes == size, (
+            f"waiting_bytes is {self.waiting_bytes}, which is not the total size of the pending requests"
+        )
         assert self.buffered_reply_bytes == kept, (
             f"buffered_reply_bytes is {self.buffered_reply_bytes}, but the replies have {kept} bytes"
         )
-        assert len(self.core_callbacks) - self.internal_operations == sum(
-            len(owner.in_flight) for owner in self.pending_requests.values()
-        ), "the operations in flight do not match those of the pending requests"
+        assert len(self.core_callbacks) - self.internal_operations == in_flight, (
+            "the operations in flight do not match those of the pending requests"
+        )
 
 
 def rejection_reply(outcome: Refused) -> bytes:

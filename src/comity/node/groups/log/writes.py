@@ -445,6 +445,9 @@ class WritePipeline:
 
     def check(self) -> None:
         """Check the invariants of the batch queues."""
+        queue = self.queue
+        if not (self.inflight_batches or queue.waiting_commands or queue.closed_batches or queue.builders):
+            return
         assert len(self.inflight_batches) <= self.bounds.batches_in_flight, (
             "more batches in flight than allowed"
         )
