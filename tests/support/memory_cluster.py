@@ -10,7 +10,7 @@ from comity.node import DriverHooks, Host, HostConfig, Job, KeyspaceConfig, Node
 from comity.node.runtime.turn import EngineCall
 from comity.placement import UNLABELLED, Machine
 from comity.protocols import load
-from comity.replica import Member
+from comity.replica import NEVER, Member
 from comity.simulator.runtime.external_backend import SimulatedEngine, execute_call
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
@@ -135,14 +135,24 @@ class Cluster:
     def turn(self, node: int) -> None:
         """Run one turn of a host, and then every turn that its output triggers on any node."""
         pending = deque([node])
+        has_input = {node}
+
+        def wake(number: int) -> None:
+            pending.append(number)
+            has_input.add(number)
+
         while pending:
             at = pending.popleft()
             host = self.hosts.get(at)
             if host is None:
                 continue
             host.set_time(self.now_ns, self.wall_ms)
+            # A node is queued once for each input, but its first turn takes them all. The others do nothing.
+            is_busy = at in has_input or host.has_work() or host.context.stopping
+            has_input.discard(at)
             turn = host.turn()
-            host.check()
+            if is_busy:
+                host.check()
             self.turned(at, turn)
             for connection, data in turn.replies:
                 key = (at, connection)
@@ -157,24 +167,24 @@ class Cluster:
                     for name in write.removes:
                         del segments[name]
                     host.on_wal_written(write.sequence)
-                    pending.append(at)
+                    wake(at)
             if turn.cluster_key:
                 self.cluster_keys[at] = turn.cluster_key
             for number, work in turn.tasks:
                 work()
                 host.on_task_done(number)
-                pending.append(at)
+                wake(at)
             for call in turn.engine_calls:
                 self.call_backend(at, call)
-                pending.append(at)
+                wake(at)
             for job in turn.jobs:
                 self._run(host, job)
-                pending.append(at)
+                wake(at)
             for peer, envelopes in turn.frames:
                 if peer in self.hosts and (at, peer) not in self.cut:
                     self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                     self.hosts[peer].peer_input.on_frame(at, envelopes)
-                    pending.append(peer)
+                    wake(peer)
 
     def call_backend(self, node: int, call: EngineCall) -> None:
         """Execute a call to the simulated external backend and complete it immediately."""
@@ -194,9 +204,14 @@ class Cluster:
 
     def run(self, milliseconds: int) -> None:
         """Advance virtual time, firing the timers that become due."""
-        for _ in range(milliseconds):
-            self.now_ns += MILLISECOND_NS
-            self.wall_ms += 1
+        while milliseconds > 0:
+            due_ns = min([host.deadline_ns for host in self.hosts.values()], default=NEVER)
+            step_ms = min(milliseconds, max(1, -((self.now_ns - due_ns) // MILLISECOND_NS)))
+            milliseconds -= step_ms
+            self.now_ns += step_ms * MILLISECOND_NS
+            self.wall_ms += step_ms
+            if self.now_ns < due_ns:
+                return
             for node in sorted(self.hosts):
                 host = self.hosts[node]
                 if host.deadline_ns <= self.now_ns:
