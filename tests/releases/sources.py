@@ -14,26 +14,35 @@ CHECKOUT = PACKAGE.parents[1]
 
 
 @functools.cache
-def syntax_trees():
-    """The syntax tree of each module, by module name. Skeletons are templates for users and are left out."""
-    trees = {}
+def _paths():
+    """The file of each module, by module name. Skeletons are templates for users and are left out."""
+    paths = {}
     for path in sorted(PACKAGE.rglob("*.py")):
         parts = path.relative_to(PACKAGE.parent).with_suffix("").parts
         if "skeletons" not in parts and parts[-1] != "__main__":
-            trees[".".join(parts).removesuffix(".__init__")] = ast.parse(path.read_text())
-    return trees
+            paths[".".join(parts).removesuffix(".__init__")] = path
+    return paths
+
+
+def module_names():
+    return list(_paths())
+
+
+@functools.cache
+def syntax_tree(module_name):
+    return ast.parse(_paths()[module_name].read_text())
 
 
 @functools.cache
 def modules():
     """Every module, imported."""
-    return [importlib.import_module(name) for name in syntax_trees()]
+    return [importlib.import_module(name) for name in module_names()]
 
 
 @functools.cache
 def _nodes_by_type(module_name):
     found = {}
-    for node in ast.walk(syntax_trees()[module_name]):
+    for node in ast.walk(syntax_tree(module_name)):
         found.setdefault(type(node), []).append(node)
     return found
 
@@ -41,9 +50,10 @@ def _nodes_by_type(module_name):
 @contextlib.contextmanager
 def held_in_memory():
     """Parses the sources without the garbage collector, which would triple the time, and frees them after."""
+    gc.collect()  # Frozen garbage would never be freed. The trees have no cycles.
     gc.disable()
     try:
-        for name in syntax_trees():
+        for name in module_names():
             _nodes_by_type(name)
         gc.freeze()
     finally:
@@ -51,11 +61,9 @@ def held_in_memory():
     try:
         yield
     finally:
-        syntax_trees.cache_clear()
+        syntax_tree.cache_clear()
         _nodes_by_type.cache_clear()
-        gc.unfreeze()
-        gc.collect()
-        gc.freeze()
+        literals.cache_clear()
 
 
 def nodes(module_name, node_type):
@@ -76,6 +84,7 @@ def text_of(node):
     return value if isinstance(value, str) else None
 
 
+@functools.cache
 def literals(module_name):
     """The text of every str and bytes literal in a module, apart from docstrings."""
     docstrings = {id(each.value) for each in nodes(module_name, ast.Expr)}

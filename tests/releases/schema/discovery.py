@@ -7,7 +7,7 @@ import struct
 import typing
 
 import msgspec
-from tests.releases.sources import callee, literals, modules, nodes, syntax_trees
+from tests.releases.sources import callee, literals, module_names, modules, nodes, syntax_tree
 
 import comity.protocols
 
@@ -103,7 +103,7 @@ def _type_argument(call):
 
 def _scopes(module_name):
     """(name, calls, parameters) of each function, and of each assignment outside a function."""
-    pending = list(syntax_trees()[module_name].body)
+    pending = list(syntax_tree(module_name).body)
     while pending:
         node = pending.pop(0)
         if isinstance(node, ast.ClassDef):
@@ -142,7 +142,7 @@ def decoded_types():
 def _module_constants():
     """(label, name, value) of each global, in the module that assigns it."""
     for module in modules():
-        for node in syntax_trees()[module.__name__].body:
+        for node in syntax_tree(module.__name__).body:
             if isinstance(node, ast.Assign | ast.AnnAssign):
                 for each in ast.walk(node):
                     if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store):
@@ -164,7 +164,7 @@ def constants():
 
 def command_names():
     """Every `COMITY.*` command. Logs and backups hold some of them, and nodes send the others."""
-    texts = (text for name in syntax_trees() for text in literals(name))
+    texts = (text for name in module_names() for text in literals(name))
     return sorted({found[0] for text in texts if (found := re.match(r"COMITY\.[A-Z]+\b", text))})
 
 

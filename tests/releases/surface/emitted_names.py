@@ -7,7 +7,7 @@ import ast
 import re
 from fnmatch import fnmatchcase
 
-from tests.releases.sources import CHECKOUT, callee, literals, nodes, syntax_trees, text_of
+from tests.releases.sources import CHECKOUT, callee, literals, module_names, nodes, text_of
 
 _TOOLS = re.compile(r"comity\.(checkers|client|console|cli|course|explorer|lab|simulator|workbench)\b")
 _INTERNAL_ERRORS = {"CHANGED", "CONFLICT", "FORGOTTEN", "LOCKED", "REFUSED", "TOLD"}
@@ -18,7 +18,7 @@ _OTHER_NOTES = re.compile(r"audit|spans|spikes|latency|traces|tracing|detectors"
 
 
 def _server_modules():
-    return [name for name in syntax_trees() if not _TOOLS.match(name)]
+    return [name for name in module_names() if not _TOOLS.match(name)]
 
 
 def error_codes():

@@ -5,7 +5,7 @@ import re
 import time
 
 import redis
-from tests.releases.sources import literals, syntax_trees
+from tests.releases.sources import literals, module_names
 from tests.releases.surface.node_process import TIMEOUT_S, running_node
 
 MODES = ("raft", "paxos", "chain", "primary-backup", "quorum", "gossip")
@@ -79,7 +79,7 @@ def _metrics(node):
 
 def _routes(node):
     candidates = {
-        text for name in syntax_trees() for text in literals(name) if re.fullmatch(r"/[a-z]*", text)
+        text for name in module_names() for text in literals(name) if re.fullmatch(r"/[a-z]*", text)
     }
     for route in sorted({"/", *candidates}):
         for method in ("GET", "POST"):

@@ -19,6 +19,8 @@ ALLOWED = {
 
 def untyped_lines(source):
     """Return the lines that use `Any` outside the allowed forms."""
+    if "Any" not in source:
+        return []
     found, pending = [], [ast.parse(source)]
     while pending:
         node = pending.pop()
