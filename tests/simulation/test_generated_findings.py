@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from comity.simulator.generate import run_case
@@ -14,8 +16,7 @@ from comity.simulator.generated.steps import (
     Transaction,
     command,
 )
-from comity.simulator.rounds.plan import generated_case
-from comity.simulator.settings import Case, Round, Session, Settings
+from comity.simulator.settings import Case, Round, Session, Settings, decode_case
 
 SHARDED = "KEYSPACE ALTER default SHARDS 3"
 KEYSPACE = "KEYSPACE CREATE t REPLICATION raft"
@@ -71,7 +72,8 @@ def test_unknown_command_behind_a_function_load_that_waits_for_the_catalogue() -
 
 
 def test_retries_behind_a_lock_do_not_keep_out_its_decision() -> None:
-    assert run_case(generated_case(341)).violation is None
+    saved = Path(__file__).parent / "cases" / "retries-behind-a-lock.json"
+    assert run_case(decode_case(saved.read_bytes())).violation is None
 
 
 def test_blocking_xread_that_names_a_stream_twice() -> None:

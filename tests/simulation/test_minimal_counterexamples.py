@@ -7,6 +7,7 @@ from xml.etree import ElementTree
 import pytest
 from msgspec.structs import replace
 from tests.support.diagrams import ABD, BUGS, ROOT, VIEWSTAMPED, saved_case
+from tests.support.found_cases import without_server_switches
 
 from comity.simulator.campaign import Plan, hunt
 from comity.simulator.diagrams.recording import record
@@ -87,7 +88,8 @@ def test_diagram_of_large_failure_shows_violating_operations() -> None:
 @pytest.mark.soak
 def test_timing_bug_shrinks_from_ordinary_seed() -> None:
     """Seed 110 is the first ordinary seed that finds the bug: five nodes with precisely timed crashes."""
-    small = shrink(replace(Plan(protocol="abd", source=saved_case(ABD).source).case(110), mutant=ABD)).case
+    case = without_server_switches(Plan(protocol="abd", source=saved_case(ABD).source).case(110))
+    small = shrink(replace(case, mutant=ABD)).case
     assert small.settings.steady
     assert len(small.faults) + len(small.delays) <= 3
     assert len(small.operations) <= 6

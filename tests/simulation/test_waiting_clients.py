@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from msgspec.structs import replace
+from tests.support.found_cases import without_server_switches
 
 from comity.node.runtime.interruptions import Interruption, Interruptions
 from comity.simulator.generate import case_of, run_case
@@ -50,8 +51,8 @@ def test_snapshot_that_skips_notifications_silently_is_caught(monkeypatch):
 
 @pytest.mark.slow
 def test_subscriber_is_disconnected_if_its_node_adopts_a_cutover_late(monkeypatch):
-    case = case_of(19, nodes=3, protocol="chain", per_second=15)
-    case = replace(case, settings=replace(case.settings, waiting_clients=True, listeners=False))
+    case = without_server_switches(case_of(19, nodes=3, protocol="chain", per_second=15))
+    case = replace(case, settings=replace(case.settings, waiters=True, waiting_clients=True, listeners=False))
     assert run_case(case).violation is None
     ignore(monkeypatch, Interruption.SKIPPED)
     assert "missed write" in run_case(case).violation.detail

@@ -25,7 +25,7 @@ def result(seed: int, violation: Violation | None = None) -> Result:
         messages=4,
         restarts=5,
         refused_logs=1,
-        unknown_keys=1,
+        unknown_keys=int(seed > 2),
     )
 
 
@@ -38,7 +38,8 @@ def test_summary_is_independent_of_result_order() -> None:
     for each in reversed(results):
         backwards.add(each, 5)
     assert forwards == backwards
-    assert (forwards.seeds, forwards.passed, list(forwards.failures)) == (4, 2, [2, 4])
+    assert (forwards.seeds, forwards.passed, list(forwards.failures)) == (4, 1, [2, 4])
+    assert forwards.undecided == {3: "1 of its keys"}
     assert forwards.operations == {"info": 4, "ok": 10}
     assert forwards.faults == {"crash": 2, "pause": 4}
     assert (forwards.simulated_ms, forwards.cpu_ns, forwards.restarts) == (4_000, 20, 20)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.found_cases import without_server_switches
 
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.keyed.requests import KeyedSubRequest
@@ -27,5 +28,5 @@ def test_key_is_not_imported_again_while_a_request_for_it_is_in_flight(
         execute(group, part)
 
     monkeypatch.setattr(KeyedReplica, "_execute", recording_execute)
-    assert run_case(case_of(251, protocol="quorum")).violation is None
+    assert run_case(without_server_switches(case_of(251, protocol="quorum"))).violation is None
     assert set(overlaps) == {False}
