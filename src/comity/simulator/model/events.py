@@ -11,7 +11,8 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import product
 from typing import NamedTuple
 
-from comity.simulator.model.data import Change, Key
+from comity.simulator.model import allowed
+from comity.simulator.model.data import Change, Key, Stored
 from comity.simulator.model.server import Outcome, Request, Rules, has_flag
 from comity.store.feed.records import MAX_VALUE_BYTES
 
@@ -48,6 +49,7 @@ class EventMatcher:
 
     def __init__(self, feeds: Sequence[FeedEvents], rules: Rules) -> None:
         self._feeds = feeds
+        self._rules = rules
         self._events = {key: events for feed in feeds for key, events in feed.by_key.items()}
         self._clock_range_ms = rules.latest_ms - rules.earliest_ms
 
@@ -66,12 +68,21 @@ class EventMatcher:
             for event in self._events.get(key, [])[done.get(key, 0) :][:1]
         ):
             return
-        choices = [self._runs(key, done.get(key, 0), each, may_merge) for key, each in changes.items()]
+        choices = []
+        for key, states in changes.items():
+            choices.append(list(self._runs(key, done.get(key, 0), states, may_merge)))
+            if not is_in_one_group and self._may_expire_before_commit(outcome.writes.get(key)):
+                choices[-1] += self._runs(key, done.get(key, 0), [*states, Change()], may_merge=True)
         for runs in product(*choices):
             entries = {(each.group, each.log_index) for run in runs for each in run if each.op != _MAY_REPEAT}
             if len(entries) == len({group for group, _ in entries}):
                 counts = {key: done.get(key, 0) + len(run) for key, run in zip(changes, runs, strict=True)}
                 yield frozenset((key, count) for key, count in (done | counts).items() if count)
+
+    def _may_expire_before_commit(self, stored: Stored | None) -> bool:
+        """A request that spans groups commits its final values. An expired one is then a deletion."""
+        has_groups = not self._rules.causes.isdisjoint({allowed.SHARDS, allowed.DATABASES})
+        return has_groups and stored is not None and 0 < stored.first_expiry_ms <= self._rules.latest_ms
 
     def _covered(self, outcome: Outcome) -> dict[Key, list[Change]]:
         changes = outcome.changes

@@ -98,10 +98,11 @@ def generated_case(
         stream, features, protocol, "default" if prefixes == ("",) else "t", limits_memory, is_focused
     )
     rounds = planner.rounds(count, [*keyspaces, *setup(features)], faults)
-    in_all_keyspaces = replace(features, prefixes=prefixes)
-    rounds = with_themes(SeededRng(seed, "generated themes"), in_all_keyspaces, rounds, NODES, feeds)
     if searches:
         rounds = _with_removals(SeededRng(seed, "generated removals"), features, rounds, limits_memory, feeds)
+    else:
+        in_all_keyspaces = replace(features, prefixes=prefixes)
+        rounds = with_themes(SeededRng(seed, "generated themes"), in_all_keyspaces, rounds, NODES, feeds)
     case = Case(
         seed=seed,
         protocol=protocol,

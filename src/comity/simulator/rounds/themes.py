@@ -158,7 +158,7 @@ class _Themes:
             [command("SET", key, f"{next(self._serials):0{_BULKY_BYTES}}") for _ in range(6)]
             for key in self._distant_keys("string")
         ]
-        if stream.chance(0.5) and not self._features.searches:  # It would drop the indexes.
+        if stream.chance(0.5):
             writers[0].insert(stream.between(1, 5), command("FLUSHDB"))
         return self._sessions(*writers)
 
