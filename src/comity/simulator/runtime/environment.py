@@ -7,6 +7,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol as Interface
+from typing import cast
 
 from comity.formats.frames import FrameParser, encode_frame
 from comity.formats.versions import Formats
@@ -116,8 +117,11 @@ class Environment(ABC):
         """Handle a node's log event: keep the reason of a failed migration, and treat damage or a
         difference between replicas as a violation, unless a fault explains it.
         """
-        if event == "replicas differ" and fields["group"] not in self.changed_groups.values():
-            raise ViolationFound("scrub", f"{event}: {fields}")
+        if event == "replicas differ":
+            if fields["group"] not in self.changed_groups.values():
+                raise ViolationFound("scrub", f"{event}: {fields}")
+            # A snapshot may have carried the changed data to another replica.
+            self.damaged_nodes.update(cast("list[int]", fields["differing"]))
         if event == "repair needed" or (event == "scrub found damage" and fields["kind"] == "shard"):
             self.check_damage_was_injected(node, f"{event}: {fields}")
         if event in ("move begins anew", "move given up"):
