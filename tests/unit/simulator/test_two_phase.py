@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,11 @@ from comity.simulator import two_phase
 SEEDS = range(300)
 
 
+@cache
+def results_of(protocol: str):
+    return tuple(two_phase.run(protocol, SEEDS))
+
+
 def test_cli_lists_every_two_phase_variant() -> None:
     assert set(TWO_PHASE_MODES) == set(two_phase.SCENARIO_BY_PROTOCOL)
 
@@ -24,14 +30,14 @@ def test_cli_lists_every_two_phase_variant() -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("protocol", two_phase.SCENARIO_BY_PROTOCOL)
 def test_commit_is_atomic_whenever_coordinator_crashes(protocol: str) -> None:
-    assert all(result.committed is not None for result in two_phase.run(protocol, SEEDS))
+    assert all(result.committed is not None for result in results_of(protocol))
 
 
 @pytest.mark.slow
 def test_only_classic_protocol_blocks_on_coordinator_crash() -> None:
-    blocked = sum(result.blocked for result in two_phase.run(two_phase.CLASSIC, SEEDS))
+    blocked = sum(result.blocked for result in results_of(two_phase.CLASSIC))
     assert blocked > len(SEEDS) // 4
-    ours = two_phase.run(two_phase.COMITY, SEEDS)
+    ours = results_of(two_phase.COMITY)
     assert (
         max(result.waited_ms for result in ours) < two_phase.PARTICIPANT_TIMEOUT_MS + 4 * two_phase.LINK_MS[1]
     )

@@ -26,10 +26,10 @@ def test_lease_reads_are_linearizable_under_random_faults(first: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
-def test_async_group_loses_at_most_its_bound_at_each_failover_and_converges(first: int) -> None:
-    for seed in range(first, first + BATCH):
-        run(seed, "async")
+def test_async_group_loses_at_most_its_bound_at_each_failover_and_converges() -> None:
+    fault_runs = [run(seed, "async") for seed in range(SEEDS)]
+    assert sum(len(fault_run.lost) for fault_run in fault_runs) > 0, "otherwise the bound was not exercised"
+    assert sum(fault_run.cluster.lowered for fault_run in fault_runs) > 0
 
 
 @pytest.mark.soak
@@ -38,10 +38,3 @@ def test_async_group_loses_at_most_its_bound_at_each_failover_and_converges(firs
 def test_group_survives_random_faults_over_many_seeds(first: int, mode: str) -> None:
     for seed in range(first, first + 100):
         run(seed, mode)
-
-
-@pytest.mark.slow
-def test_async_fault_runs_exercise_write_loss_and_rollback() -> None:
-    fault_runs = [run(seed, "async") for seed in range(6)]
-    assert sum(len(fault_run.lost) for fault_run in fault_runs) > 0, "otherwise the bound was not exercised"
-    assert sum(fault_run.cluster.lowered for fault_run in fault_runs) > 0
