@@ -20,13 +20,14 @@ Data stored by a release must open in every later release, and nodes of two rele
 - If the entry is new and nothing that a release reads can contain it, `--rewrite` is enough."""
 
 
-@pytest.fixture(scope="module", autouse=True)
+@pytest.fixture(scope="module")
 def parsed_sources():
     with sources.held_in_memory():
         yield
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("parsed_sources")
 def test_schema_matches_the_committed_description(rewrite):
     current = description.current()
     if rewrite:
@@ -37,10 +38,14 @@ def test_schema_matches_the_committed_description(rewrite):
         )
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("parsed_sources")
 def test_no_tag_is_derived_from_a_class_name():
     assert discovery.derived_tags() == [], 'give each class a literal tag, such as tag="Keys"'
 
 
+@pytest.mark.slow
+@pytest.mark.usefixtures("parsed_sources")
 def test_every_stored_word_is_a_constant():
     assert {value for _, kind, value in discovery.constants() if kind == "word"} == discovery.STORED_WORDS
 
@@ -122,7 +127,6 @@ def test_new_struct_is_a_difference_even_with_a_known_shape():
     assert differences(described(array("A", "x")), described(array("A", "x"), array("B", "x")))
 
 
-@pytest.mark.slow
 def test_kind_numbers_may_be_renamed_but_not_swapped():
     def kinds(module, **numbers):
         return [Entry(f"{module}.{name}", "number", str(value)) for name, value in numbers.items()]
