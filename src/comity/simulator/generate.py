@@ -165,8 +165,11 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
         settings, faults = mutant.plan(
             SeededRng(seed, f"mutant {mutant.name}"), mutant.nodes, mutant.duration_ms
         )
-        # These scenarios target races between consecutive turns, so keep the turns short.
-        settings = msgspec.structs.replace(settings, loop_us=QUICK_TURNS_US)
+        # These scenarios target races between consecutive turns, so keep the turns short, and leave out
+        # the timers that they do not need.
+        settings = msgspec.structs.replace(
+            settings, loop_us=QUICK_TURNS_US, alerts=False, waiters=settings.waiting_clients
+        )
         delays = mutant.delays(faults) if mutant.delays else ()
         case = msgspec.structs.replace(case, settings=settings, faults=faults, delays=delays)
     return msgspec.structs.replace(with_liars(case, bool(mutant.lies), mutant.lies), mutant=mutant.name)
