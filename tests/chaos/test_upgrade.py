@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from tests.releases.old_sources import LAST, LAST_FORMAT
 from tests.support.chaos_command import comity as run
-from tests.support.cli_output import run_cli
+from tests.support.cli_output import run_cli, run_in_process
 from tests.support.waiting import until
 
 import comity
@@ -85,7 +85,7 @@ def test_embedded_store_upgrades_to_newest_format_automatically(earlier: Path) -
 
 @pytest.mark.parametrize("source", ["nothing.whl", "no-such-revision"])
 def test_unknown_earlier_version_is_rejected(source: str, tmp_path: Path) -> None:
-    done = run("chaos", "--earlier", source, "--history", str(tmp_path / "history"))
+    done = run_in_process("chaos", "--earlier", source, "--history", str(tmp_path / "history"))
     assert done.returncode == 2
     assert f"--earlier {source}" in done.stderr
 

@@ -6,8 +6,8 @@ import json
 from pathlib import Path
 
 import pytest
-from tests.support.backup_commands import run_command
 from tests.support.backup_samples import KEYSPACES, VALUES, read_all, run_each
+from tests.support.cli_output import output_of
 from tests.support.real_nodes import RespConnection
 from tests.support.waiting import until
 
@@ -37,35 +37,33 @@ def test_backup_and_survivor_recovery_restore_every_mode_and_type(
             )
             run_each(connection, VALUES, name, count)
         wanted = read_all(connection)
-        assert "recovery points start at" in run_command(
-            "backup", "start", *target, *url, "--spool", tmp_path
-        )
+        assert "recovery points start at" in output_of("backup", "start", *target, *url, "--spool", tmp_path)
         try:
-            before = format_time(json.loads(run_command("backup", "status", *url, "--json"))["newest_ms"])
+            before = format_time(json.loads(output_of("backup", "status", *url, "--json"))["newest_ms"])
             connection("SET", "later", "1")
             token = connection("COMITY.SESSION")
         finally:
-            run_command("backup", "stop", *url)
-        assert json.loads(run_command("backup", "verify", *target, "--json"))["keys"]["default"] == 1
+            output_of("backup", "stop", *url)
+        assert json.loads(output_of("backup", "verify", *target, "--json"))["keys"]["default"] == 1
 
-        run_command("restore", *target, "--at", before, "--data", tmp_path / "new")
+        output_of("restore", *target, "--at", before, "--data", tmp_path / "new")
         with comity.open(str(tmp_path / "new" / "node-1")) as store:
             assert read_all(store.execute) == wanted
             # The token is newer than the restore point, but must not block reads.
             store.execute("COMITY.SESSION", token)
             assert store.execute("COMITY.AT", "session", "GET", "later") is None
 
-        run_command("restore", *target, *url, "--keyspace", "orders", "--as", "old")
+        output_of("restore", *target, *url, "--keyspace", "orders", "--as", "old")
         assert run_each(connection, VALUES.values(), "old", 8) == wanted["orders"]
         connection.close()
 
         survivor.kill()
-        assert "are a quorum" in run_command("recover", "--data", survivor.data, "--yes", code=2)
+        assert "are a quorum" in output_of("recover", "--data", survivor.data, "--yes", code=2)
         for node in cluster.nodes[1:]:
             node.kill()
-        assert "may be lost" in run_command("recover", "--data", survivor.data, code=1)
-        run_command("recover", "--data", survivor.data, "--yes")
-        assert "recovered without nodes 2, 3" in run_command("audit", "show", survivor.data / "audit")
+        assert "may be lost" in output_of("recover", "--data", survivor.data, code=1)
+        output_of("recover", "--data", survivor.data, "--yes")
+        assert "recovered without nodes 2, 3" in output_of("audit", "show", survivor.data / "audit")
         for node in cluster.nodes:  # The lost nodes return and must be rejected as non-members.
             node.start()
         cluster.wait_ready(nodes=[survivor])

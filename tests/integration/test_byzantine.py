@@ -11,6 +11,8 @@ from typing import Any
 
 import pytest
 import redis
+from tests.support.backup_commands import run_command
+from tests.support.cli_output import output_of
 from tests.support.faulty_nodes import PatchedNodes
 from tests.support.waiting import until
 
@@ -30,16 +32,10 @@ catalogue.encode = lambda value: b"rubbish" if value.settings else honest(value)
 """Code that makes a node write an undecodable catalogue when a setting is changed."""
 
 
-def run(*words: object) -> str:
-    return subprocess.run(
-        [*COMITY, *map(str, words)], capture_output=True, text=True, check=True, timeout=300
-    ).stdout
-
-
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with Cluster(4, network=PatchedNodes(range(1, 6), tmp_path_factory.mktemp("liar"), POISON)) as cluster:
-        run(
+        output_of(
             "charter",
             "create",
             "vault",
@@ -81,7 +77,7 @@ def test_verifying_client_supports_data_types_and_transactions(cluster: Cluster)
 
 def test_charter_amendment_admits_new_client(cluster: Cluster) -> None:
     charter = trust(cluster)["charter"]
-    run("charter", "amend", charter, "--add-client", "late")
+    output_of("charter", "amend", charter, "--add-client", "late")
 
     async def count(call_s: float) -> list[int]:
         async with comity.AsyncClient(**trust(cluster, "late"), call_s=call_s) as client:
@@ -89,7 +85,7 @@ def test_charter_amendment_admits_new_client(cluster: Cluster) -> None:
 
     with pytest.raises(redis.RedisError, match="nothing was done"):
         asyncio.run(count(0.3))
-    assert "version 2 is active" in run("charter", "apply", charter)
+    assert "version 2 is active" in output_of("charter", "apply", charter)
     assert sorted(asyncio.run(count(20))) == list(range(1, 21))
 
 
@@ -99,12 +95,12 @@ def test_charter_upgrade_raises_the_format_under_a_connected_client(cluster: Clu
         client.set("vault:owner", "a")
         with pytest.raises(redis.ResponseError, match="syntax error"):
             client.execute_command("SET", "vault:owner", "b", "IFEQ", "a")
-        assert f"vault has format {SUPPORTED.newest}" in run("charter", "upgrade", charter)
+        assert f"vault has format {SUPPORTED.newest}" in output_of("charter", "upgrade", charter)
         assert client.execute_command("SET", "vault:owner", "b", "IFEQ", "a")
 
 
 def test_keyspace_list_shows_byzantine_keyspace(cluster: Cluster) -> None:
-    assert "byzantine" in run("keyspace", "list", "--url", cluster.endpoints[0].redis_address)
+    assert "byzantine" in output_of("keyspace", "list", "--url", cluster.endpoints[0].redis_address)
 
 
 def test_gateway_signs_requests_for_stock_clients(cluster: Cluster) -> None:
@@ -129,12 +125,12 @@ def test_byzantine_keyspace_stays_available_when_catalogue_is_corrupt(cluster: C
             lambda: sum("chartered keyspaces only" in n.log.read_text() for n in cluster.nodes) > 1,
         )
         assert client.append("vault:kept", "!") == 4
-    assert run("charter", "show", trust(cluster)["charter"]).count("height") > 2, (
+    assert output_of("charter", "show", trust(cluster)["charter"]).count("height") > 2, (
         "the keyspace works although logins fail"
     )
 
 
 @pytest.mark.soak
 def test_chaos_run_detects_malicious_node_without_violation(tmp_path: Path) -> None:
-    output = run("chaos", "--byzantine", "--minutes", 1, "--history", tmp_path / "history.jsonl")
+    output = run_command("chaos", "--byzantine", "--minutes", 1, "--history", tmp_path / "history.jsonl")
     assert "was detected" in output

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from datetime import datetime, timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any
 from urllib.parse import quote
 
@@ -71,7 +71,7 @@ def wait_for_text(
     meanwhile: Callable[[], object] = lambda: None,
 ) -> None:
     """Wait until the page contains `text`, calling `meanwhile` before each poll."""
-    WebDriverWait(browser, within_s, 0.05).until(
+    WebDriverWait(browser, within_s, 0.2).until(
         lambda driver: (meanwhile(), text in driver.find_element(By.TAG_NAME, "body").text)[1],
         f"not on the page: {text!r}",
     )
@@ -147,12 +147,23 @@ def test_trace_view_shows_spans_from_every_node(cluster: Cluster, browser: webdr
     assert browser.get_log("browser") == []  # type: ignore[no-untyped-call]
 
 
-def test_operator_transfers_keyspace_leadership(tmp_path: Path) -> None:
+@contextmanager
+def separate_visit(browser: webdriver.Chrome) -> Iterator[None]:
+    """Begin and end on a blank page, and keep the console errors in between from other tests."""
+    browser.get("about:blank")
+    try:
+        yield
+    finally:
+        browser.get("about:blank")
+        browser.get_log("browser")  # type: ignore[no-untyped-call]
+
+
+def test_operator_transfers_keyspace_leadership(browser: webdriver.Chrome) -> None:
     def leader() -> int:
         info = json.loads(client.execute_command("KEYSPACE", "INFO", "orders"))
         return int(info["here"].get("leader", 0))
 
-    with Cluster(3, secure=True) as cluster, running(tmp_path) as browser:
+    with Cluster(3, secure=True) as cluster, separate_visit(browser):
         cluster.start()
         with cluster.node(1).client(5.0) as client:
             client.execute_command("KEYSPACE", "CREATE", "orders")

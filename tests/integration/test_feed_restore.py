@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 from tests.support.backup_commands import run_command
+from tests.support.cli_output import output_of
 from tests.support.real_nodes import RespConnection
 from tests.support.waiting import until
 
@@ -24,13 +25,13 @@ def test_cursor_survives_a_split_but_not_a_restore(tmp_path: Path) -> None:
         assert call("KEYSPACE", "CREATE", "o") == call("CONFIG", "SET", "o:comity-changes", "yes") == b"OK"
         cursor, _ = call("COMITY.CHANGES", "o", "$")
         call("SET", "o:a", "1")
-        run_command("backup", "start", target, *url, "--spool", tmp_path)
+        output_of("backup", "start", target, *url, "--spool", tmp_path)
         try:
             call("KEYSPACE", "ALTER", "o", "SHARDS", "2")
             until("the split", lambda: all(row[3] == b"active" for row in call("KEYSPACE", "LIST")))
             call("SET", "o:b", "2")
         finally:
-            run_command("backup", "stop", *url)
+            output_of("backup", "stop", *url)
         for key in (b"o:a", b"o:b"):
             cursor, (event,) = call("COMITY.CHANGES", "o", cursor)
             assert event[3] == key

@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from collections.abc import Iterator
 from typing import Any
 
 import pytest
 import redis
+from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import Nodes, running_cluster
 from tests.support.waiting import until
 
@@ -50,13 +49,7 @@ def connect(nodes: Nodes, position: int) -> Any:
 
 
 def comity(*words: str) -> tuple[int, str, str]:
-    done = subprocess.run(
-        [sys.executable, "-m", "comity", *words],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    done = run_in_process(*words)
     return done.returncode, done.stdout, done.stderr
 
 

@@ -3,17 +3,15 @@
 from __future__ import annotations
 
 import json
-import subprocess
-import sys
 from pathlib import Path
 
+from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import NodeProcess, running_cluster
 from tests.support.waiting import until
 
 
 def comity(node: NodeProcess, *words: str) -> tuple[int, str]:
-    command = [sys.executable, "-m", "comity", *words, "--url", f"redis://127.0.0.1:{node.port}"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=100, check=False)
+    done = run_in_process(*words, "--url", f"redis://127.0.0.1:{node.port}")
     return done.returncode, done.stdout
 
 

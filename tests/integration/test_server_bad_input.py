@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import NodeProcess, Nodes, RespConnection, running_cluster, running_node
 from tests.support.waiting import until
 
@@ -132,7 +133,16 @@ def assert_start_fails(node: NodeProcess, code: int, *texts: str) -> str:
     """Start the node, assert that it exits with `code` and one error line containing `texts`, and return that
     line.
     """
-    found, output = node.start().wait_exit()
+    return assert_one_error(*node.start().wait_exit(), code, texts)
+
+
+def assert_fails_early(node: NodeProcess, code: int, *texts: str) -> None:
+    """Like `assert_start_fails`, in this process, for a start that opens neither storage nor a port."""
+    done = run_in_process("serve", *(f"--{name}={value}" for name, value in node.flags.items()))
+    assert_one_error(done.returncode, done.stdout + done.stderr, code, texts)
+
+
+def assert_one_error(found: int, output: str, code: int, texts: tuple[str, ...]) -> str:
     assert found == code, output
     errors = [line for line in output.splitlines() if line.startswith("comity: ")]
     assert len(errors) == 1, output
@@ -158,27 +168,24 @@ def assert_rejected_in_process(
         assert text in output
 
 
-def test_second_process_on_same_directory_is_rejected(tmp_path: Path) -> None:
-    with running_node(tmp_path) as first, running_node(tmp_path) as second:
-        first.start().ready()
-        second.process.log = tmp_path / "second.log"
-        assert_start_fails(
-            second, 1, str(first.data), f"in use by process {first.process.pid}", "stop that process"
-        )
-        assert first.call("SET", "a", "1") == b"OK" or first.call("GET", "a") == b"1"
-
-
-def test_directory_of_another_node_or_cluster_is_rejected(tmp_path: Path) -> None:
-    with running_node(tmp_path) as node:
+def test_directory_that_is_in_use_or_has_a_foreign_or_corrupt_identity_is_rejected(tmp_path: Path) -> None:
+    with running_node(tmp_path) as node, running_node(tmp_path) as second:
         node.start().ready()
+        assert_fails_early(
+            second, 1, str(node.data), f"in use by process {node.process.pid}", "stop that process"
+        )
+        assert node.call("SET", "a", "1") == b"OK"
         assert node.stop() == 0
         members = f"1=127.0.0.1:{node.peer},2=127.0.0.1:{node.peer + 1}"
         with running_node(tmp_path, node=2, data=node.data, members=members) as other:
-            assert_start_fails(
+            assert_fails_early(
                 other, 1, str(node.data), "belongs to node 1 of cluster 'comity'", "not to node 2"
             )
         node.flags["cluster"] = "elsewhere"
-        assert_start_fails(node, 1, "not to node 1 of cluster 'elsewhere'", "correct --node and --cluster")
+        assert_fails_early(node, 1, "not to node 1 of cluster 'elsewhere'", "correct --node and --cluster")
+        del node.flags["cluster"]
+        (node.data / "identity.json").write_text("{")
+        assert_fails_early(node, 1, "identity.json", "is not a valid node identity file", "restore")
 
 
 def test_unusable_data_path_is_rejected(tmp_path: Path) -> None:
@@ -186,12 +193,12 @@ def test_unusable_data_path_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "home" / "thesis.tex").write_text("x")
     (tmp_path / "file").write_text("x")
     with running_node(tmp_path, data=tmp_path / "home") as node:
-        assert_start_fails(node, 1, "is not a comity data directory", "thesis.tex")
+        assert_fails_early(node, 1, "is not a comity data directory", "thesis.tex")
         assert os.listdir(tmp_path / "home") == ["thesis.tex"]
     with running_node(tmp_path, data=tmp_path / "file") as node:
-        assert_start_fails(node, 1, "is not a directory", "--data")
+        assert_fails_early(node, 1, "is not a directory", "--data")
     with running_node(tmp_path, data="/proc/nowhere") as node:
-        assert_start_fails(node, 1, "/proc/nowhere cannot be created", "--data")
+        assert_fails_early(node, 1, "/proc/nowhere cannot be created", "--data")
 
 
 def test_unwritable_directory_is_rejected(
@@ -210,14 +217,6 @@ def test_unwritable_directory_is_rejected(
     assert os.listdir(directory) == []
 
 
-def test_corrupt_identity_file_is_rejected(tmp_path: Path) -> None:
-    with running_node(tmp_path) as node:
-        node.start().ready()
-        node.stop()
-        (node.data / "identity.json").write_text("{")
-        assert_start_fails(node, 1, "identity.json", "is not a valid node identity file", "restore")
-
-
 @pytest.mark.parametrize("name", ["redis", "peer", "admin"])
 def test_port_in_use_is_reported_with_its_flag(tmp_path: Path, name: str) -> None:
     with socket.socket() as holder, running_node(tmp_path, engine="memory") as node:
@@ -230,11 +229,11 @@ def test_port_in_use_is_reported_with_its_flag(tmp_path: Path, name: str) -> Non
 
 def test_unreadable_config_file_is_rejected(tmp_path: Path) -> None:
     with running_node(tmp_path, config=tmp_path / "none.toml") as node:
-        assert_start_fails(node, 2, "none.toml cannot be read: No such file")
+        assert_fails_early(node, 2, "none.toml cannot be read: No such file")
     broken = tmp_path / "broken.toml"
     broken.write_text("redis = \n")
     with running_node(tmp_path, config=broken) as node:
-        assert_start_fails(node, 2, "broken.toml is not valid TOML", "line 1")
+        assert_fails_early(node, 2, "broken.toml is not valid TOML", "line 1")
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,6 @@ import asyncio
 import re
 import shutil
 import subprocess
-import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ from typing import Any
 import pytest
 import redis
 import redis.asyncio
+from tests.support.cli_output import run_in_process
 from tests.support.real_nodes import NodeProcess, Nodes, running_cluster
 from tests.support.waiting import until
 
@@ -24,9 +24,17 @@ OK = {b"OK", "OK"}
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+def shared_nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
     with running_cluster(tmp_path_factory.mktemp("clients"), 3) as cluster:
         yield cluster
+
+
+@pytest.fixture
+def nodes(shared_nodes: Nodes) -> Nodes:
+    for node in shared_nodes.all:
+        if not node.process.running:
+            node.start().ready()
+    return shared_nodes
 
 
 @pytest.fixture(params=["leader", "follower"])
@@ -253,68 +261,61 @@ def test_node_memory_is_bounded_when_client_does_not_read(node: NodeProcess, lev
 
 def member(nodes: Nodes, *words: str) -> str:
     url = "redis://" + ",".join(f"127.0.0.1:{each.port}" for each in nodes.all)
-    done = subprocess.run(
-        [sys.executable, "-m", "comity", "member", *words, "--url", url],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+    done = run_in_process("member", *words, "--url", url)
     return done.stdout if done.returncode == 0 else f"failed {done.returncode}: {done.stderr}"
 
 
-def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 3) as nodes:
-        assert nodes.all[0].call("SET", "before", "1") in OK
-        redis_port, peer_port, admin_port = free_ports(3)
-        fourth = NodeProcess(
-            tmp_path, 4, (redis_port, peer_port, admin_port), members=nodes.members, joining=True
+def test_a_fourth_node_joins_is_promoted_leads_and_is_removed(nodes: Nodes, tmp_path: Path) -> None:
+    assert nodes.all[0].call("SET", "before", "1") in OK
+    redis_port, peer_port, admin_port = free_ports(3)
+    fourth = NodeProcess(
+        tmp_path, 4, (redis_port, peer_port, admin_port), members=nodes.members, joining=True
+    )
+    try:
+        fourth.start()
+        words = ("add", "4", f"127.0.0.1:{peer_port}", f"127.0.0.1:{redis_port}")
+        assert member(nodes, *words) == "node 4 was added as a learner\n"
+        fourth.ready()
+        nodes.all.append(fourth)
+        # Adding an existing node ID must not overwrite that node's address.
+        assert "node 1 is already a member" in member(nodes, "add", "1", *words[2:])
+        assert (
+            member(nodes, "move", *words[1:3], f"localhost:{redis_port}")
+            == "the addresses of node 4 were updated\n"
         )
-        try:
-            fourth.start()
-            words = ("add", "4", f"127.0.0.1:{peer_port}", f"127.0.0.1:{redis_port}")
-            assert member(nodes, *words) == "node 4 was added as a learner\n"
-            fourth.ready()
-            nodes.all.append(fourth)
-            # Adding an existing node ID must not overwrite that node's address.
-            assert "node 1 is already a member" in member(nodes, "add", "1", *words[2:])
-            assert (
-                member(nodes, "move", *words[1:3], f"localhost:{redis_port}")
-                == "the addresses of node 4 were updated\n"
-            )
-            until("promoted", lambda: member(nodes, "promote", "4") == "node 4 was promoted to a voter\n")
-            assert member(nodes, "transfer", "4") == "leadership was transferred to node 4\n"
-            assert nodes.leader() is fourth
-            assert fourth.call("GET", "before") == b"1"
-            assert fourth.call("SET", "after", "2") in OK
-            assert "failed 2" in member(nodes, "remove", "0")
-            assert member(nodes, "transfer", "1") == "leadership was transferred to node 1\n"
-            assert member(nodes, "remove", "4") == "node 4 was removed\n"
-            assert nodes.all[1].call("MGET", "before", "after") == [b"1", b"2"]
-            until("the removed node says so", lambda: str(fourth.call("GET", "a")).startswith("CLUSTERDOWN"))
-        finally:
-            fourth.kill()
+        until("promoted", lambda: member(nodes, "promote", "4") == "node 4 was promoted to a voter\n")
+        assert member(nodes, "transfer", "4") == "leadership was transferred to node 4\n"
+        assert nodes.leader() is fourth
+        assert fourth.call("GET", "before") == b"1"
+        assert fourth.call("SET", "after", "2") in OK
+        assert "failed 2" in member(nodes, "remove", "0")
+        assert member(nodes, "transfer", "1") == "leadership was transferred to node 1\n"
+        assert member(nodes, "remove", "4") == "node 4 was removed\n"
+        assert nodes.all[1].call("MGET", "before", "after") == [b"1", b"2"]
+        until("the removed node says so", lambda: str(fourth.call("GET", "a")).startswith("CLUSTERDOWN"))
+    finally:
+        fourth.kill()
+        del nodes.all[3:]
 
 
-def test_graceful_leader_stop_causes_no_error_on_other_nodes(tmp_path: Path) -> None:
-    with running_cluster(tmp_path, 3) as nodes:
-        leader = nodes.leader()
-        other = next(each for each in nodes.all if each is not leader)
-        stop = threading.Event()
-        answers: list[Any] = []
+def test_graceful_leader_stop_causes_no_error_on_other_nodes(nodes: Nodes) -> None:
+    leader = nodes.leader()
+    other = next(each for each in nodes.all if each is not leader)
+    stop = threading.Event()
+    answers: list[Any] = []
 
-        def work() -> None:
-            connection = other.connect()
-            while not stop.is_set():
-                answers.append(connection("INCR", "n"))
+    def work() -> None:
+        connection = other.connect()
+        while not stop.is_set():
+            answers.append(connection("INCR", "n"))
 
-        worker = threading.Thread(target=work)
-        worker.start()
-        until("some answers", lambda: len(answers) > 20)
-        assert leader.stop() == 0
-        after = len(answers)
-        until("answers after the stop", lambda: len(answers) > after + 20)
-        stop.set()
-        worker.join()
-        assert answers == list(range(1, len(answers) + 1))
-        assert nodes.leader() is not leader
+    worker = threading.Thread(target=work)
+    worker.start()
+    until("some answers", lambda: len(answers) > 20)
+    assert leader.stop() == 0
+    after = len(answers)
+    until("answers after the stop", lambda: len(answers) > after + 20)
+    stop.set()
+    worker.join()
+    assert answers == list(range(1, len(answers) + 1))
+    assert nodes.leader() is not leader

@@ -8,12 +8,12 @@ import shlex
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import patch
 
 import pytest
 import redis
-from tests.support.backup_commands import run_command
 from tests.support.backup_samples import KEYSPACES, VALUES, read_all, run_each
+from tests.support.cli_output import output_of
 from tests.support.real_nodes import RespConnection
 from tests.support.runbooks import blocks
 from tests.support.waiting import until
@@ -39,12 +39,12 @@ def backed_up(nodes: int, directory: Path, monkeypatch: pytest.MonkeyPatch) -> I
     with Cluster(nodes) as cluster:
         cluster.start()
         monkeypatch.setenv("COMITY_URL", url := cluster.node(1).endpoint.redis_address)
-        run_command(*documented("Starting a backup", directory)[0], "--spool", directory)
+        output_of(*documented("Starting a backup", directory)[0], "--spool", directory)
         try:
             yield cluster.node(1).endpoint.redis_port
         finally:
             if backup_progress(url) is not None:
-                run_command("backup", "stop")
+                output_of("backup", "stop")
 
 
 @contextmanager
@@ -76,21 +76,21 @@ def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
         list_events, restore = documented("Undoing a flush, swap or drop", tmp_path)
         assert re.search(
             r"^1 .* FLUSHALL +default +\S+ +done +database 0, database 1, database 2$",
-            run_command(*list_events),
+            output_of(*list_events),
             re.MULTILINE,
         )
-        preview = run_command(*restore, code=1)
+        preview = output_of(*restore, code=1)
         assert "database 0: 101 missing keys to restore" in preview
         assert "1 later write to replace: 'visits'\n  1 later key to delete: 'cart:7'" in preview
         assert "database 1: 102 missing keys to restore" in preview
         assert "nothing was changed: pass --yes" in preview
         assert contents(clients) == later
 
-        assert "restored to just before event 1" in run_command(*restore, "--yes")
+        assert "restored to just before event 1" in output_of(*restore, "--yes")
         assert contents(clients) == wanted
 
         clients[2].ltrim("list", 0, 9)  # As if the restore had been interrupted.
-        again = json.loads(run_command(*restore, "--yes", "--json"))
+        again = json.loads(output_of(*restore, "--yes", "--json"))
         assert [part["changed"] for part in again["parts"]] == [0, 0, 1]
         assert contents(clients) == wanted
 
@@ -98,19 +98,21 @@ def test_runbook_undoes_a_flushall_of_three_databases(tmp_path, monkeypatch):
         with plan_undo(f"127.0.0.1:{port}", restore[1], restore[3], 1, [0], no_bar) as undo:
             clients[0].set("unseen", "v")
             undo.apply()
-            monkeypatch.setattr(Comparison, "apply", Mock(side_effect=KeyboardInterrupt))
-            with pytest.raises(CommandError, match="interrupted; it is partly restored; run the same"):
+            with (
+                patch.object(Comparison, "apply", side_effect=KeyboardInterrupt),
+                pytest.raises(CommandError, match="interrupted; it is partly restored; run the same"),
+            ):
                 undo.apply()
         assert (clients[0].exists("seen"), clients[0].exists("unseen")) == (0, 1)
         assert not undo.parts[0].is_restored
 
-        run_command("backup", "stop")
+        output_of("backup", "stop")
         clients[0].set("unsaved", "v")
         clients[0].flushdb()
         restore[-1] = "2"
-        assert "pass --partial" in run_command(*restore, "--yes", code=1)
+        assert "pass --partial" in output_of(*restore, "--yes", code=1)
         assert clients[0].dbsize() == 0
-        partly = run_command(*restore, "--yes", "--partial", code=1)
+        partly = output_of(*restore, "--yes", "--partial", code=1)
         assert "the restore is incomplete" in partly
         assert "restored to" not in partly
         assert (clients[0].exists("unseen"), clients[0].exists("unsaved")) == (1, 0)
@@ -125,7 +127,7 @@ def test_restore_brings_a_search_index_back_with_its_documents(tmp_path, monkeyp
         for event, command in enumerate(["FLUSHDB", "FT.DROPINDEX i DD"], 1):
             call("HSET", f"document:{event}", "n", str(event))
             assert (call(*command.split()), call("DBSIZE"), call("FT._LIST")) == (b"OK", 0, [])
-            run_command(*restore, event, "--yes")
+            output_of(*restore, event, "--yes")
             assert call("FT.SEARCH", "i", "@n:[1 2]", "LIMIT", "0", "0") == [event]
 
 
@@ -142,14 +144,14 @@ def test_restore_covers_every_mode_and_type_and_a_drop(tmp_path, monkeypatch):
         assert call("CONFIG", "SET", "flushall-keyspaces", "yes") == b"OK"
         assert call("FLUSHALL") == b"OK"
         assert call("DBSIZE") == 0
-        run_command(*restore, 1, "--yes")
+        output_of(*restore, 1, "--yes")
         assert read_all(call) == wanted
-        again = json.loads(run_command(*restore, 1, "--yes", "--json"))
+        again = json.loads(output_of(*restore, 1, "--yes", "--json"))
         assert [part["name"] for part in again["parts"] if part["changed"]] == ["keyspace gossip"]
 
         assert call("SET", "orders:last", "v") == b"OK"
         assert call("KEYSPACE", "DROP", "orders", "DELETE") == b"OK"
-        run_command(*restore, 2, "--yes")
+        output_of(*restore, 2, "--yes")
         assert (read_all(call), call("GET", "orders:last")) == (wanted, b"v")
         assert b"orders" in [row[0] for row in call("KEYSPACE", "LIST")]
         call.close()

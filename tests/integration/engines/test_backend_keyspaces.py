@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import json
 import random
-import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -15,6 +13,7 @@ from typing import Any
 
 import pytest
 import redis
+from tests.support.cli_output import output_of
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster, Node
@@ -193,7 +192,7 @@ def test_full_etcd_rejects_writes_but_allows_migration_away(cluster: Cluster) ->
 def test_explain_reports_loss_with_asynchronous_standby(urls: dict[str, str]) -> None:
     with PostgreSQL(2, replication="asynchronous") as target:
         words = ["explain", "--replication", "engine", "--option", f"url={target.url}", "--json"]
-        loss = json.loads(subprocess.check_output([sys.executable, "-m", "comity", *words]))["loss"]
+        loss = json.loads(output_of(*words))["loss"]
     assert loss["possible"]
     assert "when an asynchronous standby is promoted" in loss["text"]
 
