@@ -1,4 +1,4 @@
-"""Fixtures that share one node per module and run each test with both the sync and the asyncio client."""
+"""Fixtures that share a node and a cluster, and run each test with both the sync and the asyncio client."""
 
 from __future__ import annotations
 
@@ -11,26 +11,46 @@ from typing import Any
 import pytest
 import redis
 from tests.integration.client.adapters import BlockingWrapper, Connect, FaultyProxy
+from tests.integration.client.nodes import node_with_keyspaces
+from tests.support.waiting import until
 
 import comity
 from comity.chaos.cluster import Cluster, Node
 
+KEYS = ("a", "b", "count", "first", "key", "second", "third")
+"""The keys that several tests use. Each test starts without them."""
 
-@pytest.fixture(scope="module")
+
+@pytest.fixture(scope="package")
 def node() -> Iterator[Node]:
-    keyspaces = ("carts REPLICATION gossip", "many SHARDS 4", "weak CONSISTENCY session")
-    with Cluster(1) as cluster:
-        cluster.start()
-        with cluster.node(1).client() as client:
-            for words in keyspaces:
-                client.execute_command(f"KEYSPACE CREATE {words}")
-        yield cluster.node(1)
+    yield from node_with_keyspaces()
+
+
+@pytest.fixture(scope="package")
+def shared_cluster() -> Iterator[Cluster]:
+    with Cluster(3) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(shared_cluster: Cluster) -> Cluster:
+    """Three healthy nodes that a test may kill or pause. Keyspaces remain, so they need unique names."""
+    shared_cluster.restore_paused()
+    shared_cluster.start()
+    for node in shared_cluster.nodes:  # A resumed node looks healthy before it knows the new leader.
+        with node.client(10.0) as client:
+            until(
+                "the keys are gone",
+                lambda client=client: client.delete(*KEYS) == 0,
+                retry_on=redis.RedisError,
+            )
+    return shared_cluster
 
 
 @pytest.fixture
 def plain_client(node: Node) -> Iterator[redis.Redis]:
     with node.client() as client:
-        client.delete("count", "a", "b")
+        client.delete(*KEYS)
         yield client
 
 

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import redis
+from tests.integration.client.nodes import node_with_keyspaces
 from tests.support.cli_output import run_cli
 
 import comity
@@ -15,6 +16,12 @@ from comity.changes import Change
 
 BINARY = bytes(range(256))
 EXPIRES_MS = 4_000_000_000_000
+
+
+@pytest.fixture(scope="module")
+def node():
+    """These tests list whole keyspaces and turn their feeds on, so they need a node of their own."""
+    yield from node_with_keyspaces()
 
 
 @pytest.fixture(scope="module", autouse=True)

@@ -90,9 +90,8 @@ def test_both_clients_fail_over_from_paused_leader_with_tls() -> None:
 
 
 @pytest.mark.slow
-def test_leases_outlive_a_paused_leader() -> None:
-    with Cluster(3) as cluster, ExitStack() as stack:
-        cluster.start()
+def test_leases_outlive_a_paused_leader(cluster: Cluster) -> None:
+    with ExitStack() as stack:
         leader, url = cluster.wait_leader(), "redis://" + ",".join(e.redis_address for e in cluster.endpoints)
         leases = []
         for single in (False, True):

@@ -124,37 +124,35 @@ def test_invalid_session_token_fails_one_call_without_applying_it(connect: Conne
 
 @pytest.mark.slow
 @pytest.mark.parametrize("connect", ["threads"], indirect=True)
-def test_cache_is_never_older_than_state_the_session_has_seen(connect: Connect) -> None:
-    with Cluster(3) as cluster:
-        cluster.start()
-        port = cluster.node(1).endpoint.redis_port
-        client, other = connect(port=port, **NEAR), connect(port=port)
-        other.execute_command("KEYSPACE CREATE many SHARDS 2")
-        keys = [f"many:{at}" for at in range(4)] + ["a", "b"]
-        warm_cache(client, "a")
+def test_cache_is_never_older_than_state_the_session_has_seen(cluster: Cluster, connect: Connect) -> None:
+    port = cluster.node(1).endpoint.redis_port
+    client, other = connect(port=port, **NEAR), connect(port=port)
+    other.execute_command("KEYSPACE CREATE halves SHARDS 2")
+    keys = [f"halves:{at}" for at in range(4)] + ["a", "b"]
+    warm_cache(client, "a")
 
-        def pipeline(values: dict[str, int], transaction: bool) -> None:
-            pipe = client.pipeline(transaction)
-            for key, value in values.items():
-                pipe.set(key, value)
-            pipe.execute()
+    def pipeline(values: dict[str, int], transaction: bool) -> None:
+        pipe = client.pipeline(transaction)
+        for key, value in values.items():
+            pipe.set(key, value)
+        pipe.execute()
 
-        def token(values: dict[str, int]) -> None:
-            other.mset(values)
-            client.session = other.session
+    def token(values: dict[str, int]) -> None:
+        other.mset(values)
+        client.session = other.session
 
-        def read(values: dict[str, int]) -> None:
-            other.mset(values)
-            until("the values", lambda: list(map(int, client.mget(keys))) == list(values.values()))
+    def read(values: dict[str, int]) -> None:
+        other.mset(values)
+        until("the values", lambda: list(map(int, client.mget(keys))) == list(values.values()))
 
-        ways = (
-            client.mset,
-            partial(pipeline, transaction=True),
-            partial(pipeline, transaction=False),
-            token,
-            read,
-        )
-        for number, way in enumerate(ways * 10):
-            way(dict.fromkeys(keys, number))
-            client.get("untouched")
-            assert [int(client.get(key)) for key in reversed(keys)] == [number] * len(keys), way
+    ways = (
+        client.mset,
+        partial(pipeline, transaction=True),
+        partial(pipeline, transaction=False),
+        token,
+        read,
+    )
+    for number, way in enumerate(ways * 10):
+        way(dict.fromkeys(keys, number))
+        client.get("untouched")
+        assert [int(client.get(key)) for key in reversed(keys)] == [number] * len(keys), way

@@ -3,22 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 
 import pytest
 import redis
+from tests.support.waiting import async_until
 
 import comity
 from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        yield cluster
 
 
 def nodes_of(cluster: Cluster) -> list[str]:
@@ -29,26 +22,29 @@ def test_writes_apply_exactly_once_when_leader_is_killed(cluster: Cluster) -> No
     async def run() -> tuple[int, list[bytes | str | None]]:
         client = comity.AsyncClient(nodes=nodes_of(cluster))
         ended = asyncio.Event()
+        written = [0] * 8
 
-        async def write() -> int:
-            written = 0
+        async def write(number: int) -> None:
             while not ended.is_set():
                 await client.incr("count")
                 async with client.pipeline() as pipe:
                     await pipe.incr("first").incr("second").execute()
-                written += 1
-            return written
+                written[number] += 1
 
-        tasks = [asyncio.create_task(write()) for _ in range(8)]
-        await asyncio.sleep(1.0)
+        async def progress() -> None:
+            wanted = max(written) + 10
+            await async_until(lambda: min(written) >= wanted or any(task.done() for task in tasks), 30)
+
+        tasks = [asyncio.create_task(write(number)) for number in range(8)]
+        await progress()
         leader = await asyncio.to_thread(cluster.wait_leader)
         leader.kill()
-        await asyncio.sleep(1.5)
+        await progress()
         ended.set()
-        written = sum(await asyncio.gather(*tasks))
+        await asyncio.gather(*tasks)
         found = await client.mget("count", "first", "second")
         await client.aclose()
-        return written, found
+        return sum(written), found
 
     written, found = asyncio.run(run())
     assert written > 10
@@ -72,13 +68,13 @@ def test_exhausted_pool_raises_after_wait_timeout(cluster: Cluster) -> None:
 
 def test_session_reads_its_own_writes_on_every_node(cluster: Cluster) -> None:
     with cluster.node(1).client(10.0) as plain_client:
-        plain_client.execute_command("KEYSPACE", "CREATE", "carts", "REPLICATION", "gossip")
+        plain_client.execute_command("KEYSPACE", "CREATE", "baskets", "REPLICATION", "gossip")
 
     async def run() -> None:
         client = comity.AsyncClient(nodes=nodes_of(cluster), balancer="round-robin")
         for number in range(60):
-            await client.set("carts:1", number)
-            assert int(await client.get("carts:1") or -1) == number
+            await client.set("baskets:1", number)
+            assert int(await client.get("baskets:1") or -1) == number
         await client.aclose()
 
     asyncio.run(run())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import Any
 
 import pytest
@@ -15,13 +14,6 @@ from tests.support.waiting import until
 from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        yield cluster
 
 
 def test_sentinel_client_fails_over_when_its_node_is_killed(cluster: Cluster) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -16,13 +16,6 @@ from comity.chaos.cluster import Cluster
 from comity.client import leases
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture
-def cluster() -> Iterator[Cluster]:
-    with Cluster(3) as cluster:
-        cluster.start()
-        yield cluster
 
 
 def client_of(cluster: Cluster, **options: Any) -> comity.Client:
@@ -57,34 +50,26 @@ def test_writes_apply_exactly_once_across_leader_kills(cluster: Cluster) -> None
                 waits[number] = max(waits[number], time.monotonic() - began_s)
                 written[number] += 1
 
-        threads = [threading.Thread(target=write, args=(number,)) for number in range(8)]
-        for thread in threads:
-            thread.start()
+        def await_progress() -> None:
+            wanted = max(written) + 10
+            until("more writes", lambda: min(written) >= wanted or any(each.done() for each in writers))
+
         for _ in range(2):
-            time.sleep(1.0)
-            leader = cluster.wait_leader()
-            leader.kill()
-            time.sleep(1.0)
-            leader.start()
-        ended.set()
-        for thread in threads:
-            thread.join()
+            cluster.start()
+            ended.clear()
+            with ThreadPoolExecutor(8) as threads:
+                writers = [threads.submit(write, number) for number in range(8)]
+                try:
+                    await_progress()
+                    cluster.wait_leader().kill()
+                    await_progress()
+                finally:
+                    ended.set()
+            for each in writers:
+                each.result()
         expected = [str(sum(written)).encode()] * 4
         assert client.mget("count", "first", "second", "third") == expected
     assert max(waits) < 5.0
-
-
-def test_definite_failure_is_distinguished_from_unknown_outcome(cluster: Cluster) -> None:
-    with client_of(cluster, call_s=0.5) as client:
-        client.set("key", "value")
-        with pytest.raises(redis.ResponseError, match="not an integer"):
-            client.incr("key")
-        for node in cluster.nodes:
-            node.kill()
-        with pytest.raises((comity.NotDoneError, comity.UnknownOutcomeError)):
-            client.set("key", "other")
-        with pytest.raises(comity.NotDoneError):
-            client.set("key", "other")
 
 
 def test_exhausted_pool_queues_callers_until_wait_timeout(cluster: Cluster) -> None:
@@ -188,3 +173,17 @@ def test_client_works_for_user_with_minimal_permissions(cluster: Cluster) -> Non
         assert client.get("app:1") == b"x"
         with pytest.raises(redis.exceptions.NoPermissionError):
             client.get("other")
+
+
+def test_definite_failure_is_distinguished_from_unknown_outcome(cluster: Cluster) -> None:
+    """This test comes last in the folder, because any later one would have to restart every node."""
+    with client_of(cluster, call_s=0.5) as client:
+        client.set("key", "value")
+        with pytest.raises(redis.ResponseError, match="not an integer"):
+            client.incr("key")
+        for node in cluster.nodes:
+            node.kill()
+        with pytest.raises((comity.NotDoneError, comity.UnknownOutcomeError)):
+            client.set("key", "other")
+        with pytest.raises(comity.NotDoneError):
+            client.set("key", "other")

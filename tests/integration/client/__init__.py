@@ -1,0 +1,1 @@
+"""This folder is a package, so that its shared nodes stop after its last test."""

@@ -1,0 +1,15 @@
+"""The single node that most client tests use."""
+
+from collections.abc import Iterator
+
+from comity.chaos.cluster import Cluster, Node
+
+
+def node_with_keyspaces() -> Iterator[Node]:
+    keyspaces = ("carts REPLICATION gossip", "many SHARDS 4", "weak CONSISTENCY session")
+    with Cluster(1) as cluster:
+        cluster.start()
+        with cluster.node(1).client() as client:
+            for words in keyspaces:
+                client.execute_command(f"KEYSPACE CREATE {words}")
+        yield cluster.node(1)
