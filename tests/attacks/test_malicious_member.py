@@ -88,15 +88,19 @@ def test_extreme_terms_and_incarnations_from_member_do_not_block_writes(tmp_path
             for other in honest:
                 batch = encode_batch(other.number, FAR, 1, 0, 2, [[b"SET", b"k", b"a lie"]])
                 attacker.send(0, KIND_FORWARD, encode(Forward([batch])))
-        for attempt in range(2):
+
+        def assert_writable(attempt: str) -> None:
             for node in honest:
                 for key in ("k", "p:k"):
                     value = f"{attempt} {node.number}"
                     until(f"{key} at node {node.number}", lambda: node.call("SET", key, value) == b"OK")  # noqa: B023
                     assert node.call("GET", key) == value.encode()
-            for node in honest:
-                node.kill()
-            for node in honest:
-                node.start()
-            for node in honest:
-                node.ready()
+
+        assert_writable("before the restart")
+        for node in honest:
+            node.kill()
+        for node in honest:
+            node.start()
+        for node in honest:
+            node.ready()
+        assert_writable("after the restart")

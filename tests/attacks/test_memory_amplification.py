@@ -49,18 +49,7 @@ def send_pipeline(connection: RespConnection, *commands: tuple[str | bytes, ...]
     connection.socket.sendall(b"".join(parts))
 
 
-def test_transaction_reading_1800_mb_is_rejected_whole_within_memory_limit(nodes: Nodes) -> None:
-    for node in (nodes.leader(), nodes.follower()):
-        connection = node.connect()
-        send_pipeline(connection, ("MULTI",), *[("GET", "k")] * 1800, ("INCR", "n"), ("EXEC",))
-        assert [connection.reply() for _ in range(1802)] == [b"OK", *[b"QUEUED"] * 1801]
-        assert "the replies of a transaction can have at most" in str(connection.reply())
-        connection.close()
-    restart_all(nodes)
-    assert nodes.leader().call("GET", "n") is None
-
-
-def test_transaction_and_script_creating_1500_mb_are_rejected_whole(nodes: Nodes) -> None:
+def test_creating_1500_mb_or_reading_1800_mb_at_once_is_rejected_whole(nodes: Nodes) -> None:
     connection = nodes.follower().connect()
     assert connection("SET", "k", b"x" * (15 * MEBIBYTE)) == b"OK"
     send_pipeline(connection, ("MULTI",), *[("COPY", "k", f"k{n}") for n in range(100)], ("EXEC",))
@@ -69,6 +58,16 @@ def test_transaction_and_script_creating_1500_mb_are_rejected_whole(nodes: Nodes
         assert "a transaction or script can create at most" in str(reply)
     assert nodes.leader().call("DBSIZE") == 1
     connection.close()
+
+    assert nodes.leader().call("SET", "k", b"x" * MEBIBYTE) == b"OK"
+    for node in (nodes.leader(), nodes.follower()):
+        connection = node.connect()
+        send_pipeline(connection, ("MULTI",), *[("GET", "k")] * 1800, ("INCR", "n"), ("EXEC",))
+        assert [connection.reply() for _ in range(1802)] == [b"OK", *[b"QUEUED"] * 1801]
+        assert "the replies of a transaction can have at most" in str(connection.reply())
+        connection.close()
+    restart_all(nodes)
+    assert nodes.leader().call("GET", "n") is None
 
 
 @pytest.mark.soak

@@ -97,19 +97,17 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
         yield nodes
 
 
-@pytest.mark.parametrize("transaction", [False, True])
 @pytest.mark.parametrize("keyspace", ["one", "many"])
-def test_long_pipeline_passes_through_proxies_and_shards(
-    nodes: Nodes, keyspace: str, transaction: bool
-) -> None:
+def test_long_pipeline_passes_through_proxies_and_shards(nodes: Nodes, keyspace: str) -> None:
     keys = [f"{keyspace}:{number % 8}" for number in range(PAIRS)]
     for node in nodes.all[:2]:  # At least one of them is a proxy.
         with redis.Redis(port=node.port, host="127.0.0.1", socket_timeout=60) as client:
-            pipeline = client.pipeline(transaction=transaction)
-            for key, value in zip(keys, VALUES, strict=True):
-                pipeline.set(key, value).get(key)
-            is_complete = pipeline.execute() == [reply for value in VALUES for reply in (True, value)]
-            assert is_complete
+            for transaction in (False, True):
+                pipeline = client.pipeline(transaction=transaction)
+                for key, value in zip(keys, VALUES, strict=True):
+                    pipeline.set(key, value).get(key)
+                is_complete = pipeline.execute() == [reply for value in VALUES for reply in (True, value)]
+                assert is_complete, f"{transaction=}"
             pipeline = client.pipeline(transaction=False)
             for key in keys[-8:] * 125:
                 pipeline.get(key)

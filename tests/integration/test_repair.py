@@ -53,7 +53,7 @@ def load(nodes: Nodes, values: dict[str, bytes]) -> Iterator[None]:
                 with suppress(redis.RedisError):
                     client.set(key, key)
                     written[key] = key.encode()
-                if done.wait(0.002):
+                if done.wait(0.02):
                     return
 
     thread = threading.Thread(target=write)
