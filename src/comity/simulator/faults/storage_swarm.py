@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 
 from msgspec.structs import replace
 
@@ -26,7 +26,7 @@ def settings_for_faults(settings: Settings, kinds: Collection[str]) -> Settings:
     return settings
 
 
-def with_storage_swarm(case: Case, damage_kinds: Sequence[str] = DAMAGE_KINDS) -> Case:
+def with_storage_swarm(case: Case, damage_kinds: tuple[str, ...] = DAMAGE_KINDS) -> Case:
     """Return `case` with what its seed draws: scrubs, a hung disk, and one of `damage_kinds`."""
     stream = SeededRng(case.seed, "generated storage" if case.rounds else "storage")
     settings = replace(case.settings, scrub_ms=SCRUB_MS) if stream.chance(SHARE) else case.settings
