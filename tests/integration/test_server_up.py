@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from tests.support.cli_output import run_in_process
 from tests.support.local_cluster import COMITY, free_base
 from tests.support.real_nodes import TIMEOUT_S, NodeProcess, RespConnection
 from tests.support.waiting import until
@@ -102,14 +103,7 @@ def http(address: str, path: str) -> tuple[int, str]:
 
 
 def status(cluster: Up, *flags: str) -> tuple[int, str]:
-    done = subprocess.run(
-        [*COMITY, "status", "--url", f"redis://127.0.0.1:{cluster.base + 1}", *flags],
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-        env={**os.environ, "COLUMNS": "80"},
-    )
+    done = run_in_process("status", "--url", f"redis://127.0.0.1:{cluster.base + 1}", *flags)
     return done.returncode, done.stdout
 
 
@@ -150,12 +144,10 @@ def test_up_starts_cluster_with_status_and_metrics_and_stops_cleanly(cluster: Up
     assert cluster.answering() == []
 
 
-def test_killed_node_is_reported_and_restarted(cluster: Up) -> None:
+def test_killed_node_is_reported_and_restarted_and_sighup_stops_all_nodes(cluster: Up) -> None:
     assert cluster.ready_line().startswith("ready ")
     killed = cluster.node_process(3)
-    result = subprocess.run(
-        [*COMITY, "kill", "3", "--data", cluster.data], capture_output=True, text=True, check=False
-    )
+    result = run_in_process("kill", 3, "--data", cluster.data)
     assert result.stdout == f"killed: node 3, process {killed}\n"
     cluster.wait_for_stderr("node 3 exited with code -9")
     client = RespConnection(cluster.base)
@@ -166,30 +158,15 @@ def test_killed_node_is_reported_and_restarted(cluster: Up) -> None:
     client = RespConnection(cluster.base + 2)
     assert client("GET", "n") == b"1"
     client.close()
-    assert cluster.end(signal.SIGINT)[0] == 0
+    assert cluster.end(signal.SIGHUP)[0] == 0
     assert cluster.answering() == []
-
-
-def test_no_restart_leaves_killed_node_down(tmp_path: Path) -> None:
-    up = Up(tmp_path / "data", "--no-restart", "--nodes", "1")
-    try:
-        assert up.ready_line().startswith("ready ")
-        os.kill(up.node_process(1), signal.SIGKILL)
-        _, err = up.process.communicate(timeout=TIMEOUT_S)
-        assert (up.process.returncode, err) == (
-            1,
-            up.greeting + "comity up: node 1 exited with code -9 (SIGKILL)\n",
-        )
-    finally:
-        up.process.kill()
-        up.process.communicate()
 
 
 def test_up_skips_removed_member_and_starts_added_member(
     tmp_path: Path,
 ) -> None:
     data = tmp_path / "data"
-    first = Up(data)
+    first = Up(data, "--no-probe")
     try:
         assert first.ready_line().startswith("ready ")
         member(first, "remove", "3")
@@ -205,7 +182,7 @@ def test_up_skips_removed_member_and_starts_added_member(
         first.end(signal.SIGTERM)
         # Restart without membership flags; node 4 is found by its data directory. The base port shifts by
         # one, so the addresses in the log now belong to other nodes.
-        second = Up(data, base=first.base + 1)
+        second = Up(data, "--no-probe", base=first.base + 1)
         try:
             line = second.ready_line()
             nodes = [f"127.0.0.1:{second.base + offset}" for offset in (0, 1, 3)]
@@ -214,7 +191,7 @@ def test_up_skips_removed_member_and_starts_added_member(
             code, table = status(second)
             assert code == 0
             assert re.findall(r"127\S+", table) == nodes
-            third = Up(data, base=second.base)
+            third = Up(data, "--no-probe", base=second.base)
             _, err = third.process.communicate(timeout=TIMEOUT_S)
             assert "are running; starting only the other nodes" in err
             assert "node 3 was removed from the cluster" in err
@@ -227,21 +204,20 @@ def test_up_skips_removed_member_and_starts_added_member(
 
 
 def member(up: Up, *words: str, check: bool = True) -> bool:
-    command = [*COMITY, "member", *words, "--url", up.url]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
+    done = run_in_process("member", *words, "--url", up.url)
     assert done.returncode == 0 or not check, done.stderr
     return done.returncode == 0
 
 
 def test_up_reports_members_whose_data_is_missing(tmp_path: Path) -> None:
     data = tmp_path / "data"
-    up = Up(data)
+    up = Up(data, "--no-probe")
     try:
         for lost in (2, 3):  # Losing the second directory leaves no majority.
             assert up.ready_line().startswith("ready ")
             up.end(signal.SIGTERM)
             shutil.rmtree(data / f"node-{lost}")
-            up = Up(data, base=up.base)
+            up = Up(data, "--no-probe", base=up.base)
             assert "comity rebuild 2" in up.wait_for_stderr("node 2 is a member but is unreachable")
         up.wait_for_stderr("node 3 is a member but is unreachable")
     finally:
@@ -258,21 +234,27 @@ def test_kill_ignores_stale_pid_in_lock_file(tmp_path: Path) -> None:
     assert f"no node is running in {tmp_path}/node-1;" in result.stderr
 
 
-def test_up_fails_when_another_cluster_uses_its_ports(cluster: Up, tmp_path: Path) -> None:
+def test_nodes_hold_their_ports_against_another_cluster_until_up_is_killed(
+    cluster: Up, tmp_path: Path
+) -> None:
     assert cluster.ready_line().startswith("ready ")
-    other = Up(tmp_path / "other", base=cluster.base)
-    out, err = other.process.communicate(timeout=TIMEOUT_S)
-    assert (other.process.returncode, out) == (1, "")
-    assert f"cannot listen on the Redis port 127.0.0.1:{cluster.base}: Address already in use" in err
-    assert "--base-port" in err
+    other = run_in_process("up", "--base-port", cluster.base, "--data", tmp_path / "other")
+    assert (other.returncode, other.stdout) == (1, "")
+    assert f"cannot listen on the Redis port 127.0.0.1:{cluster.base}: Address already in use" in other.stderr
+    assert "--base-port" in other.stderr
+    cluster.process.kill()
+    until("every node gone", lambda: not cluster.answering())
 
 
-def test_nodes_flag_is_ignored_for_existing_cluster(tmp_path: Path) -> None:
-    first = Up(tmp_path / "data", "--nodes", "1")
+def test_no_restart_leaves_killed_node_down_and_next_start_ignores_nodes_flag(tmp_path: Path) -> None:
+    first = Up(tmp_path / "data", "--no-restart", "--nodes", "1")
     try:
         assert first.ready_line().startswith("ready ")
-        first.end(signal.SIGTERM)
-        second = Up(tmp_path / "data", "--nodes", "3")
+        os.kill(first.node_process(1), signal.SIGKILL)
+        _, err = first.process.communicate(timeout=TIMEOUT_S)
+        assert first.process.returncode == 1
+        assert err == first.greeting + "comity up: node 1 exited with code -9 (SIGKILL)\n"
+        second = Up(tmp_path / "data", "--no-probe", "--nodes", "3")
         try:
             assert second.ready_line().startswith(f"ready redis=127.0.0.1:{second.base} ")
             second.wait_for_stderr("ignoring --nodes 3")
@@ -299,31 +281,13 @@ def test_up_started_with_signals_ignored_survives_sighup_but_stops_on_sigint(
         assert up.wait(TIMEOUT_S) == 0
 
 
-def test_sighup_stops_up_and_its_nodes(cluster: Up) -> None:
-    assert cluster.ready_line().startswith("ready ")
-    assert cluster.end(signal.SIGHUP)[0] == 0
-    assert cluster.answering() == []
-
-
-def test_nodes_exit_when_up_is_killed(cluster: Up) -> None:
-    assert cluster.ready_line().startswith("ready ")
-    cluster.process.kill()
-    until("every node gone", lambda: not cluster.answering())
-
-
 def test_up_exits_with_reason_when_port_is_in_use(tmp_path: Path) -> None:
     base = free_base()
     with socket.socket() as taken:
         taken.bind(("127.0.0.1", base + 2))
         taken.listen()
         began = time.monotonic()
-        done = subprocess.run(
-            [*COMITY, "up", "--base-port", str(base), "--data", str(tmp_path / "data")],
-            capture_output=True,
-            text=True,
-            timeout=TIMEOUT_S,
-            check=False,
-        )
+        done = run_in_process("up", "--base-port", base, "--data", tmp_path / "data")
     assert done.returncode == 1
     assert done.stdout == ""
     assert f"cannot listen on the Redis port 127.0.0.1:{base + 2}: Address already in use" in done.stderr
@@ -356,6 +320,7 @@ def test_configured_keyspaces_are_created_and_listed_in_ready_line(tmp_path: Pat
                 assert client("SET", f"{name}:{node}", "x") == b"OK"
             client.close()
         assert first.end(signal.SIGINT)[0] == 0
+        assert first.answering() == []
     finally:
         first.process.kill()
         first.process.communicate()
@@ -392,13 +357,7 @@ def test_configured_keyspaces_are_created_and_listed_in_ready_line(tmp_path: Pat
 def test_invalid_keyspace_fails_before_any_node_starts(
     tmp_path: Path, flags: tuple[str, ...], error: str
 ) -> None:
-    done = subprocess.run(
-        [*COMITY, "up", "--data", str(tmp_path / "data"), *flags],
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT_S,
-        check=False,
-    )
+    done = run_in_process("up", "--data", tmp_path / "data", *flags)
     assert (done.returncode, done.stdout) == (2, "")
     assert done.stderr.startswith("comity up: ")
     assert error in done.stderr
