@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import random
-import subprocess
-import sys
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
@@ -17,6 +15,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.cache import CacheConfig
 from redis.retry import Retry
+from tests.support.cli_output import output_of
 
 import comity
 from comity.chaos.cluster import Cluster
@@ -35,6 +34,14 @@ ROUND = 100_000
 """The operations in one checked history. Checking writes-follow-reads needs memory quadratic in
 this number.
 """
+
+
+@pytest.fixture(scope="module")
+def cluster() -> Iterator[Cluster]:
+    """Each test uses keys of its own, and restarts the nodes that it kills."""
+    with Cluster(3) as cluster:
+        cluster.start()
+        yield cluster
 
 
 def clients_with_caches(cluster: Cluster, history: Recording, seconds: float) -> int:
@@ -107,7 +114,7 @@ def clients_with_near_caches(cluster: Cluster, history: Recording, operations: r
     def work(number: int) -> None:
         rng, recorded = random.Random(number), history.wrap(clients[number // 2], METHODS)
         for turn in turns:
-            key = f"{turn // EPOCH}-{rng.randrange(8)}"
+            key = f"{len(operations)}-{turn // EPOCH}-{rng.randrange(8)}"
             if rng.random() < 0.05:
                 recorded.set(key, str(turn))
             else:
@@ -136,32 +143,30 @@ def clients_with_near_caches(cluster: Cluster, history: Recording, operations: r
     "operations",
     [pytest.param(10_000, marks=pytest.mark.slow), pytest.param(1_000_000, marks=pytest.mark.soak)],
 )
-def test_near_cache_keeps_session_guarantees_across_leader_kills(tmp_path: Path, operations: int) -> None:
+def test_near_cache_keeps_session_guarantees_across_leader_kills(
+    cluster: Cluster, tmp_path: Path, operations: int
+) -> None:
     path, length = tmp_path / "history.jsonl", min(operations, ROUND)
-    check = [sys.executable, "-m", "comity", "check", str(path), "--type=register"]
+    check = ["check", str(path), "--type=register"]
     check += [f"--model={model}" for model in MODELS_BY_READ_LEVEL["session"]]
-    with Cluster(3, directory=tmp_path / "cluster") as cluster:
-        cluster.start()
-        for first in range(0, operations, length):
-            with Recording() as history:
-                hits, kills = clients_with_near_caches(cluster, history, range(first, first + length))
-            history.save(path)
-            print(f"{length:,} operations, {hits:,} reads from memory, {kills} leaders killed")
-            assert subprocess.run(check, check=False).returncode == 0
-            assert hits > length / 10
+    for first in range(0, operations, length):
+        with Recording() as history:
+            hits, kills = clients_with_near_caches(cluster, history, range(first, first + length))
+        history.save(path)
+        print(f"{length:,} operations, {hits:,} reads from memory, {kills} leaders killed")
+        output_of(*check)
+        assert hits > length / 10
 
 
 @pytest.mark.parametrize(
     "seconds", [pytest.param(8, marks=pytest.mark.slow), pytest.param(300, marks=pytest.mark.soak)]
 )
 def test_client_side_cache_stays_sequentially_consistent_across_leader_kills(
-    tmp_path: Path, seconds: float
+    cluster: Cluster, seconds: float
 ) -> None:
-    with Cluster(3, directory=tmp_path / "cluster") as cluster:
-        cluster.start()
-        for _ in range(max(1, int(seconds // ROUND_S))):
-            with Recording() as history:
-                length = min(seconds, ROUND_S)
-                assert clients_with_caches(cluster, history, length) > 20 * length
-            analysis = history.analyse("register", models=("sequential",), limits=Limits(time_ns=None))
-            assert analysis.models["sequential"] is Status.VALID, analysis.explanation
+    for _ in range(max(1, int(seconds // ROUND_S))):
+        with Recording() as history:
+            length = min(seconds, ROUND_S)
+            assert clients_with_caches(cluster, history, length) > 20 * length
+        analysis = history.analyse("register", models=("sequential",), limits=Limits(time_ns=None))
+        assert analysis.models["sequential"] is Status.VALID, analysis.explanation

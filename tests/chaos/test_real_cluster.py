@@ -7,15 +7,17 @@ import os
 import re
 import shutil
 import sys
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from xml.etree import ElementTree
 
 import pytest
 from tests.support.chaos_command import comity
+from tests.support.cli_output import run_in_process
 
 from comity.checkers import check_history, read_history
-from comity.learn.demo import WIDTH
+from comity.learn import demo
 
 pytestmark = pytest.mark.slow
 
@@ -27,6 +29,7 @@ can_cut = sys.platform.startswith("linux") and os.geteuid() == 0 and tools
 def _own_temporary_directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Redirect the files that a failing run keeps into the test's temporary directory."""
     monkeypatch.setenv("TMPDIR", str(tmp_path))
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     yield
     for kept in tmp_path.glob("comity-cluster-*"):
         shutil.rmtree(kept, ignore_errors=True)
@@ -46,13 +49,18 @@ def test_demo_passes_in_under_a_minute(tmp_path: Path) -> None:
     assert not list(tmp_path.glob("comity-cluster-*")), "nothing is left behind"
     lines = done.stdout.splitlines()
     assert len(lines) <= 25
-    assert max(map(len, lines)) <= WIDTH, "the picture would lack the end of a line"
+    assert max(map(len, lines)) <= demo.WIDTH, "the picture would lack the end of a line"
     drawn = "".join(ElementTree.fromstring(picture.read_text()).itertext()).replace("\N{NO-BREAK SPACE}", " ")
     assert all(line.strip()[-20:] in drawn for line in lines)
 
 
-def test_demo_detects_planted_violation_and_names_lost_write(tmp_path: Path) -> None:
-    done = comity("demo", "--plant-violation", timeout_s=60)
+def test_demo_detects_planted_violation_and_names_lost_write(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # The test above runs the full load. This one needs only a write to lose.
+    monkeypatch.setattr(demo, "RATE", 50.0)
+    monkeypatch.setattr(demo, "HEALTHY_S", 1.0)
+    done = run_in_process("demo", "--plant-violation")
     assert done.returncode == 1, done.stdout + done.stderr
     lost = re.search(r"✗ (ledger:\d+): SET '(\S+)' by process \d+ was acknowledged", done.stdout)
     assert lost, done.stdout
@@ -64,7 +72,7 @@ def test_demo_detects_planted_violation_and_names_lost_write(tmp_path: Path) -> 
 
 def test_chaos_run_passes_and_reports_its_faults(tmp_path: Path) -> None:
     history = tmp_path / "history.jsonl"
-    done = comity("chaos", "--minutes", "0.1", "--seed", "3", "--history", str(history), "--json")
+    done = run_in_process("chaos", "--minutes", "0.1", "--seed", "3", "--history", str(history), "--json")
     assert done.returncode == 0, done.stdout + done.stderr
     result = json.loads(done.stdout)
     assert result["status"] == "valid"
@@ -73,7 +81,7 @@ def test_chaos_run_passes_and_reports_its_faults(tmp_path: Path) -> None:
     assert result["writes"]["acknowledged"] > 200
     assert len({tuple(digest) for digest in result["digests"].values()}) == 1
     assert len(result["digests"]) == 3
-    assert comity("check", str(history)).returncode == 0
+    assert run_in_process("check", str(history)).returncode == 0
 
 
 @pytest.mark.skipif(not can_cut, reason="needs Linux, root, ip and iptables")
@@ -92,9 +100,9 @@ def test_chaos_run_with_cut_links_passes(tmp_path: Path) -> None:
 
 
 def test_unknown_or_unavailable_fault_is_rejected() -> None:
-    done = comity("chaos", "--faults", "cut")
+    done = run_in_process("chaos", "--faults", "cut")
     assert done.returncode == 2
     assert "--cut-links" in done.stderr
-    done = comity("chaos", "--faults", "earthquake")
+    done = run_in_process("chaos", "--faults", "earthquake")
     assert done.returncode == 2
     assert "earthquake" in done.stderr

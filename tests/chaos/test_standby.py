@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 import redis
-from tests.support.backup_commands import run_command
+from tests.support.cli_output import output_of
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
@@ -39,8 +39,11 @@ class Transfer:
 
 
 @contextmanager
-def transferring(cluster: Cluster) -> Iterator[list[Transfer]]:
-    """Run one client per node until the node dies, and yield the growing history."""
+def transferring(cluster: Cluster, full_speed: threading.Event | None = None) -> Iterator[list[Transfer]]:
+    """Run one client per node until the node dies, and yield the growing history.
+
+    If `full_speed` is given, the clients pause between transfers until it is set.
+    """
     history: list[Transfer] = []
     ended = threading.Event()
 
@@ -48,6 +51,8 @@ def transferring(cluster: Cluster) -> Iterator[list[Transfer]]:
         rng = random.Random(node)
         with cluster.node(node).client(5.0) as client:
             while not ended.is_set():
+                if full_speed:
+                    full_speed.wait(0.2)
                 each = Transfer(f"receipt{node}.{len(history)}", *rng.sample(ACCOUNTS, 2), rng.randint(1, 9))
                 history.append(each)
                 try:
@@ -85,6 +90,7 @@ class Bank:
         self.primary.start()
         standby = stack.enter_context(Cluster(1))  # Only now are the primary's ports taken.
         standby.start()
+        self.is_copied = threading.Event()
         self.target_url = target.as_uri()
         self.primary_url = f"redis://{self.primary.endpoints[0].redis_address}"
         self.standby_url = f"redis://{standby.endpoints[0].redis_address}"
@@ -99,6 +105,7 @@ class Bank:
 
     def wait_until_followed(self) -> None:
         until("the standby has the accounts", lambda: self.standby.exists(*ACCOUNTS), 60)
+        self.is_copied.set()
         copied = self.standby.dbsize()
         until("the standby follows", lambda: self.standby.dbsize() > copied + 100, 60)
         with pytest.raises(redis.ReadOnlyError):
@@ -142,13 +149,13 @@ def test_cluster_does_not_follow_its_own_backup(bank: Bank) -> None:
 @pytest.mark.slow
 def test_promoted_standby_has_the_right_total_and_every_transfer_before_its_reported_time(bank: Bank) -> None:
     with running("import", bank.target_url, "--url", bank.standby_url, "--follow", "--standby") as follower:
-        with transferring(bank.primary) as history:
+        with transferring(bank.primary, bank.is_copied) as history:
             bank.wait_until_followed()
             killed_ms = 1000 * time.time()
             bank.backup.kill()
             for node in bank.primary.nodes:
                 node.kill()
-        as_of_ms = json.loads(run_command("promote", "--url", bank.standby_url, "--json"))["as_of_ms"]
+        as_of_ms = json.loads(output_of("promote", "--url", bank.standby_url, "--json"))["as_of_ms"]
         assert follower.wait(30) == 0
     bank.check(history, as_of_ms)
     print(f"the reported time is {killed_ms - as_of_ms:.0f} ms before the kill")
@@ -165,7 +172,7 @@ def test_planned_cutover_after_a_killed_follower_loses_no_transfer(source: str, 
             bank.wait_until_followed()
         with running("import", *words) as follower:
             bank.wait_until_followed()
-            result = json.loads(run_command("cutover", "--url", bank.standby_url, "--json"))
+            result = json.loads(output_of("cutover", "--url", bank.standby_url, "--json"))
             assert follower.wait(30) == 0
     bank.check(history, math.inf)
     print(f"the cutover took {result['pause_s']} s")

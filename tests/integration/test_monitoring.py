@@ -6,7 +6,6 @@ import base64
 import copy
 import json
 import subprocess
-import sys
 import tarfile
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -15,7 +14,9 @@ from typing import Any
 import pytest
 from google.protobuf.json_format import ParseDict  # type: ignore[import-untyped]
 from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import ExportTraceServiceRequest
+from tests.support.cli_output import run_in_process
 from tests.support.faulty_nodes import PatchedNodes
+from tests.support.local_cluster import COMITY
 from tests.support.waiting import until
 from tests.support.webhook_server import webhook_server
 
@@ -54,15 +55,14 @@ def cluster() -> Iterator[Cluster]:
         yield cluster
 
 
-def command_for(cluster: Cluster, *words: str) -> list[str]:
+def arguments_for(cluster: Cluster, *words: str) -> list[str]:
     urls = ",".join(endpoint.redis_address for endpoint in cluster.endpoints)
-    return [sys.executable, "-m", "comity", *words, "--url", f"redis://{urls}"]
+    return [*words, "--url", f"redis://{urls}"]
 
 
-def comity(cluster: Cluster, *words: str, code: int = 0, cwd: Path | None = None) -> str:
+def comity(cluster: Cluster, *words: str, code: int = 0) -> str:
     """Run a CLI command against the cluster, check its exit code and return its stdout."""
-    command = command_for(cluster, *words)
-    done = subprocess.run(command, capture_output=True, text=True, check=False, timeout=60, cwd=cwd)
+    done = run_in_process(*arguments_for(cluster, *words))
     assert done.returncode == code, done.stdout + done.stderr
     return done.stdout
 
@@ -96,7 +96,7 @@ def test_debug_bundle_covers_all_nodes_and_omits_keys_and_secrets(cluster: Clust
         client.config_set("comity-alert-to", "http://me:hunter2@127.0.0.1:9/")
         client.config_set("comity-alert-to", "")
         client.config_set("comity-alert-to", "http://me:hunter2@127.0.0.1:9/")
-    comity(cluster, "debug", "bundle", "--output", "found.tar.gz", cwd=tmp_path)
+    comity(cluster, "debug", "bundle", "--output", str(tmp_path / "found.tar.gz"))
     with tarfile.open(tmp_path / "found.tar.gz") as archive:
         files = {entry.name: archive.extractfile(entry).read().decode() for entry in archive}  # type: ignore[union-attr]
     assert {name.split("/")[1] for name in files} == {"machine.json", "node-1", "node-2", "node-3"}
@@ -160,8 +160,8 @@ def test_probe_detects_node_that_serves_stale_reads(tmp_path: Path) -> None:
             cluster.wait_leader()
             cluster.node(2).start()
             cluster.wait_ready()
-        command = command_for(cluster, "watch", "--rate", "100", "--keep", str(tmp_path))
-        with subprocess.Popen(command) as probe, cluster.node(3).client(10.0) as client:
+        command = arguments_for(cluster, "watch", "--rate", "100", "--keep", str(tmp_path))
+        with subprocess.Popen([*COMITY, *command]) as probe, cluster.node(3).client(10.0) as client:
 
             def verdicts() -> list[bool]:
                 nodes = json.loads(client.execute_command("COMITY.CLUSTER"))["nodes"]
