@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import shutil
 import socket
-import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,7 +12,8 @@ from typing import Any
 
 import pytest
 import redis
-from tests.support.local_cluster import COMITY, free_base
+from tests.support.cli_output import output_of
+from tests.support.local_cluster import free_base
 from tests.support.real_nodes import running_cluster
 from tests.support.waiting import until
 
@@ -30,24 +30,16 @@ KINDS = {
 }
 
 
-def comity(*words: object, code: int = 0) -> str:
-    done = subprocess.run(
-        [*COMITY, *map(str, words)], capture_output=True, text=True, timeout=90, check=False
-    )
-    assert done.returncode == code, done.stdout + done.stderr
-    return done.stdout + done.stderr
-
-
 @contextmanager
 def detached(data: Path, *flags: str) -> Iterator[int]:
     base = free_base()
     try:
-        output = comity("up", "--detach", "--no-watch", "--data", data, "--base-port", base, *flags)
+        output = output_of("up", "--detach", "--no-watch", "--data", data, "--base-port", base, *flags)
         assert output.startswith("ready redis=")
         assert ("COMITY_URL='rediss://admin:" in output) == ("--secure" in flags)
         yield base
     finally:
-        comity("down", "--data", data)
+        output_of("down", "--data", data)
     assert not supervisor_pid(data)
     assert not any(lock_holder(str(each)) for each in node_directories(data).values())
 
@@ -79,12 +71,12 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
             execute(base, "KEYSPACE", "CREATE", name, *words.split())
         for key in keys:
             execute(base, "SET", key, key)
-        assert "node 3 is healthy" in comity("rebuild", 3, "--data", tmp_path, code=1)
-        comity("kill", 3, "--data", tmp_path)
+        assert "node 3 is healthy" in output_of("rebuild", 3, "--data", tmp_path, code=1)
+        output_of("kill", 3, "--data", tmp_path)
         segment, content = damage(tmp_path / "node-3")
-        assert f"-> comity rebuild 3 --data {tmp_path}" in comity("doctor", "--data", tmp_path, code=1)
+        assert f"-> comity rebuild 3 --data {tmp_path}" in output_of("doctor", "--data", tmp_path, code=1)
 
-        output = comity("rebuild", 3, "--data", tmp_path, "--seconds", 40)
+        output = output_of("rebuild", 3, "--data", tmp_path, "--seconds", 40)
 
         assert "'carts' acknowledges writes on one replica" in output
         assert (tmp_path / "node-3/damaged-3/wal" / segment).read_bytes() == content
@@ -92,7 +84,7 @@ def test_rebuild_restores_every_replication_mode_on_damaged_node(tmp_path: Path)
         for name in KINDS:
             assert 1003 in json.loads(execute(base, "KEYSPACE", "INFO", name))["view"]["nodes"], name
         # Now quorums need the replacement, which is the only replica of `pinned`.
-        comity("kill", 2, "--data", tmp_path)
+        output_of("kill", 2, "--data", tmp_path)
         assert [execute(base + 2, "GET", key) for key in keys] == keys
 
 
@@ -104,22 +96,22 @@ def test_interrupted_rebuild_resumes_and_node_keeps_its_settings(tmp_path: Path)
         third.stop()
         damage(third.data)
         assert "`comity rebuild`" in third.start().wait_exit()[1]
-        assert "start it unless a supervisor" in comity(
+        assert "start it unless a supervisor" in output_of(
             "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
         )
-        assert "is not finished" in comity("doctor", "--data", third.data, code=1)
+        assert "is not finished" in output_of("doctor", "--data", third.data, code=1)
         third.start()
-        comity("rebuild", 3, "--data", third.data, "--seconds", 30)
+        output_of("rebuild", 3, "--data", third.data, "--seconds", 30)
         assert voters(third.port) == [1, 2, 1003]
 
         third.kill()
         # Simulate a new disk: the node starts under an ID that is no longer a member.
         shutil.rmtree(third.data)
         until("the node starts", third.start().status)
-        assert "stopped process" in comity("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
+        assert "stopped process" in output_of("rebuild", 3, "--data", third.data, "--seconds", 0, code=1)
         third.wait_exit()
         third.start()
-        comity("rebuild", 3, "--data", third.data, "--seconds", 30)
+        output_of("rebuild", 3, "--data", third.data, "--seconds", 30)
         first.stop()
         assert (voters(third.port), execute(third.port, "GET", "kept")) == ([1, 2, 2003], "yes")
 
@@ -135,22 +127,22 @@ def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> N
         )
         third.stop()
         before = sorted(third.data.rglob("*"))
-        assert "keyspace 'alone" in comity("rebuild", 3, "--data", third.data, "--force", code=1)
-        assert "belongs to node 3" in comity("rebuild", 2, "--data", third.data, code=2)
+        assert "keyspace 'alone" in output_of("rebuild", 3, "--data", third.data, "--force", code=1)
+        assert "belongs to node 3" in output_of("rebuild", 2, "--data", third.data, code=2)
         second.stop()
         until("no leader", lambda: not (first.status() or {})["groups"]["default"]["leader"])
-        assert "comity recover" in comity("rebuild", 3, "--data", third.data, "--force", code=1)
+        assert "comity recover" in output_of("rebuild", 3, "--data", third.data, "--force", code=1)
         assert sorted(third.data.rglob("*")) == before
         assert list((first.status() or {})["addresses"]) == ["1", "2", "3"]
 
         second.start().ready()
         # The drop cannot finish while node 3 is a member.
         execute(first.port, "KEYSPACE", "DROP", "alone", "DELETE")
-        assert "start it unless a supervisor" in comity(
+        assert "start it unless a supervisor" in output_of(
             "rebuild", 3, "--data", third.data, "--seconds", 0, code=1
         )
         third.start()
-        comity("rebuild", 3, "--data", third.data, "--seconds", 30)
+        output_of("rebuild", 3, "--data", third.data, "--seconds", 30)
         until("the end of the keyspace", lambda: len(execute(third.port, "KEYSPACE", "LIST")) == 1)
 
 
@@ -158,19 +150,19 @@ def test_rebuild_changes_nothing_when_node_is_indispensable(tmp_path: Path) -> N
 @pytest.mark.parametrize("flags", [(), ("--secure",)])
 def test_cluster_restarts_after_every_node_is_rebuilt(tmp_path: Path, flags: tuple[str, ...]) -> None:
     with detached(tmp_path, *flags) as before:
-        assert "is already running" in comity("up", "--detach", "--data", tmp_path, code=1)
+        assert "is already running" in output_of("up", "--detach", "--data", tmp_path, code=1)
         assert not (tmp_path / "up.log").stat().st_mode & 0o077
     shutil.rmtree(tmp_path / "node-2")
     # Occupy the previous base port, so that each start uses different ports.
     with socket.create_server(("127.0.0.1", before)), detached(tmp_path, *flags) as base:
         for place in (2, 1, 3):
-            comity("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
+            output_of("rebuild", place, "--data", tmp_path, "--force", "--seconds", 30)
     with socket.create_server(("127.0.0.1", base)), detached(tmp_path, *flags):
-        output = comity("doctor", "--data", tmp_path)
+        output = output_of("doctor", "--data", tmp_path)
         assert "all members are healthy: 1001, 1002, 1003" in output
         assert "damaged-1 keeps" in output
 
 
 def test_failed_detached_start_reports_reason_and_exit_code(tmp_path: Path) -> None:
-    assert "nonsense" in comity("up", "--detach", "--data", tmp_path, "--keyspace", "a=nonsense", code=2)
-    assert "found no `comity up` cluster" in comity("down", "--data", tmp_path, code=1)
+    assert "nonsense" in output_of("up", "--detach", "--data", tmp_path, "--keyspace", "a=nonsense", code=2)
+    assert "found no `comity up` cluster" in output_of("down", "--data", tmp_path, code=1)
