@@ -58,7 +58,7 @@ class RegisterCopy:
         """The scan of all keys that is in progress, if any."""
         self.exact = False
         self._poll_counts: Counter[str] = Counter()
-        """The sequence number of the last poll for changed keys, by replica address."""
+        """The sequence number of the last answered poll for changed keys, by replica address."""
         self._replicas: list[str] = []
         """The addresses that answered the last poll. Empty if too few did, or after a failed request."""
         self._required_responses = 1
@@ -85,10 +85,12 @@ class RegisterCopy:
 
         `replicas` has the addresses of the reachable replicas. Earlier ones are preferred for reading values.
         """
-        self._poll_counts.update(replicas)
         changed_keys = self.nodes.request(
-            {at: Changed(self.number, self._poll_counts[at]) for at in replicas}, list[bytes] | None
+            {at: Changed(self.number, self._poll_counts[at] + 1) for at in replicas}, list[bytes] | None
         )
+        # A replica forgets the keys that it reports. After a lost reply, the next poll repeats its number,
+        # and the replica then answers that the changes are unknown.
+        self._poll_counts.update(changed_keys.keys())
         self._replicas_with_lost_changes.update(at for at, keys in changed_keys.items() if keys is None)
         known = changed_keys.keys() - self._replicas_with_lost_changes
         self.responding_replicas = set(changed_keys)

@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import msgspec
 import redis
 
-from comity.node.runtime.backup_messages import Request, encode
+from comity.node.runtime.backup_messages import Changed, Request, encode
 
 REPLY_TIMEOUT_S = 1.0
 DISCONNECT_AFTER_S = 10.0
@@ -102,6 +102,8 @@ class RespNodes:
                 self._receive(address, 0.0)
             if link is None or address not in self._links:
                 continue
+            if link.unread_replies and isinstance(request, Changed):
+                continue  # Its reply would be discarded, which costs a scan of all keys.
             try:
                 link.connection.send_command("COMITY.BACKUP", encode(request))
             except (redis.RedisError, OSError) as error:

@@ -8,6 +8,7 @@ from tests.support.backup_setup import start_backup
 
 from comity.backup.format import WHOLE
 from comity.backup.replay import read_restore_point
+from comity.node.runtime.backup_messages import Changed, GetCatalogue, Read
 from comity.ops.backup.restore import keyspace_notes
 
 
@@ -131,3 +132,19 @@ def run_with_faults(args, seed):
 )
 def test_whole_recovery_point_of_paxos_has_every_earlier_acknowledged_increment(seed):
     assert run_with_faults("paxos", seed)
+
+
+@pytest.mark.parametrize("args", ["paxos", "gossip", "gossip REPLICAS 1", "quorum"])
+@pytest.mark.parametrize("late", [GetCatalogue, Changed, Read])
+def test_replies_that_miss_their_timeout_lose_no_write(args, late, monkeypatch):
+    backup = with_keyspace(args)
+    backup.do("SET", "k:n", 2)
+    request = backup.request
+
+    def without_late_replies(requests, *rest):
+        return {at: each for at, each in request(requests, *rest).items() if type(requests[at]) is not late}
+
+    with monkeypatch.context() as patch:
+        patch.setattr(backup, "request", without_late_replies)
+        backup.once()
+    assert image_contents(backup.image(backup.moment())) == {b"k:n": b"2"}
