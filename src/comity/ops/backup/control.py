@@ -78,12 +78,21 @@ def stop_backup(url: str) -> tuple[Progress, bool]:
     began_s, progress = time.monotonic(), backup_progress(url)
     if progress is None:
         raise CommandError("no backup is running", 2)
-    while (
-        not (complete := progress.age_ms / 1000 + 1 < time.monotonic() - began_s)
-        and progress.age_ms < 1000 * RECOVERY_POINT_TIMEOUT_S
-    ):
+    # A recovery point is dated at the end of its capture. The first one that is newer than this call may have
+    # begun before it, so only the second has all earlier writes.
+    newer_points: set[int] = set()
+    while True:
+        newer_by_s = time.monotonic() - began_s - progress.age_ms / 1000
+        if newer_by_s > 0:
+            newer_points.add(progress.newest_ms)
+        complete = len(newer_points) > 1 and newer_by_s > 1
+        if complete or progress.age_ms >= 1000 * RECOVERY_POINT_TIMEOUT_S:
+            break
         time.sleep(0.1)
-        progress = backup_progress(url) or Progress()
+        if (latest := backup_progress(url)) is None:
+            progress = msgspec.structs.replace(progress, trouble="another command stopped the backup first")
+            break
+        progress = latest
     execute(url, "CONFIG", "SET", SESSION_ID_SETTING, "")
     time.sleep(STOP_GRACE_S)
     return progress, complete

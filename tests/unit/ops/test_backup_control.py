@@ -1,0 +1,37 @@
+"""Stopping a backup waits for a recovery point that has every earlier write."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from comity.node.runtime.backup_messages import Progress
+from comity.ops.backup import control
+
+
+def stop(monkeypatch, points_ms, ends_ms=10**6):
+    """Stop at 10 s a backup whose captures end at `points_ms`, each beginning when the last one ends."""
+    now_ms = 10_000
+
+    def sleep(seconds):
+        nonlocal now_ms
+        now_ms += round(1000 * seconds)
+
+    def progress(url):
+        newest_ms = max(each for each in points_ms if each <= now_ms)
+        return Progress(newest_ms=newest_ms, age_ms=now_ms - newest_ms) if now_ms < ends_ms else None
+
+    monkeypatch.setattr(control, "time", SimpleNamespace(monotonic=lambda: now_ms / 1000, sleep=sleep))
+    monkeypatch.setattr(control, "backup_progress", progress)
+    monkeypatch.setattr(control, "execute", lambda *_: None)
+    final, is_complete = control.stop_backup("")
+    return final.newest_ms, is_complete
+
+
+@pytest.mark.parametrize("points_ms", [(9_900, 10_900, 11_900), (9_900, 11_900, 13_900)])
+def test_stop_waits_for_a_capture_that_began_after_it(monkeypatch, points_ms):
+    assert stop(monkeypatch, points_ms) == (points_ms[-1], True)
+
+
+@pytest.mark.parametrize("ends_ms", [10_500, 10**6])
+def test_backup_that_ends_or_stalls_meanwhile_is_reported_as_incomplete(monkeypatch, ends_ms):
+    assert stop(monkeypatch, [9_900], ends_ms) == (9_900, False)
