@@ -46,3 +46,11 @@ def test_repair_does_not_hide_damage_that_no_fault_explains(kind, monkeypatch):
 @pytest.mark.parametrize("mode", MODES)
 def test_damage_is_repaired_during_crashes_and_partitions(mode):
     assert sum(repairs_in(mode, seed, "damage,crash,partition,network") for seed in range(1, 31))
+
+
+@pytest.mark.parametrize(("nodes", "reported"), [(2, {}), (3, {"bad-block": 1})])
+def test_report_counts_no_damage_in_a_cluster_too_small_for_it(nodes, reported):
+    faults = (Fault(at_ms=1300, kind="bad-block", nodes=(2,)),)
+    case = replace(case_of(0, nodes=nodes, duration_ms=2000), settings=Settings(), faults=faults)
+    result = run_case(case)
+    assert (result.violation, result.faults) == (None, reported)

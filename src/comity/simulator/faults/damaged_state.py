@@ -7,7 +7,7 @@ from comity.node.runtime.scrub_messages import Damage
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.runtime.process import Process
 from comity.simulator.runtime.repairs import DamagedEngine
-from comity.simulator.settings import Fault
+from comity.simulator.settings import Case, Fault
 from comity.store.engines import layout
 from comity.store.persistence.meta import decode_meta
 from comity.units import MILLISECOND_NS
@@ -19,6 +19,11 @@ SCRUB_MS = 1500
 """The value of `Settings.scrub_ms` for these faults."""
 PLANTED_KEY = b"planted"
 """The key that "wrong-value" adds. No client reads it, since a read before the next scrub would be wrong."""
+
+
+def can_be_repaired(case: Case) -> bool:
+    """Return whether a case may have damage: a repair needs two intact peers, and no rolling upgrade."""
+    return case.nodes >= 3 and not case.settings.earlier
 
 
 def damage_state(cluster: Cluster, fault: Fault) -> None:
@@ -37,7 +42,6 @@ def damage_state(cluster: Cluster, fault: Fault) -> None:
         host is None
         or not isinstance(engine, DamagedEngine)
         or not others_are_whole
-        or cluster.case.nodes < 3
         or process.number in cluster.case.liars
     ):
         return
@@ -45,7 +49,7 @@ def damage_state(cluster: Cluster, fault: Fault) -> None:
     logs = [
         log for log in logs if len(log.core.members.voters) > 2 and log.core.members.votes(process.number)
     ]
-    if not logs or cluster.case.settings.earlier:
+    if not logs:
         return
     log = logs[-1 - int(fault.at_ms) % 3 // 2 * (len(logs) - 1)]  # Mostly the keyspace under test.
     stored = engine.get(layout.meta_key(log.number))

@@ -25,7 +25,7 @@ from comity.replica import (
     TransferLeadership,
 )
 from comity.simulator.faults import wrong_clocks
-from comity.simulator.faults.damaged_state import damage_state
+from comity.simulator.faults.damaged_state import DAMAGE_KINDS, can_be_repaired, damage_state
 from comity.simulator.faults.hung_disk import hang_disk, resume_disk
 from comity.simulator.faults.lost_disk import empty_disk, remount
 from comity.simulator.faults.mixed_versions import PREVIOUS_FORMATS
@@ -187,6 +187,8 @@ class Nemesis:
         if fault.kind == "wrong-clock" and (
             self._clock_is_wrong or not wrong_clocks.can_be_outvoted(self.cluster.case)
         ):
+            return False
+        if fault.kind in DAMAGE_KINDS and not can_be_repaired(self.cluster.case):
             return False
         return all(node in numbers or node == 0 for node in fault.nodes)
 
