@@ -317,6 +317,7 @@ class _Recording:
             for group in groups
             if group.number
             and group.has_log
+            and not group.is_disconnected()  # Its marker would only hold up a drop until the deadline.
             and not recorder.admission.rejection_ignoring_scripts(group, True, removes=True)
         ]
         self._unmarked = {group.number for group in logs}

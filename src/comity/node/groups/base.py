@@ -148,6 +148,10 @@ class GroupHandle:
         """
         return None
 
+    def is_disconnected(self) -> bool:
+        """Return whether this node has neither a replica of the group nor a connection to one."""
+        return False
+
     def rejection(self) -> bytes | None:
         """Return the error reply if the group accepts no commands now, else None."""
         return None

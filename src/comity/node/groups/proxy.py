@@ -73,6 +73,9 @@ class GroupProxy(RemoteGroup):
         join = self.protocol.join_tokens if isinstance(self.protocol, KeyedProtocol) else max
         return join(first, second) if join and first and second else second or first
 
+    def is_disconnected(self) -> bool:
+        return self.peers.up.isdisjoint(self.replica_nodes)
+
     # -- commands
 
     def check_command(self, request: ClientRequest, route: CommandInfo, args: list[bytes]) -> bytes | None:
@@ -146,7 +149,7 @@ class GroupProxy(RemoteGroup):
         """
         for request in [request for request, asked in self.requests.items() if asked.target == peer]:
             inflight = self.requests[request]
-            if not inflight.retryable or not self.peers.up.intersection(self.replica_nodes):
+            if not inflight.retryable or self.is_disconnected():
                 if gone:
                     self._fail(request)
                 continue
