@@ -48,7 +48,8 @@ _TTL_CHANGES = {
         *("GETEX {key} PX {ttl}", "GETEX {key} PERSIST", "APPEND {key} {value}"),
     ),
     "hash": (
-        *["HPEXPIRE {key} {ttl} FIELDS 1 {field}"] * 3,
+        "HPEXPIRE {key} {ttl} FIELDS 1 {field}",
+        *["HPEXPIRE {key} {long} FIELDS 2 a b"] * 2,
         *("HPERSIST {key} FIELDS 1 {field}", "HSET {key} {field} {value}", "HDEL {key} {field}"),
         "HINCRBY {key} {field} 1",
     ),
