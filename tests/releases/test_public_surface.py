@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from tests.releases import sources
+from tests.releases.old_sources import RELEASES
 from tests.releases.surface import command_line, emitted_names, live_node, python_names, settings, signatures
 from tests.releases.surface.differences import unexplained
 
@@ -37,7 +38,7 @@ def assert_still_offered(release, problems):
 
 
 def test_every_release_has_a_full_baseline():
-    for release in ("8432aa1", "0da88543", "4cec186f"):
+    for release in RELEASES:
         assert all(BASELINES[release][part] for part in (*STATIC_PARTS, "live"))
 
 

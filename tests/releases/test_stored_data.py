@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from tests.releases.old_sources import LAST, THIRD
 from tests.releases.stored_data import (
     MANIFESTS,
     TODAY,
@@ -12,6 +13,7 @@ from tests.releases.stored_data import (
     change_every_keyspace,
     each_fixture,
     format_in_force,
+    is_subsumed,
     raise_byzantine_format,
     todays_cluster,
     write_hash,
@@ -34,7 +36,8 @@ ALL_TYPES = {"string", "hash", "list", "set", "zset", "stream"}
 
 @pytest.mark.parametrize("version", range(FIRST, SUPPORTED.newest + 1))
 def test_every_format_version_has_a_data_directory(version):
-    covered = {manifest["format"] for manifest in MANIFESTS.values() if manifest["kind"] == "cluster"}
+    opened = [manifest for name, manifest in MANIFESTS.items() if not is_subsumed(name)]
+    covered = {manifest["format"] for manifest in opened if manifest["kind"] == "cluster"}
     assert version in covered, "commit the new format, then run: python -m tools.fixtures --plain HEAD"
 
 
@@ -49,6 +52,7 @@ def test_every_archive_has_a_manifest():
         ("8432aa15", FIRST_SET, FIRST_MODES, {"string"}),
         ("0da88543", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
         ("4cec186f", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES),
+        ("b195f65a", FULL_SET, FIRST_MODES | {"byzantine"}, ALL_TYPES | {"MBbloom--", "ReJSON-RL"}),
     ],
 )
 def test_release_has_a_full_set_with_its_modes_and_types(release, fixtures, modes, types):
@@ -80,7 +84,7 @@ def test_data_directories_keep_everything_through_writes_finalize_and_restart(fi
         wait_for("the upgrade is finalized", lambda: nodes[0].call("COMITY.FINALIZE") == SUPPORTED.newest)
         wait_for("the newest format", lambda: {format_in_force(node) for node in nodes} == {SUPPORTED.newest})
         write_hash(nodes[0], expected)
-        if fixture.parent.name == "4cec186f":
+        if fixture.parent.name in (THIRD, LAST):
             assert_scrub_is_clean(nodes)
         if "byzantine" in expected["keyspaces"]:
             raise_byzantine_format(nodes, tmp_path / "charters", expected)
