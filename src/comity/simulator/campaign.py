@@ -10,9 +10,11 @@ from typing import Any, Literal
 
 import msgspec
 
+from comity.replica import SeededRng
 from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
 from comity.simulator.errors import Violation
-from comity.simulator.generate import case_of, mutant_case, run_case, with_liars, with_optional_features
+from comity.simulator.faults.storage_swarm import with_storage_swarm
+from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
@@ -95,7 +97,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 mixed=self.mixed,
             )
             if not (self.source or self.liars or self.choice.story):
-                case = with_optional_features(case)
+                case = _with_optional_features(case)
             return self.choice.applied(with_liars(case, self.liars, self.lies))
         case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
         case = with_suitable_faults(case) if case.rounds else case
@@ -112,6 +114,15 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def failing_case(self, seed: int, violation: Violation) -> Case:
         """Return the case of `seed` in which `run_seed` has found a violation."""
         return self.generated_case(seed) if violation.is_generated and not self.mutant else self.case(seed)
+
+
+def _with_optional_features(case: Case) -> Case:
+    """Return a case of `case_of` with what only some default seeds have: waiting clients, scrubs, damage and
+    hung disks.
+    """
+    waits = SeededRng(case.seed, "waiting clients").chance(0.25) and not case.settings.fast_path
+    settings = msgspec.structs.replace(case.settings, waiting_clients=waits)
+    return with_storage_swarm(msgspec.structs.replace(case, settings=settings))
 
 
 class Summary(msgspec.Struct, kw_only=True):
@@ -165,7 +176,7 @@ class Summary(msgspec.Struct, kw_only=True):
         self.seeds += 1
         if result.violation is not None:
             self.failures = dict(sorted({**self.failures, result.seed: result.violation}.items()))
-        elif parts := undecided_parts(result):
+        elif parts := _undecided_parts(result):
             self.undecided = dict(sorted({**self.undecided, result.seed: parts}.items()))
         self.cpu_ns += cpu_ns
         for name in _COUNTS:
@@ -228,7 +239,7 @@ class Summary(msgspec.Struct, kw_only=True):
         return data
 
 
-def undecided_parts(result: Result) -> str:
+def _undecided_parts(result: Result) -> str:
     """Name what the checkers could not decide in a run, or return "" if they decided everything."""
     parts = [f"generated round {number}" for number in result.undecided_round_numbers]
     if result.unknown_keys:

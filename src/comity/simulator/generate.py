@@ -16,7 +16,6 @@ from comity.simulator.faults import wrong_clocks
 from comity.simulator.faults.injector import plan_settings_and_faults, random_fault
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
-from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.faults.write_bursts import plan_write_bursts
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.crashes import blame_crash, noting_crashes
@@ -95,15 +94,6 @@ def case_of(
         clients=clients,
         operations=operations,
     )
-
-
-def with_optional_features(case: Case) -> Case:
-    """Return a case of `case_of` with what only some default seeds have: waiting clients, scrubs, damage and
-    hung disks.
-    """
-    waits = SeededRng(case.seed, "waiting clients").chance(0.25) and not case.settings.fast_path
-    settings = msgspec.structs.replace(case.settings, waiting_clients=waits)
-    return with_storage_swarm(msgspec.structs.replace(case, settings=settings))
 
 
 def _with_fast_path(stream: SeededRng, settings: Settings, tests_default: bool) -> Settings:
