@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 from tests.support.real_nodes import running_node
 from tests.support.waiting import until
+from tools.fixtures.archive import extract
 
 from comity.formats.versions import FIRST, SUPPORTED
 
@@ -19,7 +20,7 @@ def test_format_1_directory_of_killed_node_opens_with_all_data(tmp_path: Path) -
     """In the fixture, some data is in the storage engine and some is only in the WAL."""
     with running_node(tmp_path) as node:
         with tarfile.open(KEPT / "format-1.tar.xz") as kept:
-            kept.extractall(node.data, filter="data")
+            extract(kept, node.data)
         for written in (FIRST, SUPPORTED.newest):
             node.start().ready()
             assert (node.status() or {}).get("format") == written
