@@ -164,8 +164,9 @@ class Engine:
         mounts |= {f"/{name}": (self.directory / "image" / name, True) for name in ("etc", "opt/comity")}
         mounts |= container.mounts
         steps = [["mount", "-t", "tmpfs", "-o", "mode=755", "root", str(root)]]
-        steps.append(["mkdir", "-p", *(f"{root}{path}" for path in mounts)])
-        for path, (source, read_only) in mounts.items():
+        # Parents come first, or a volume at /tmp would hide a checkout below it.
+        for path, (source, read_only) in sorted(mounts.items()):
+            steps.append(["mkdir", "-p", f"{root}{path}"])
             steps.append(["mount", "-o", "bind,ro" if read_only else "rbind", str(source), f"{root}{path}"])
         script = "".join(f"{shlex.join(step)}\n" for step in steps) + 'exec "$@"'
         variables = [
