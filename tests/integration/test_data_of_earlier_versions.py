@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from tests.support.real_nodes import running_node
 from tests.support.waiting import until
-from tools.fixtures.archive import extract
+from tools.fixtures.program import extract
 
 from comity.formats.versions import FIRST, SUPPORTED
 

@@ -6,7 +6,8 @@ from pathlib import Path
 import pytest
 from tests.releases.stored_data import each_fixture
 from tests.support.backup_cluster import MemoryTarget, image_contents
-from tools.fixtures.archive import extract, unpack
+from tools.fixtures.archive import unpack
+from tools.fixtures.program import extract
 
 from comity.backup.archive import Archive, newest_recovery_point, restorable_spans
 from comity.backup.format import WHOLE, PackName
