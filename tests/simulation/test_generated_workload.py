@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from itertools import count
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
@@ -10,6 +13,7 @@ from comity.simulator.generate import run_case
 from comity.simulator.rounds.plan import PROTOCOLS, generated_case
 from comity.simulator.rounds.thresholds import THRESHOLDS, replacements_for
 from comity.simulator.settings import decode_case, encode_case
+from comity.store.scripts import lua
 
 SAMPLE = [("raft", 0), ("raft", 2), ("raft", 5), *((protocol, 2) for protocol in PROTOCOLS[1:])]
 
@@ -40,6 +44,15 @@ def test_searches_fit_a_full_scan(protocol: str, seed: int) -> None:
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
     assert 2 * result.searches["partial"] > result.searches["checked"] > 40
+
+
+def test_trace_does_not_depend_on_the_real_time_that_scripts_take(monkeypatch) -> None:
+    def trace(step_s):
+        readings = count(0, step_s)
+        monkeypatch.setattr(lua, "time", SimpleNamespace(monotonic=lambda: next(readings)))
+        return run_case(generated_case(4, duration_ms=2_000)).trace_hash
+
+    assert trace(0) == trace(1)
 
 
 def test_saved_generated_case_replays_with_the_same_trace() -> None:

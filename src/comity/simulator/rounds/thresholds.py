@@ -4,6 +4,7 @@ production. No reply may depend on any of them.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterator, Mapping
 from importlib import import_module
@@ -110,7 +111,6 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 """The small values of each threshold: a module's constant, or a field of some limits."""
 
 _SCRIPT_LIMITS = {"short scripts": "SHORT_SCRIPT_LIMITS", "long scripts": "LONG_SCRIPT_LIMITS"}
-_NO_TIME_LIMIT_S = 1e9
 
 
 def draw_thresholds(stream: SeededRng) -> dict[str, int]:
@@ -128,7 +128,7 @@ def replacements_for(thresholds: Mapping[str, int]) -> tuple[Replacement, ...]:
         fields = {
             name.partition(".")[2]: value for name, value in thresholds.items() if name.startswith(owner)
         }
-        limits = getattr(lua, constant)._replace(slice_seconds=_NO_TIME_LIMIT_S, **fields)
+        limits = getattr(lua, constant)._replace(slice_seconds=math.inf, **fields)
         found += _everywhere("store.scripts.lua", constant, limits)
     for name, value in thresholds.items():
         module, _, constant = name.rpartition(".")

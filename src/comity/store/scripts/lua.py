@@ -39,7 +39,7 @@ class LuaLimits(NamedTuple):
     command counts as 1,000.
     """
     slice_seconds: float
-    """The CPU time after which a slice ends."""
+    """The CPU time after which a slice ends. If it is infinite, slices are the same in every run."""
 
 
 SHORT_SCRIPT_LIMITS = LuaLimits(64 << 20, 256 << 20, 16 << 20, 200_000, 3_000_000, 0.1)

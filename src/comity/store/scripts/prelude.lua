@@ -45,6 +45,9 @@ end
 local CALL_WORK = 1000
 local CALLS_PER_CHECK = slice_seconds < 0.1 and 8 or 32  -- Reading the CPU clock is a system call.
 local calls, second, time = 0, 0, os.time  -- os.time is much cheaper than the CPU clock.
+if slice_seconds == math.huge then  -- Slices end only by work, so real time must not decide when that is checked.
+  UNTIMED_WORK, time = 0, function() return 0 end
+end
 local slice_began, work_before_slice
 local function timely()  -- Call before an operation that may be slow.
   local work = spent + calls * CALL_WORK
