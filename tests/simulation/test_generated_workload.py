@@ -50,8 +50,9 @@ def test_trace_does_not_depend_on_the_real_time_that_scripts_take(monkeypatch) -
     prelude = lua._PRELUDE
 
     def trace(step_s):
-        clock = b"do local now = 0; os.time = function() now = now + %d; return now end end " % step_s
-        monkeypatch.setattr(lua, "_PRELUDE", clock + prelude)
+        clock = b"do local now = 0; os.%b = function() now = now + %g; return now end end "
+        clocks = clock % (b"time", step_s) + clock % (b"clock", 0.03 * step_s)
+        monkeypatch.setattr(lua, "_PRELUDE", clocks + prelude)
         readings = count(0, step_s)
         monkeypatch.setattr(lua, "time", SimpleNamespace(monotonic=lambda: next(readings)))
         return run_case(generated_case(4, duration_ms=2_000)).trace_hash

@@ -171,7 +171,7 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     """
     include(case.source)
     crashes: list[str] = []
-    patches = replacements_for(case.settings.thresholds) if case.rounds else IDEAL_SIGNATURE_PATCHES
+    patches = replacements_for(case.settings.thresholds) + (() if case.rounds else IDEAL_SIGNATURE_PATCHES)
     mutant = noting_crashes(mutant_named(case.mutant), crashes) if case.mutant else None
     with patched_attributes(patches), inserted(mutant):
         ordinary = ByzantineSimulation if trial_of(case.protocol).chartered else Simulation

@@ -16,7 +16,7 @@ from comity.node.runtime.errors import STOPPING
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.lua.statuses import ScriptStatuses, busy_error
 from comity.replica import NEVER
-from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, SHORT_SCRIPT_LIMITS, Lua, LuaLimits
+from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, LuaLimits
 from comity.store.scripts.sliced import SlicedCall
 from comity.units import MILLISECOND_NS
 
@@ -30,7 +30,7 @@ MAX_RUNNING_SCRIPTS = 4
 """The number of long scripts that a node runs at a time, which bounds their memory. Further ones wait."""
 
 
-def new_interpreter(context: NodeContext, limits: LuaLimits = SHORT_SCRIPT_LIMITS) -> Lua:
+def new_interpreter(context: NodeContext, limits: LuaLimits) -> Lua:
     """Return an interpreter that writes to the node's log."""
     return Lua(
         lambda level, text: context.log_event("script says", level=level, text=text),

@@ -109,7 +109,7 @@ class ScriptRunner(Commands):
     """The total work of all scripts so far; see `LuaLimits.slice_work`."""
 
     def __post_init__(self) -> None:
-        self.lua = new_interpreter(self.context)
+        self.lua = new_interpreter(self.context, SHORT_SCRIPT_LIMITS)
         self.cache = ScriptCache(self.context, self.peers, self.lua)
         self.functions = FunctionLibraries(self.context, self.lua, self.library_sources)
         self.context.settings.watch(self._configure)
