@@ -58,7 +58,7 @@ def check(nodes: Nodes) -> None:
     for node in nodes.all:
         node.start()
     for node in nodes.all:
-        node.ready()
+        node.ready(timeout_s=120)  # The nodes replay a large WAL.
     for node in nodes.all:
         expect(node, b"3", "GET", "k:last")
     assert max(peak_memory_mb(nodes)) < MAX_MEMORY_MB, peak_memory_mb(nodes)

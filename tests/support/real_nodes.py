@@ -107,8 +107,8 @@ class NodeProcess:
         self.process.start()
         return self
 
-    def ready(self) -> NodeProcess:
-        wait_for_ready_line(self.process)
+    def ready(self, timeout_s: float = TIMEOUT_S) -> NodeProcess:
+        wait_for_ready_line(self.process, timeout_s)
         return self
 
     def output(self) -> str:
