@@ -153,7 +153,7 @@ class _Themes:
         return [replace(session, moves=True) for session in self._sessions(steps)]
 
     def writes_across_flushes(self) -> list[Session]:
-        """Clients write enough to start a flush to disk, and go on while it runs. One may send FLUSHDB."""
+        """Clients write enough to start a flush to disk, and continue while it runs. One may send FLUSHDB."""
         stream = self._stream
         writers: list[list[Step]] = [
             [command("SET", key, f"{next(self._serials):0{_BULKY_BYTES}}") for _ in range(6)]
