@@ -28,6 +28,8 @@ class FakePeers:
         self.received: list[tuple[int, Sequence[Message]]] = []
         self.rejections: dict[int, str] = {}
         self.format = 1
+        self.own_address = ""
+        self.announced: dict[int, str] = {}
         self.rejection_reason = ""
         self.rejected: dict[int, str] = {}
 
@@ -43,6 +45,7 @@ class FakePeers:
         formats: Formats,
         invitation: str = "",
     ) -> str:
+        self.announced[peer] = address
         return self.rejection_reason or self.format_rejection(peer, formats)
 
     def format_rejection(self, peer: int, formats: Formats) -> str:

@@ -27,6 +27,16 @@ def host_in(address: str) -> str:
     return address.rpartition(":")[0].strip("[]")
 
 
+def is_wildcard(address: str) -> bool:
+    """Return True if HOST:PORT can be listened on, but names no machine."""
+    return ":" in address and host_in(address) in WILDCARD_HOSTS
+
+
+def replace_wildcard(address: str, host: str) -> str:
+    """Return HOST:PORT with `host` in place of a wildcard host."""
+    return join_address(host, address.rpartition(":")[2]) if host and is_wildcard(address) else address
+
+
 def with_brackets(address: str) -> str:
     """Return HOST:PORT with brackets around an IPv6 host. Redis Cluster writes it without them."""
     host, colon, port = address.rpartition(":")

@@ -59,6 +59,10 @@ class PeerAuthenticator:
         is_private = self.tls is not None and not self.tls.optional
         return key_id(secret.text) if is_private and secret.text and not secret.is_from_settings else ""
 
+    def own_address(self) -> str:
+        """Return where peers reach this node. Until it has been added, it may know only where it listens."""
+        return self.driver.host.peers.own_address or self._hello.peer
+
     def hello(self, nonce: bytes = b"", asks: bytes = b"") -> Hello:
         """Return the first handshake message of an outgoing connection.
 
@@ -66,7 +70,9 @@ class PeerAuthenticator:
         sent that one.
         """
         formats = self.driver.host.peers.own_formats
-        return msgspec.structs.replace(self._hello, nonce=nonce, asks=asks, formats=formats)
+        return msgspec.structs.replace(
+            self._hello, nonce=nonce, peer=self.own_address(), asks=asks, formats=formats
+        )
 
     def check_hello(self, hello: Hello) -> None:
         """Raise `FrameError` if a peer's first handshake message names another cluster or an

@@ -35,10 +35,11 @@ from comity.formats.handshake import (
 )
 from comity.formats.versions import UNANNOUNCED_FORMATS
 from comity.observe.log import error_text
+from comity.parsing.addresses import host_in
 from comity.server.listener import split_address
 from comity.server.peer_auth import PeerAuthenticator
 from comity.system.calls import set_ack_timeout, tune_connection
-from comity.system.dialing import connect_to_any, resolve
+from comity.system.dialing import KnownHost, connect_to_any
 
 MAX_WRITE_BUFFER_BYTES = 64 << 20
 """Frames are dropped when a connection's write buffer exceeds this."""
@@ -192,8 +193,10 @@ class PeerLink:
         self.peer = peer
         self.address = address
         """The peer's address in the cluster membership."""
-        self.resolved: Sequence[str] = ()
-        """The IP addresses that the last lookup of `address` returned; empty if it failed."""
+        self.host = KnownHost(host_in(address))
+        self._configured_host = KnownHost(host_in(auth.configured_addresses.get(peer, address)))
+        self.announced_address = auth.own_address()
+        """This node's own address in the last `Hello` sent to the peer."""
         self.nonce = b""
         """The nonce of the last `Hello` sent to the peer. If the peer calls back to verify this node's
         address, the nonce shows that the `Hello` came from here.
@@ -225,8 +228,8 @@ class PeerLink:
             try:
                 uptime_s = await self._connect(address)
             except ConnectionRefusedError:
-                # Nothing listens at the peer's address, so its process is down.
-                refused = address == self.address
+                # Nothing listens at the peer's address, so its process is down, unless it may have moved.
+                refused = address == self.address and self.host.is_current
             except HandshakeRejected as error:
                 self.auth.on_rejected(self.peer, str(error))
             except (OSError, TimeoutError, ValueError) as error:
@@ -255,12 +258,8 @@ class PeerLink:
         """Run one connection until it closes, and return how many seconds it was usable."""
         loop = self.auth.driver.loop
         host, port = split_address(address)
-        resolved: Sequence[str] = ()
-        try:
-            resolved = await resolve(host)
-        finally:
-            if address == self.address:
-                self.resolved = resolved
+        resolved = await (self.host if address == self.address else self._configured_host).refresh()
+        self.announced_address = self.auth.own_address()
         self.nonce = secrets.token_bytes(NONCE_BYTES)
         outbound = Outbound(self.auth, self.peer, self.auth.hello(nonce=self.nonce))
         sending = None
@@ -339,7 +338,7 @@ class PeerLink:
             with contextlib.suppress(OSError, ValueError):
                 async with asyncio.timeout(DETACHED_TIMEOUT_S):
                     host, port = split_address(self.address)
-                    await self._dial(outbound, host, self.resolved, port)
+                    await self._dial(outbound, host, self.host.addresses, port)
                     if not await outbound.handshake and outbound.transport is not None:
                         outbound.transport.write(frame)
                         outbound.transport.close()
@@ -391,6 +390,8 @@ class PeerLink:
     def close(self) -> None:
         """Close the connection and stop reconnecting."""
         self._task.cancel()
+        self.host.close()
+        self._configured_host.close()
 
 
 def send_without_loop(links: Sequence[PeerLink], frame: bytes) -> None:

@@ -43,6 +43,7 @@ from comity.formats.handshake import (
 from comity.node import Envelope
 from comity.node.fast_path import DelayedMessages
 from comity.observe.log import error_text
+from comity.parsing.addresses import replace_wildcard
 from comity.server.cluster_key import ClusterKeyFile
 from comity.server.host_loop import HostLoop
 from comity.server.listener import MAX_HANDSHAKES, Listener, PendingConnections, bind, split_address
@@ -50,7 +51,7 @@ from comity.server.peer_auth import PeerAuthenticator, not_added_reason
 from comity.server.peer_client import DIAL_TIMEOUT_S, HANDSHAKE_TIMEOUT_S, PeerLink, tune_peer_socket
 from comity.server.tls import Tls
 from comity.store.limits import MAX_STORED_BYTES
-from comity.system.dialing import open_stream
+from comity.system.dialing import open_stream, remote_ip
 
 MAX_UNAUTHENTICATED_CONNECTIONS = 24
 """The limit on incoming connections that have not completed the peer handshake."""
@@ -188,7 +189,7 @@ class Inbound(asyncio.Protocol):
         refusal = driver.deliver(
             driver.host.peers.on_handshake,
             hello.node,
-            hello.peer,
+            replace_wildcard(hello.peer, remote_ip(self.transport)),
             hello.incarnation,
             hello.directory,
             hello.formats,
@@ -203,6 +204,7 @@ class Inbound(asyncio.Protocol):
         self.parser = FrameParser(max(MAX_FRAME_BYTES, self.port.auth.frame_bytes + PART_BYTES))
         self.transport.write(proof)
         if (link := self.port.links.get(self.peer)) is not None:
+            link.host.suggest(remote_ip(self.transport))
             link.retry_now()
 
     def _reject(self, reason: str) -> None:
@@ -351,7 +353,7 @@ class PeerPort:
         """
         context = self.tls.outgoing_context if self.tls is not None else None
         reader, writer = await open_stream(
-            *split_address(link.address), context, DIAL_TIMEOUT_S, link.resolved
+            *split_address(link.address), context, DIAL_TIMEOUT_S, link.host.addresses
         )
         try:
             writer.write(encode_hello(self.auth.hello(asks=nonce)))
@@ -368,13 +370,17 @@ class PeerPort:
 
     def set_peers(self, links: dict[int, str]) -> None:
         """Keep outgoing connections to exactly these peers, given as node ID -> address."""
+        callers = {each.peer: remote_ip(each.transport) for each in self.inbound if each.transport}
         for peer, link in list(self.links.items()):
-            if links.get(peer) != link.address:
+            # A peer that has missed this node's join knows only the address in the handshake.
+            is_misinformed = peer not in callers and link.announced_address != self.auth.own_address()
+            if links.get(peer) != link.address or is_misinformed:
                 link.close()
                 del self.links[peer]
         for peer, address in links.items():
             if peer not in self.links:
                 self.links[peer] = PeerLink(self.auth, peer, address)
+                self.links[peer].host.suggest(callers.get(peer, ""))
 
     def send(self, frames: Sequence[tuple[int, Sequence[Envelope]]]) -> None:
         """Send one frame to each listed peer. Consecutive identical frames are encoded only once, unless they

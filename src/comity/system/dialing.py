@@ -19,6 +19,8 @@ from typing import TypeVar
 Connection = TypeVar("Connection")
 
 LOOKUP_TIMEOUT_S = 60.0
+REFRESH_WAIT_S = 0.1
+"""How long `KnownHost` waits for a new DNS answer if it has an earlier one."""
 
 _lookups: dict[str, Future[list[str]]] = {}
 """The lookups in progress, by name. Callers share them, so a hanging resolver costs one thread a name."""
@@ -39,6 +41,49 @@ async def resolve(host: str) -> list[str]:
             return await asyncio.wrap_future(_start_lookup(host))
     except TimeoutError:
         raise TimeoutError(f"the DNS lookup of {host} took more than {LOOKUP_TIMEOUT_S:g} s") from None
+
+
+class KnownHost:
+    """The IP addresses of a host that is dialled repeatedly. They stay usable while DNS is down or hangs."""
+
+    def __init__(self, name: str) -> None:
+        self.name = name
+        self.addresses: Sequence[str] = ()
+        self.is_current = False
+        """Whether `addresses` is the answer to the latest lookup."""
+        self._was_resolved = False
+        self._lookup: asyncio.Task[OSError | None] | None = None
+
+    def suggest(self, address: str) -> None:
+        """Use an IP address from which the host has connected, until DNS answers for the first time."""
+        if address and not self._was_resolved:
+            self.addresses = [address]
+
+    async def refresh(self) -> Sequence[str]:
+        """Look the host up, and return its addresses. A slow answer is kept for the next call. Raises
+        `OSError` only if no address is known.
+        """
+        if self._lookup is None or self._lookup.done():
+            self.is_current, self._lookup = False, asyncio.create_task(self._look_up())
+        while True:
+            await asyncio.wait([self._lookup], timeout=REFRESH_WAIT_S)
+            if self.addresses:
+                return self.addresses
+            if self._lookup.done():
+                raise self._lookup.result() or OSError(f"{self.name} has no address")
+
+    async def _look_up(self) -> OSError | None:
+        try:
+            self.addresses = await resolve(self.name)
+        except OSError as error:
+            return error
+        self.is_current = self._was_resolved = True
+        return None
+
+    def close(self) -> None:
+        """Stop waiting for a lookup."""
+        if self._lookup is not None:
+            self._lookup.cancel()
 
 
 def _start_lookup(host: str) -> Future[list[str]]:
@@ -64,6 +109,12 @@ def _look_up(host: str, lookup: Future[list[str]]) -> None:
         lookup.set_result(list(dict.fromkeys(_ip_address(entry[4]) for entry in found)))
     except (OSError, ValueError) as error:
         lookup.set_exception(OSError(f"the DNS lookup of {host} failed: {error}"))
+
+
+def remote_ip(transport: asyncio.BaseTransport) -> str:
+    """Return the IP address at the other end of a connection, or "" if it has been lost."""
+    place = transport.get_extra_info("peername")
+    return _ip_address(place) if place else ""
 
 
 def _ip_address(place: Sequence[object]) -> str:

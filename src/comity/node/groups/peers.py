@@ -17,6 +17,7 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.parsing.addresses import is_wildcard
 from comity.placement import Machine, shared_labels
 from comity.replica import Contradiction, Member, NodeId
 
@@ -79,6 +80,8 @@ class Peers:
         """The formats that each peer announced on this node's latest connection to it."""
         self.links: dict[int, str] = {}
         """The address of each peer to which the I/O driver should keep a connection."""
+        self.own_address = ""
+        """This node's peer address in the membership, or "" if that has none that can be dialled."""
         self.links_changed = False
         """Whether `links` has changed since the last `drain_links`."""
         self.newest_group_id = 0
@@ -345,17 +348,24 @@ class Peers:
     def members_changed(self) -> None:
         """Recompute the peers to connect to, after the membership of a group may have changed."""
         links: dict[int, str] = dict(self._handshake_addresses)
+        configured = {each.node: each.peer for each in self.config.members if not is_wildcard(each.peer)}
         for group in (*self.router.log_replicas(), *self.router.byzantine_replicas.values()):
             for member in group.known_members():  # An address in a charter takes precedence.
-                if member.node != self.context.node and member.peer:
+                if member.node == self.context.node or not member.peer:
+                    continue
+                if is_wildcard(member.peer):  # A node that began alone is listed with its listen address.
+                    links[member.node] = configured.get(member.node) or links.get(member.node, member.peer)
+                else:
                     links[member.node] = member.peer
         for member in self.config.members:
             if (
                 self.config.joining or self.config.is_stopped_for_repair
             ) and member.node != self.context.node:
                 links.setdefault(member.node, member.peer)
-        if links != self.links:
-            self.links = links
+        own = self.router.default.core.members.member(self.context.node)
+        own_address = "" if own is None or is_wildcard(own.peer) else own.peer
+        if (links, own_address) != (self.links, self.own_address):
+            self.links, self.own_address = links, own_address
             self.links_changed = self.context.background_due = True
         self.members = frozenset(self.router.default.core.members.everyone())
         self._current_and_former_members.update(self.members)
