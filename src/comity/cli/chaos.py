@@ -24,6 +24,7 @@ from comity.chaos.guarantees import KeyspaceWorkload, LevelWorkload
 from comity.chaos.network import CannotCutLinks, Loopback, Namespaces, Network
 from comity.chaos.run import Run
 from comity.chaos.scenario import Workload
+from comity.chaos.slow_links import SlowLinks
 from comity.chaos.targets import find_target
 from comity.chaos.targets.scenario import TargetRun
 from comity.chaos.targets.target import Unusable
@@ -112,6 +113,15 @@ def chaos(
         "results/chaos-history.jsonl"
     ),
     as_json: AsJson = False,
+    round_trip: Annotated[
+        float, duration_option("Round-trip time between nodes, in milliseconds.", "ms", least=0, most=10_000)
+    ] = 0,
+    bandwidth: Annotated[
+        int,
+        typer.Option(
+            min=0, metavar="MBIT/S", help="Bandwidth into each node from its peers; 0 is unlimited."
+        ),
+    ] = 0,
 ) -> None:
     """Inject faults into a temporary local cluster and check its guarantees.
 
@@ -137,6 +147,10 @@ def chaos(
             "--target cannot be combined with --all-keyspaces, --transactions, --byzantine, "
             "--earlier, --secure or --engine, which apply only to comity nodes"
         )
+    if (round_trip or bandwidth) and (target or cut_links):
+        raise typer.BadParameter(
+            "--round-trip and --bandwidth cannot be combined with --target or --cut-links"
+        )
     if setting and not target:
         raise typer.BadParameter("--setting needs --target")
     if target and clients < 2:
@@ -145,6 +159,7 @@ def chaos(
     history.parent.mkdir(parents=True, exist_ok=True)
     signal.signal(signal.SIGTERM, _interrupt)
     network: Network | None = None
+    links = SlowLinks(round_trip / 1000, bandwidth) if round_trip or bandwidth else None
     try:
         kind = find_target(target) if target else None
         known = kind.faults() if kind else FAULT_FAMILIES
@@ -157,7 +172,10 @@ def chaos(
             with kind(nodes, network, **dict(each.partition("=")[::2] for each in setting or ())) as other:
                 other.keep = keep
                 _run_and_exit(TargetRun(other, *given), minutes, as_json)
-        with Cluster(nodes, network=network, engine=engine, secure=secure) as cluster:
+        relays = {
+            node: links.relay_to(network.endpoint(node).peer_port) for node in range(1, nodes + 1) if links
+        }
+        with Cluster(nodes, network=network, engine=engine, secure=secure, proxy_ports=relays) as cluster:
             cluster.keep = keep
             login.use(cluster.login)
             package = unpack_release(earlier, cluster.directory) if earlier else None
@@ -174,6 +192,8 @@ def chaos(
     finally:
         if network is not None:
             network.close()
+        if links is not None:
+            links.close()
 
 
 def _run_and_exit(run: Run, minutes: float, as_json: bool) -> NoReturn:
