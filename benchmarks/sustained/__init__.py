@@ -1,0 +1,1 @@
+"""A cluster under sustained load and bursts, with slow links, slow disks and little memory."""
