@@ -122,6 +122,15 @@ def simulate(
     search: Annotated[
         bool, typer.Option("--search", help="Like --generated, but also check searches against full scans.")
     ] = False,
+    load: Annotated[
+        bool | None,
+        typer.Option(
+            "--load/--no-load",
+            help="Run only the load workload, which checks progress on slow links, disks and CPUs, or leave "
+            "it out (default: every fourth seed of raft, chain and primary-backup runs it last).",
+            show_default=False,
+        ),
+    ] = None,
 ) -> None:
     """Test simulated clusters under injected faults, and shrink any failure to a small reproducer.
 
@@ -159,8 +168,12 @@ def simulate(
     generated = change_feed or search or generated
     simulations.mixed, simulations.generated = mixed, generated
     simulations.feeds, simulations.searches = change_feed, search
-    if generated and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
-        simulations.usage_error("--generated cannot be combined with --all, --mutants, --replay or two-phase")
+    if load and (generated or mixed):
+        simulations.usage_error("--load cannot be combined with --generated or --mixed")
+    simulations.load = False if load is None and (generated is not None or mixed) else load
+    only = "--load" if load else "--generated" if generated else ""
+    if only and (everything or mutants or replay is not None or replication in TWO_PHASE_MODES):
+        simulations.usage_error(f"{only} cannot be combined with --all, --mutants, --replay or two-phase")
     if mixed and (mutants or mutant or replay is not None or replication in (*TWO_PHASE_MODES, "byzantine")):
         simulations.usage_error(
             "--mixed cannot be combined with --mutants, --mutant, --replay, two-phase or byzantine"
@@ -193,9 +206,9 @@ def simulate(
         simulate_every_mode(simulations, nodes or 0, int(seconds * 1000), rate, seeds)
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
-    if generated and not plan.can_generate:
+    if only and not plan.can_generate:
         simulations.usage_error(
-            "--generated requires raft, chain or primary-backup, and cannot be combined with --mutant, "
+            f"{only} requires raft, chain or primary-backup, and cannot be combined with --mutant, "
             "--byzantine, --topology or --schedule"
         )
     if seed is not None:

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from comity.simulator.campaign import Plan, Summary
     from comity.simulator.errors import Violation
     from comity.simulator.plugins import Included
-    from comity.simulator.settings import Case
+    from comity.simulator.settings import Case, Load
     from comity.simulator.simulation import Result
 
 SHRINK_RUNS = 400
@@ -86,6 +86,8 @@ class Simulations:
         """Whether --mixed was passed, which runs a rolling upgrade with mixed node versions in every seed."""
         self.generated: bool | None = None
         """True for --generated, False for --no-generated, and None if both parts of each seed run."""
+        self.load: bool | None = None
+        """The same for the load workload."""
         self.feeds = False
         """Whether --change-feed was passed."""
         self.searches = False
@@ -168,6 +170,7 @@ class Simulations:
             mutant=mutant,
             mixed=self.mixed,
             generated="also" if self.generated is None else "only" if self.generated else "no",
+            load="also" if self.load is None else "only" if self.load else "no",
             feeds=self.feeds,
             searches=self.searches,
         )
@@ -229,11 +232,11 @@ class Simulations:
     # -- one simulation
 
     def case_to_show(self, plan: Plan, seed: int) -> Case:
-        """Return the case that --seed runs: the seed's generated part unless that passes, else the other."""
+        """Return the case that --seed runs: a further part that does not pass, or else the first."""
         from comity.simulator.generate import run_case
 
-        if plan.generated == "also" and plan.can_generate:
-            result = run_case(case := plan.generated_case(seed))
+        for case in plan.further_cases(seed):
+            result = run_case(case)
             if result.violation or (result.undecided_rounds and not run_case(plan.case(seed)).violation):
                 return case
         return plan.case(seed)
@@ -325,6 +328,8 @@ class Simulations:
         workload = f"{len(case.operations)} operations from {len(case.clients)} clients"
         if case.rounds:
             workload = f"{_format_rounds(case)} ({result.undecided_rounds} undecided)"
+        elif case.load:
+            workload = _format_load(case.load)
         self.console.print(
             f"  {workload}, "
             f"{_format_fault_count(case)}, "
@@ -565,7 +570,13 @@ def _format_rounds(case: Case) -> str:
     return f"{pluralize(steps, 'generated step')} in {pluralize(len(case.rounds), 'round')}"
 
 
+def _format_load(load: Load) -> str:
+    return f"the load {load.theme!r} from {pluralize(sum(each.clients for each in load.traffic), 'client')}"
+
+
 def _format_case_size(case: Case) -> str:
+    if case.load:
+        return f"{_format_fault_count(case)}, {_format_load(case.load)}"
     if case.rounds:
         return f"{_format_fault_count(case)}, {_format_rounds(case)}"
     clients = pluralize(len(case.clients), "client") + " and the listeners" * case.settings.listeners
@@ -585,7 +596,9 @@ def _rerun_arguments(plan: Plan, seed: int) -> str:
         words += ["--protocol", shlex.quote(plan.source)]
     if plan.mixed:
         words.append("--mixed")
-    if plan.feeds or plan.searches:
+    if plan.load == "only":
+        words.append("--load")
+    elif plan.feeds or plan.searches:
         words += ["--change-feed"] * plan.feeds + ["--search"] * plan.searches
     elif plan.generated != "also":
         words.append("--generated" if plan.generated == "only" else "--no-generated")

@@ -15,6 +15,7 @@ from comity.simulator.coverage import Confidence, Coverage, CoverageTotals
 from comity.simulator.errors import Violation
 from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
+from comity.simulator.load.plan import load_case
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
@@ -28,6 +29,9 @@ from comity.workers import Notify, silent, spread
 
 COLLECT_EVERY = 50_000
 """Net container allocations between two collections of the youngest garbage collector generation."""
+
+LOAD_EVERY_SEEDS = 4
+"""One seed in this many has a load part. It shares no factor with the number of themes, so all occur."""
 
 _COUNTS = (
     *("simulated_ms", "events", "elections", "entries", "messages", "restarts"),
@@ -68,10 +72,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """Whether every seed of the generated workload checks change feeds. Otherwise some seeds do."""
     searches: bool = False
     """The same for search indexes and searches."""
+    load: Literal["no", "also", "only"] = "no"
+    """Whether some seeds also run the load workload, or all seeds run nothing else; see `load`."""
 
     @property
     def can_generate(self) -> bool:
-        """Whether the generated workload suits the protocol and the other parameters."""
+        """Whether the generated and the load workload suit the protocol and the other parameters."""
         is_fixed = self.source or self.mutant or self.liars or self.choice.story or self.choice.topology
         return self.protocol in PROTOCOLS and not is_fixed
 
@@ -85,6 +91,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def case(self, seed: int) -> Case:
         """Generate the case for `seed`, deterministically. Raises `KeyError` for an unknown mutant."""
         include(self.source)
+        if self.load == "only":
+            return self.load_case(seed)
         if self.generated == "only":
             return self.generated_case(seed)
         if not self.mutant:
@@ -111,8 +119,27 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
         return with_suitable_faults(self.choice.applied(case))
 
+    def load_case(self, seed: int) -> Case:
+        """Return the load part of `seed`. The user's choice can remove its faults, but adds none."""
+        case, allowed = load_case(seed, self.protocol), self.choice.only
+        faults = (fault for fault in case.faults if allowed is None or fault.kind in allowed)
+        return msgspec.structs.replace(
+            case, faults=tuple(fault for fault in faults if fault.kind not in self.choice.without)
+        )
+
+    def further_cases(self, seed: int) -> Iterator[Case]:
+        """Yield the parts of `seed` that run after `case`."""
+        if not self.can_generate or self.load == "only":
+            return
+        if self.generated == "also":
+            yield self.generated_case(seed)
+        if self.load == "also" and seed % LOAD_EVERY_SEEDS == LOAD_EVERY_SEEDS - 1:
+            yield self.load_case(seed)
+
     def failing_case(self, seed: int, violation: Violation) -> Case:
         """Return the case of `seed` in which `run_seed` has found a violation."""
+        if violation.is_load and not self.mutant:
+            return self.load_case(seed)
         return self.generated_case(seed) if violation.is_generated and not self.mutant else self.case(seed)
 
 
@@ -271,16 +298,18 @@ def run_seed(plan: Plan, seed: int) -> tuple[Result, int]:
     before = time.process_time_ns()
     coverage = Coverage()
     result = coverage.added_to(run_case(plan.case(seed), coverage.attach))
-    if plan.generated == "also" and plan.can_generate and result.violation is None:
-        second = run_case(plan.generated_case(seed))
+    for case in plan.further_cases(seed):
+        if result.violation is not None:
+            break
+        second = run_case(case)
         result = msgspec.structs.replace(
             result,
             violation=second.violation,
             operations=_sum(result.operations, second.operations),
             faults=_sum(result.faults, second.faults),
-            undecided_round_numbers=second.undecided_round_numbers,
-            feeds=second.feeds,
-            searches=second.searches,
+            undecided_round_numbers=result.undecided_round_numbers + second.undecided_round_numbers,
+            feeds=_sum(result.feeds, second.feeds),
+            searches=_sum(result.searches, second.searches),
             **{name: getattr(result, name) + getattr(second, name) for name in _COUNTS},
         )
     return result, time.process_time_ns() - before

@@ -35,6 +35,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     - scrub: a scrub has raised an alarm.
     - corruption: recovery accepted a damaged log, or rejected an intact one.
     - liveness: the cluster did not recover after the faults ended.
+    - election, unavailable, backlog, resends, clean-up, starved, catch-up: see `load.progress`.
+    - data: under load, a client read a stale or rejected value, or a counter skipped or repeated a number.
     - step-limit: the run would not end.
     - exception: the program raised an unexpected exception.
     - mutant-crash: a mutant crashed instead of breaking a rule.
@@ -52,6 +54,8 @@ class Violation(msgspec.Struct, frozen=True, kw_only=True):
     """The offending operations, if a history checker found the violation."""
     is_generated: bool = False
     """Whether the generated part of the seed found it."""
+    is_load: bool = False
+    """Whether its load part found it."""
 
 
 class ViolationFound(Exception):

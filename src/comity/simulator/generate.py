@@ -17,6 +17,8 @@ from comity.simulator.faults.injector import plan_settings_and_faults, random_fa
 from comity.simulator.faults.lost_disk import with_lost_disk
 from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.faults.write_bursts import plan_write_bursts
+from comity.simulator.load.plan import load_case
+from comity.simulator.load.simulation import LoadSimulation
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.crashes import blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import patched_attributes
@@ -140,6 +142,8 @@ def _reshape_faults(stream: SeededRng, nodes: int, duration_ms: int) -> tuple[Fa
 
 def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
+    if mutant.load:
+        return msgspec.structs.replace(load_case(seed, mutant.protocol, mutant.load), mutant=mutant.name)
     if mutant.generated:
         case = generated_case(seed, mutant.protocol, feeds=mutant.feeds, searches=mutant.searches)
         return msgspec.structs.replace(case, mutant=mutant.name)
@@ -175,7 +179,7 @@ def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> 
     mutant = noting_crashes(mutant_named(case.mutant), crashes) if case.mutant else None
     with patched_attributes(patches), inserted(mutant):
         ordinary = ByzantineSimulation if trial_of(case.protocol).chartered else Simulation
-        simulation = RoundsSimulation(case) if case.rounds else ordinary(case)
+        simulation = (RoundsSimulation if case.rounds else LoadSimulation if case.load else ordinary)(case)
         if attach is not None:
             attach(simulation)
         result = simulation.run()

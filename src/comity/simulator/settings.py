@@ -14,6 +14,19 @@ SERVER_SWITCHES = ("repairs", "waiters", "alerts", "records_destructive")
 """The settings for what a server always does. They exist so that older saved cases replay."""
 
 
+class Hardware(msgspec.Struct, frozen=True, kw_only=True):
+    """The physical limits of the simulated machines; see `runtime.limited_process`."""
+
+    link_bytes_per_s: tuple[tuple[int, ...], ...] = ()
+    """If not empty, the bandwidth of each link, indexed by source and target."""
+    read_us: int = 0
+    """The duration of one disk read."""
+    command_us: int = 0
+    """The CPU time that a replica needs to execute one command."""
+    socket_read_bytes: int = 0
+    """If not 0, a node reads this much from a client at a time, and nothing while it has paused it."""
+
+
 class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Properties of the simulated environment that hold for a whole run, as opposed to timed faults."""
 
@@ -91,6 +104,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """The interval at which scrubs are requested, or 0 to turn the scrub off; see `scrubs`."""
     thresholds: dict[str, int] = {}
     """Smaller values for internal thresholds, by their names in `rounds.thresholds`."""
+    hardware: Hardware | None = None
+    """If None, links have no bandwidth limit, and disk reads take no time."""
 
     def thresholds_of(self, limits: type) -> dict[str, Any]:
         """Return the `thresholds` that are fields of a class of limits."""
@@ -196,6 +211,35 @@ class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The longest time between two steps of a session, if no fault strikes."""
 
 
+TrafficKind = Literal["light", "set", "insert", "update", "count", "get", "mget", "script", "hash"]
+
+
+class Traffic(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Clients of the load workload that each send pipelines of `depth` commands; see `load.commands`."""
+
+    kind: TrafficKind
+    node: int
+    clients: int = 1
+    depth: int = 1
+    from_ms: int = 0
+    every_ms: int = 0
+    """The time between two pipelines, or 0 to send only one."""
+    size: int = 16
+    """The bytes of a written value, or the number of keys of a read."""
+    ttl_ms: int = 0
+
+
+class Load(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The load workload: the data that is stored first, and the traffic that follows."""
+
+    theme: str
+    traffic: tuple[Traffic, ...] = ()
+    stored_keys: int = 0
+    stored_hashes: int = 0
+    maxmemory: int = 0
+    policy: str = "noeviction"
+
+
 class Case(msgspec.Struct, frozen=True, kw_only=True):
     """All inputs of a simulation. The same case always produces the same run."""
 
@@ -221,7 +265,8 @@ class Case(msgspec.Struct, frozen=True, kw_only=True):
     lies: tuple[str, ...] = ()
     """The misbehaviors of the Byzantine nodes listed in `liars`; see the `byzantine` package."""
     rounds: tuple[Round, ...] = ()
-    """The generated workload. A case has either these, or `clients` and `operations`."""
+    """The generated workload. A case has either these, or a `load`, or `clients` and `operations`."""
+    load: Load | None = None
     format: int = FORMAT
 
     @property

@@ -55,6 +55,8 @@ class Mutant(msgspec.Struct, frozen=True, kw_only=True):
     """Whether that workload runs with change feeds."""
     searches: bool = False
     """Whether it runs with search indexes."""
+    load: str = ""
+    """The theme of the load workload whose progress checks have to find the bug; see `load.plan`."""
 
 
 def always(value: Any) -> Callable[..., Any]:

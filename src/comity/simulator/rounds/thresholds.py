@@ -110,6 +110,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 }
 """The small values of each threshold: a module's constant, or a field of some limits."""
 
+_NODE_PACKAGES = ("comity.node", "comity.store", "comity.replica", "comity.protocols")
 _SCRIPT_LIMITS = {"short scripts": "SHORT_SCRIPT_LIMITS", "long scripts": "LONG_SCRIPT_LIMITS"}
 
 
@@ -141,5 +142,5 @@ def _everywhere(module: str, constant: str, value: object) -> Iterator[Replaceme
     """Yield a patch for a constant in its module, and in each module of the node that has imported it."""
     original = getattr(import_module(f"comity.{module}"), constant)
     for name, other in list(sys.modules.items()):
-        if name.startswith(("comity.node", "comity.store")) and vars(other).get(constant) is original:
+        if name.startswith(_NODE_PACKAGES) and vars(other).get(constant) is original:
             yield other, constant, value

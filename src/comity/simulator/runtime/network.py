@@ -11,7 +11,7 @@ from comity.replica import SeededRng
 from comity.simulator.runtime.event_loop import EventLoop
 from comity.simulator.runtime.recorded_choices import Timing
 from comity.simulator.settings import Delay, DelayKind, Settings
-from comity.units import MICROSECOND_NS, MILLISECOND_NS
+from comity.units import MICROSECOND_NS, MILLISECOND_NS, SECOND_NS
 
 LINK_TIMEOUT_NS = 2_000 * MILLISECOND_NS
 """How long a connection stays up when no traffic gets through, as in the real server."""
@@ -65,6 +65,7 @@ class Link:
     __slots__ = (
         "cuts",
         "dialled",
+        "drained_ns",
         "generation",
         "last_arrival_ns",
         "latency_ns",
@@ -92,6 +93,8 @@ class Link:
         self.slowdown_factor = 1
         self.generation = 0
         """Grows with each close and each scheduled connection attempt, so that older timers are ignored."""
+        self.drained_ns = 0
+        """When the last byte that is queued on a link of limited bandwidth will have left."""
         self.last_arrival_ns = 0
         """The arrival time of the last frame that was not reordered. Later ones that keep their order wait
         for it.
@@ -193,7 +196,7 @@ class Network:
             delay = self._min_latency_ns(link)
         else:
             delay = link.latency_ns + int(-math.log(1.0 - stream.unit()) * self._jitter_ns)
-        arrival = world.now_ns + delay * link.slowdown_factor
+        arrival = self._transmit(link, envelopes) + delay * link.slowdown_factor
         overtaken = self.reorder and stream.unit() < self.reorder
         if overtaken:
             arrival += stream.below(REORDER_NS)
@@ -209,6 +212,16 @@ class Network:
             self.on_frame(link.source, link.target, world.now_ns, arrival, envelopes)
         target = self.processes[link.target]
         world.at(arrival, target.frame_arrived, target.generation, link.source, envelopes)
+
+    def _transmit(self, link: Link, envelopes: list[Envelope]) -> int:
+        """Queue a frame on a link, and return when its last byte leaves. The queue has no limit."""
+        hardware, now_ns = self.settings.hardware, self.world.now_ns
+        if hardware is None or not hardware.link_bytes_per_s:
+            return now_ns
+        size = sum(len(body) for _, _, body in envelopes)
+        duration_ns = size * SECOND_NS // hardware.link_bytes_per_s[link.source - 1][link.target - 1]
+        link.drained_ns = max(link.drained_ns, now_ns) + duration_ns
+        return link.drained_ns
 
     # -- connections
 

@@ -13,6 +13,7 @@ from comity.formats.errors import CorruptLog
 from comity.formats.versions import SUPPORTED, Formats
 from comity.node import DriverHooks, Host, HostConfig, KeyspaceConfig, NodeLimits, WalWrite, WriteAheadLog
 from comity.node.control.disk_stalls import DiskWork
+from comity.node.groups.local import Replica
 from comity.node.runtime.repair_messages import RepairOrder
 from comity.node.runtime.turn import Envelope, Job, LongTask, Turn
 from comity.placement import UNLABELLED, Machine
@@ -32,6 +33,7 @@ from comity.simulator.runtime.repairs import DamagedEngine, SimulatedRepair
 from comity.simulator.runtime.stored_files import SimulatedFiles
 from comity.simulator.runtime.volume import Volume
 from comity.simulator.settings import DelayKind
+from comity.store.engines import Engine
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 from comity.units import MICROSECOND_NS, MILLISECOND_NS
@@ -113,6 +115,8 @@ class Process:
         self.generation = 0
         self.listening = False
         self.paused = False
+        self.is_busy = False
+        """Whether the event loop is occupied, which only that of a `LimitedProcess` can be."""
         self.permanently_failed = False
         self.formats = PREVIOUS_FORMATS if number in settings.earlier else SUPPORTED
         """The cluster format versions that the installed release supports."""
@@ -216,13 +220,13 @@ class Process:
         hooks = DriverHooks(
             cpu_time_ns=lambda: 0 if processor is None else processor.spent_ns,
             repair=self.repair if case.settings.repairs else None,
-            on_replica_created=partial(environment.watch_replica, self.number),
+            on_replica_created=self._watch_replica,
             stored_files=SimulatedFiles(self.disk) if case.settings.scrub_ms else None,
         )
         host = self.host = Host(
             config,
             journal,
-            MemoryEngine() if config.is_stopped_for_repair else self.engine,
+            MemoryEngine() if config.is_stopped_for_repair else self._open_engine(),
             environment.protocols,
             case.seed,
             partial(environment.on_log_event, self.number),
@@ -230,7 +234,7 @@ class Process:
             hooks,
         )
         self._step_output = DelayingOutput(self._write_now, self._call_later)
-        host.fast_path.connect(self._step_output.functions)
+        self._connect(host)
         environment.inject_suspicions(host)
         if self.number in case.liars:
             self.faulty_node = faulty_node_for(case, host, control=not environment.trial.prefix)
@@ -238,11 +242,20 @@ class Process:
         self.paused = False
         self._wake_ns = -1
         for group in host.router.replicas.values():
-            environment.watch_replica(self.number, group)
+            self._watch_replica(group)
         self._update_clock()
         host.start()
         self.environment.record_event(self.number, "boot")
         self._schedule_turn()
+
+    def _connect(self, host: Host) -> None:
+        host.fast_path.connect(self._step_output.functions)
+
+    def _open_engine(self) -> Engine:
+        return self.engine
+
+    def _watch_replica(self, group: Replica) -> None:
+        self.environment.watch_replica(self.number, group)
 
     def crash(self, why: str = "crash") -> None:
         """Kill the process at once. Unsynced writes may be lost, torn or misdirected."""
@@ -566,18 +579,21 @@ class Process:
             if self.host is None:
                 return
         for number, work in turn.tasks:
-            if isinstance(work, LongTask):  # It runs late, so that it has to withstand the changes meanwhile.
-                delay_ns = self.stream.pick(LONG_TASK_DELAYS_US) * MICROSECOND_NS
-                self.world.after(delay_ns, self._run_long_task, self.generation, number, work)
-                continue
-            work()
-            assert self.host is not None
-            self.world.after(MICROSECOND_NS, self.deliver, self.generation, self.host.on_task_done, number)
+            self._begin_task(number, work)
         for call in turn.engine_calls:
             faulty = bool(self.case.faults) and not self.environment.healed
             self.environment.backend_link.send(call, partial(self.deliver, self.generation), faulty=faulty)
         if turn.links is not None:
             self.environment.network.set_peers(self.number, list(turn.links))
+
+    def _begin_task(self, number: int, work: Callable[[], object]) -> None:
+        if isinstance(work, LongTask):  # It runs late, so that it has to withstand the changes meanwhile.
+            delay_ns = self.stream.pick(LONG_TASK_DELAYS_US) * MICROSECOND_NS
+            self.world.after(delay_ns, self._run_long_task, self.generation, number, work)
+            return
+        work()
+        assert self.host is not None
+        self.world.after(MICROSECOND_NS, self.deliver, self.generation, self.host.on_task_done, number)
 
     def _run_long_task(self, generation: int, number: int, task: LongTask) -> None:
         if generation == self.generation and self.host is not None:
@@ -733,4 +749,8 @@ class Process:
         if run and not self._run_job(job):
             return
         check_readable(self.engine, self.host.config.formats, self.number)
-        self.deliver(generation, self.host.on_job_done, job.number)
+        self._report_job(generation, job)
+
+    def _report_job(self, generation: int, job: Job) -> None:
+        if self.host is not None:
+            self.deliver(generation, self.host.on_job_done, job.number)

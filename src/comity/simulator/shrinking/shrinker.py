@@ -12,7 +12,7 @@ import msgspec
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
 from comity.simulator.settings import Case
-from comity.simulator.shrinking import reductions, rounds
+from comity.simulator.shrinking import load, reductions, rounds
 from comity.simulator.simulation import Result, Simulation
 
 Item = TypeVar("Item")
@@ -111,6 +111,10 @@ class _Shrinker:
         """Apply all reductions in rounds until none helps, starting with those that make runs cheaper."""
         if self.case.rounds:
             self._reduce_rounds()
+            return
+        if self.case.load:
+            self._minimise_list("faults")
+            self._apply(load.less_traffic)
             return
         self._apply(reductions.earlier_end)
         while True:

@@ -1,0 +1,1 @@
+"""The load workload: sustained load on limited hardware, with checks of progress."""
