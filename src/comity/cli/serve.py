@@ -100,6 +100,10 @@ def serve(
         str | None,
         typer.Option(help="Directory in which SAVE and BGSAVE write dump.rdb, unencrypted. Default: none."),
     ] = None,
+    memory_bytes: Annotated[
+        str | None,
+        typer.Option(help="Memory budget, such as 512mb. Default: the container's limit, or all memory."),
+    ] = None,
     labels: Annotated[
         str | None,
         typer.Option(help="Location labels, such as zone=a,machine=b. Replicas are spread across them."),

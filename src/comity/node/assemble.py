@@ -130,6 +130,7 @@ from comity.node.txn.validate.lock_free import LockFreeReads
 from comity.replica import (
     NodeId,
 )
+from comity.store.cache_pool import CachePool
 from comity.store.engines import Engine
 from comity.store.limits import StoreLimits
 from comity.store.state.vector_cache import VectorCache
@@ -230,6 +231,10 @@ class Components:
         others.
         """
         config = self.config
+        replicas = self.router.replicas
+        self.cache_pool = CachePool(
+            limits.all_caches_bytes, lambda: [replica.machine.cache for replica in replicas.values()]
+        )
         self.factory = ReplicaFactory(
             self.context,
             config,
@@ -240,7 +245,9 @@ class Components:
             self.jobs,
             self.wal,
             engine,
-            msgspec.structs.replace(limits, turn_bytes=2 * config.bounds.register_bytes),
+            msgspec.structs.replace(
+                limits, turn_bytes=2 * config.bounds.register_bytes, cache_pool=self.cache_pool
+            ),
             VectorCache(limits.vector_cache_bytes),
             seed,
             hooks.on_replica_created,

@@ -29,6 +29,14 @@ from comity.server.datadir import Bootstrap
 from comity.server.errors import SettingsError
 from comity.server.keyspace_config import keyspace_spec, parse_keyspace_tables
 from comity.server.listener import split_address
+from comity.server.memory_budget import (
+    BLOCK_CACHE_BYTES,
+    MIN_MEMORY_BYTES,
+    SHARD_CACHE_BYTES,
+    VECTOR_CACHE_BYTES,
+    DefaultBytes,
+    MemoryBudget,
+)
 from comity.server.replacement import read_replacement
 from comity.server.tls import CLUSTER_KEY_FILE, USERS_FILE
 from comity.system.limits import scaled_cache_bytes
@@ -112,13 +120,20 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
     log_format: str = "auto"
     # The time limit for a graceful shutdown.
     stop_timeout_s: float = 10.0
-    cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(64 << 20))
-    block_cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(128 << 20))
-    vector_cache_bytes: int = msgspec.field(default_factory=lambda: scaled_cache_bytes(256 << 20))
+    # The node's memory budget; 0 for the limit of its container, or else the machine's memory.
+    memory_bytes: int = 0
+    cache_bytes: int = msgspec.field(default_factory=lambda: _default(SHARD_CACHE_BYTES))
+    block_cache_bytes: int = msgspec.field(default_factory=lambda: _default(BLOCK_CACHE_BYTES))
+    vector_cache_bytes: int = msgspec.field(default_factory=lambda: _default(VECTOR_CACHE_BYTES))
     # The size of the ballast file.
     reserve_bytes: int = RESERVE_BYTES
     bounds: dict[str, Any] = {}
     raft: dict[str, Any] = {}
+
+    @property
+    def budget(self) -> MemoryBudget:
+        """The node's memory budget."""
+        return MemoryBudget(self.memory_bytes)
 
     def host_config(self, version: str) -> HostConfig:
         """Derive the sans-I/O node's configuration. Raises `SettingsError`."""
@@ -139,7 +154,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 wanted=tuple(
                     keyspace_spec(name, table, self.protocol) for name, table in self.keyspace.items()
                 ),
-                bounds=msgspec.convert(self.bounds, NodeLimits),
+                bounds=msgspec.convert(self.budget.default_bounds() | self.bounds, NodeLimits),
                 version=version,
                 admin=self.admin,
                 users=self._users(),
@@ -233,6 +248,10 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
         names = ["default", *(name.strip() for name in self.keyspaces.split(",") if name.strip())]
         options = {**SERVER_RAFT_DEFAULTS, **self.raft}
         return tuple(KeyspaceConfig(name=name, options=options) for name in dict.fromkeys(names))
+
+
+def _default(full_bytes: int) -> int:
+    return DefaultBytes(scaled_cache_bytes(full_bytes))
 
 
 def _parse_labels(text: str) -> dict[str, str]:
@@ -455,6 +474,10 @@ def _validate(settings: ServerConfig, sources: Mapping[str, str]) -> None:
         raise SettingsError(f"key_browser is {settings.key_browser!r}; use auto, on or off")
     if settings.reserve_bytes < 0:
         raise SettingsError(f"reserve_bytes is {settings.reserve_bytes}; it must be 0 or more")
+    if settings.memory_bytes and settings.memory_bytes < MIN_MEMORY_BYTES:
+        raise SettingsError(
+            f"memory_bytes is {settings.memory_bytes}; it must be {MIN_MEMORY_BYTES >> 20}mb or more, or 0"
+        )
     for name in ("cache_bytes", "block_cache_bytes", "vector_cache_bytes"):
         if getattr(settings, name) < 1 << 20:
             raise SettingsError(f"{name} is {getattr(settings, name)}; it must be 1048576 or more")

@@ -5,8 +5,17 @@ from __future__ import annotations
 import gc
 import sys
 import time
+from collections.abc import Callable
 
-from comity.system.calls import heap_bytes, resident_bytes, set_malloc_thresholds, trim_heap
+from comity.store.cache_pool import CachePool
+from comity.system.calls import (
+    anonymous_bytes,
+    heap_bytes,
+    limit_malloc_arenas,
+    resident_bytes,
+    set_malloc_thresholds,
+    trim_heap,
+)
 
 TRIM_THRESHOLD_BYTES = 64 << 20
 """The amount of freed memory that malloc keeps instead of returning it to the system."""
@@ -16,23 +25,69 @@ RECLAIM_INTERVAL_S = 20.0
 """The shortest time between two passes of `MemoryReclaimer`."""
 RECLAIM_TIME_SHARE = 0.002
 """The largest share of the time that those passes may take."""
+URGENCY = 20
+"""The factor by which passes are more frequent while memory is short."""
 RECLAIM_GROWTH = 1.05
 """The factor by which memory use must have grown for a pass to do anything."""
+BLOCKS_PER_ELEMENT = 24
+"""A full collection takes as long for this many memory blocks as a command takes for one element."""
+MIN_ARENAS, MAX_ARENAS, BUDGET_BYTES_PER_ARENA = 2, 8, 512 << 20
+"""Each of malloc's arenas keeps its own free memory. By default there are eight for each CPU of the host."""
+TRIM_DIVISOR = 32
+"""An arena keeps at most the memory budget divided by this at its end."""
+HIGH_WATER, LOW_WATER = 0.8, 0.7
+"""The fractions of the budget above which the key caches shrink, and below which they grow again."""
+GOVERNOR_STEPS = 8
+"""The caches change by their full size divided by this, which is also their smallest size."""
+GOVERNOR_INTERVAL_S = 0.5
+MAX_GROWTH_BYTES_PER_S = 256 << 20
+"""A process is measured less often while it could not reach `HIGH_WATER` at this rate."""
+_NEVER = (1 << 31) - 1
 
 
 def tune_gc() -> None:
-    """Freeze the objects created at startup and make collections rare, because each one pauses the loop."""
+    """Leave full collections to `MemoryReclaimer`, and exempt the existing objects from them. Call this
+    before replicas exist, because an exempt one could never be freed.
+    """
     gc.collect()
     gc.freeze()
-    gc.set_threshold(10_000, 2, 250)
+    gc.set_threshold(10_000, 2, _NEVER)
 
 
-def keep_freed_memory() -> None:
+def tune_allocator(budget_bytes: int) -> None:
     """Make malloc reuse large freed blocks instead of returning them to the kernel.
 
     The kernel zeroes fresh pages, which costs more than copying a stored value into them.
     """
-    set_malloc_thresholds(TRIM_THRESHOLD_BYTES, MMAP_THRESHOLD_BYTES)
+    kept_bytes = min(TRIM_THRESHOLD_BYTES, budget_bytes // TRIM_DIVISOR)
+    set_malloc_thresholds(kept_bytes, min(MMAP_THRESHOLD_BYTES, kept_bytes // 2))
+    limit_malloc_arenas(max(MIN_ARENAS, min(MAX_ARENAS, budget_bytes // BUDGET_BYTES_PER_ARENA)))
+
+
+class CacheGovernor:
+    """Shrinks the key caches while the process is close to its budget, whatever has taken the memory."""
+
+    def __init__(self, budget_bytes: int, pool: CachePool) -> None:
+        self._budget_bytes, self._pool = budget_bytes, pool
+        self._full_bytes = pool.limit_bytes
+        self._steps = GOVERNOR_STEPS
+
+    def poll(self) -> float:
+        """Measure the process and resize the caches. Return the seconds until the next call is due."""
+        high_bytes, steps = HIGH_WATER * self._budget_bytes, self._steps
+        if (used_bytes := anonymous_bytes()) > high_bytes:
+            steps = max(1, steps // 2)
+        elif used_bytes < LOW_WATER * self._budget_bytes:
+            steps = min(GOVERNOR_STEPS, steps + 1)
+        if steps != self._steps:
+            self._steps = steps
+            self._pool.resize(self._full_bytes * steps // GOVERNOR_STEPS)
+        return max(GOVERNOR_INTERVAL_S, (high_bytes - used_bytes) / MAX_GROWTH_BYTES_PER_S)
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether the process is above `HIGH_WATER`."""
+        return anonymous_bytes() > HIGH_WATER * self._budget_bytes
 
 
 class MemoryReclaimer:
@@ -42,27 +97,34 @@ class MemoryReclaimer:
     objects with reference cycles, such as a dropped replica with its log and cache, would then stay. And
     each of malloc's per-thread arenas keeps the most memory that it has ever needed. A process whose memory
     does not grow is never paused.
+
+    A full collection cannot be interrupted, and its length grows with the caches. So it is first reported to
+    `announce`, like a command on that many elements; see `TimeoutExtension.on_progress`.
     """
 
-    def __init__(self, now_s: float) -> None:
+    def __init__(self, now_s: float, announce: Callable[[int], object] = lambda _: None) -> None:
+        self._announce = announce
+        self._urgent_due_s = now_s
         self._due_s = now_s + RECLAIM_INTERVAL_S
         self._allocated = _allocated()
         """The result of `_allocated` after the last collection."""
         self._resident_bytes = resident_bytes()
         """The size of the process after the heap was last trimmed."""
 
-    def poll(self, now_s: float) -> None:
+    def poll(self, now_s: float, is_urgent: bool = False) -> None:
         """If a pass is due at this monotonic time, collect garbage and trim the heap as far as needed."""
-        if now_s < self._due_s:
+        if now_s < (self._urgent_due_s if is_urgent else self._due_s):
             return
         began_s = time.thread_time()
         if any(now > RECLAIM_GROWTH * then for now, then in zip(_allocated(), self._allocated, strict=True)):
+            self._announce(_allocated()[0] // BLOCKS_PER_ELEMENT)
             gc.collect()
             self._allocated = _allocated()
-        if resident_bytes() > RECLAIM_GROWTH * self._resident_bytes:
+        if is_urgent or resident_bytes() > RECLAIM_GROWTH * self._resident_bytes:
             trim_heap()
             self._resident_bytes = resident_bytes()
         self._due_s = now_s + max(RECLAIM_INTERVAL_S, (time.thread_time() - began_s) / RECLAIM_TIME_SHARE)
+        self._urgent_due_s = now_s + (self._due_s - now_s) / URGENCY
 
 
 def _allocated() -> tuple[int, int]:

@@ -36,7 +36,8 @@ from comity.server.export_processes import ExportProcesses
 from comity.server.headroom import Headroom
 from comity.server.joining import choose_cluster_key, remember_choice
 from comity.server.listener import MAX_OPEN_TABLE_FILES, allocate_descriptors, bind
-from comity.server.memory import RECLAIM_INTERVAL_S, MemoryReclaimer, keep_freed_memory, tune_gc
+from comity.server.memory import RECLAIM_INTERVAL_S, CacheGovernor, MemoryReclaimer, tune_allocator, tune_gc
+from comity.server.memory_budget import BLOCK_CACHE_BYTES
 from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
 from comity.server.repair_files import RepairFiles
@@ -47,9 +48,8 @@ from comity.server.tracing import Exporter
 from comity.server.wal_files import NoFiles, WalFiles
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import REBUILD_ADVICE, EngineError, StoreError
-from comity.store.limits import StoreLimits
 from comity.system.calls import trim_heap
-from comity.system.limits import limit_blas_threads
+from comity.system.limits import limit_blas_threads, scaled_cache_bytes
 from comity.version import __version__
 
 if TYPE_CHECKING:
@@ -265,7 +265,7 @@ class Node:
                 protocols,
                 int.from_bytes(os.urandom(16), "big"),
                 self.log_event,
-                StoreLimits(cache_bytes=settings.cache_bytes, vector_cache_bytes=settings.vector_cache_bytes),
+                settings.budget.store_limits(settings.cache_bytes, settings.vector_cache_bytes),
                 hooks,
             )
         except StoreError as error:
@@ -406,9 +406,15 @@ class Node:
             return None
 
     def _tables_at(self, path: str) -> RocksEngine:
-        from comity.store.engines.rocksdb import RocksEngine
+        from comity.store.engines.rocksdb import MEMORY_TABLE_FLUSH_BYTES, RocksEngine
 
-        return RocksEngine(path, self.settings.block_cache_bytes, open_tables=self._max_open_table_files)
+        budget = self.settings.budget
+        return RocksEngine(
+            path,
+            budget.cache_bytes(self.settings.block_cache_bytes, BLOCK_CACHE_BYTES),
+            scaled_cache_bytes(MEMORY_TABLE_FLUSH_BYTES, budget.total_bytes),
+            self._max_open_table_files,
+        )
 
     def _encrypted(self, engine: Engine) -> Engine:
         from comity.store.engines.encrypted import EncryptedEngine
@@ -474,7 +480,8 @@ def serve(
     import uvloop
 
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    keep_freed_memory()
+    tune_allocator(settings.budget.total_bytes)
+    tune_gc()
     limit_blas_threads(os.environ)
 
     def fall_back(settings: ServerConfig) -> ServerConfig:
@@ -500,8 +507,10 @@ def serve(
             if parent_fd is not None:
                 loop.add_reader(parent_fd, _on_parent_fd_readable, parent_fd, on_signal)
             watcher = loop.create_task(_announce_ready(node, ready))
+            reclaiming = loop.create_task(_reclaim_memory(driver, settings.budget.total_bytes))
             await node.wait_until_ended()
             watcher.cancel()
+            reclaiming.cancel()
             if stopping:
                 await stopping[0]
             is_damaged = driver.fatal is not None and node.order_repair(None)
@@ -554,15 +563,15 @@ async def _announce_ready(node: Node, ready: Callable[[Node], None]) -> None:
     await serving
     if not node.driver.ended.is_set():
         ready(node)
-        tune_gc()
         trim_heap()  # Recovery has read the whole WAL into memory.
-        await _reclaim_memory()
 
 
-async def _reclaim_memory() -> None:
+async def _reclaim_memory(driver: AsyncioDriver, budget_bytes: int) -> None:
     """Free unused memory from time to time, until the task is cancelled."""
     clock = asyncio.get_running_loop().time
-    reclaimer = MemoryReclaimer(clock())
+    extension = driver.host.context.timeout_extension
+    reclaimer = MemoryReclaimer(clock(), lambda elements: driver.deliver(extension.on_progress, elements))
+    governor = CacheGovernor(budget_bytes, driver.host.cache_pool)
     while True:
-        await asyncio.sleep(RECLAIM_INTERVAL_S / 4)
-        reclaimer.poll(clock())
+        await asyncio.sleep(min(governor.poll(), RECLAIM_INTERVAL_S / 4))
+        reclaimer.poll(clock(), governor.is_tight)

@@ -7,6 +7,8 @@ from functools import lru_cache
 
 import msgspec
 
+from comity.store.cache_pool import UNLIMITED_BYTES, CachePool
+
 MAX_STRING_BYTES = 100 << 20
 """The default of `proto-max-bulk-len`, the longest string: a node holds several copies while it is
 written.
@@ -170,6 +172,10 @@ class StoreLimits(msgspec.Struct, frozen=True, kw_only=True):
 
     cache_bytes: int = 64 << 20
     """The size of the cache of decoded values, not counting unflushed data."""
+    all_caches_bytes: int = UNLIMITED_BYTES
+    """The size of those caches of all replicas on a node together."""
+    cache_pool: CachePool | None = None
+    """The pool with which a node enforces `all_caches_bytes`."""
     vector_cache_bytes: int = 256 << 20
     """The size of the cache of vector matrices, which the replicas of a node share."""
     turn_bytes: int = 32 << 20

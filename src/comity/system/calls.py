@@ -166,6 +166,12 @@ def resident_bytes() -> int:
     return int(pages[0]) * resource.getpagesize() if pages else peak_resident_bytes()
 
 
+def anonymous_bytes() -> int:
+    """Return the resident memory of this process that no file backs, or 0 if that is unknown."""
+    pages = _read_proc("self/statm").split()[1:3]
+    return (int(pages[0]) - int(pages[1])) * resource.getpagesize() if pages else 0
+
+
 def cpu_wait_ns() -> int:
     """Return the total time that the main thread was runnable but waiting for a CPU, or 0 if unknown."""
     waited = _read_proc("self/schedstat").split()[1:2]
@@ -253,8 +259,8 @@ def raise_open_file_limit(wanted: int) -> int:
 
 # -- the C allocator
 
-_TRIM_THRESHOLD, _MMAP_THRESHOLD = -1, -3
-"""glibc's `mallopt` parameter numbers M_TRIM_THRESHOLD and M_MMAP_THRESHOLD."""
+_TRIM_THRESHOLD, _MMAP_THRESHOLD, _ARENA_MAX = -1, -3, -8
+"""glibc's `mallopt` parameter numbers M_TRIM_THRESHOLD, M_MMAP_THRESHOLD and M_ARENA_MAX."""
 _MALLINFO_FIELDS = "arena ordblks smblks hblks hblkhd usmblks fsmblks uordblks fordblks keepcost"
 _libc = ctypes.CDLL(None)
 
@@ -270,6 +276,12 @@ def set_malloc_thresholds(trim_bytes: int, mmap_bytes: int) -> None:
     if (mallopt := getattr(_libc, "mallopt", None)) is not None:
         mallopt(_TRIM_THRESHOLD, trim_bytes)
         mallopt(_MMAP_THRESHOLD, mmap_bytes)
+
+
+def limit_malloc_arenas(count: int) -> None:
+    """Make all threads share this many heaps, if the allocator can and the environment has no limit."""
+    if (mallopt := getattr(_libc, "mallopt", None)) is not None and "MALLOC_ARENA_MAX" not in os.environ:
+        mallopt(_ARENA_MAX, count)
 
 
 def heap_bytes() -> tuple[int, int]:

@@ -42,9 +42,9 @@ def usable_memory_bytes() -> int:
     return min(sizes)
 
 
-def scaled_cache_bytes(full_bytes: int) -> int:
+def scaled_cache_bytes(full_bytes: int, memory_bytes: int = 0) -> int:
     """Return a cache's default size: `full_bytes`, reduced in proportion if memory is scarce."""
-    scaled = full_bytes * usable_memory_bytes() // FULL_CACHES_MEMORY_BYTES
+    scaled = full_bytes * (memory_bytes or usable_memory_bytes()) // FULL_CACHES_MEMORY_BYTES
     return min(full_bytes, max(MIN_CACHE_BYTES, scaled))
 
 

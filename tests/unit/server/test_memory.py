@@ -8,7 +8,11 @@ from unittest.mock import Mock
 import pytest
 
 from comity.server import memory
+from comity.server.config import load
+from comity.server.errors import SettingsError
 from comity.server.memory import RECLAIM_INTERVAL_S, MemoryReclaimer
+from comity.store.cache_pool import UNLIMITED_BYTES, CachePool
+from comity.units import MIB
 
 
 @pytest.mark.parametrize(
@@ -31,3 +35,44 @@ def test_reclaimer_acts_once_on_each_kind_of_growth(
     for now_s in (RECLAIM_INTERVAL_S, 1e6):
         reclaimer.poll(now_s)
         assert (collect.call_count, trim.call_count) == (collections, trims)
+
+
+def test_full_collection_is_announced_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    calls = Mock()
+    reclaimer = MemoryReclaimer(0.0, calls.announce)
+    monkeypatch.setattr(gc, "collect", calls.collect)
+    monkeypatch.setattr(memory, "_allocated", lambda: (10**9, 0))
+    reclaimer.poll(1.0, is_urgent=True)
+    assert [call[0] for call in calls.mock_calls] == ["announce", "collect"]
+
+
+def test_caches_shrink_near_the_budget_and_grow_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    pool = CachePool(800, list)
+    governor = memory.CacheGovernor(1000, pool)
+    for used, limit in ((750, 800), (900, 100), (750, 100), (500, 800)):
+        monkeypatch.setattr(memory, "anonymous_bytes", Mock(return_value=used))
+        for _ in range(10):
+            governor.poll()
+        assert pool.limit_bytes == limit
+
+
+@pytest.mark.parametrize(
+    ("flags", "sizes"),
+    [
+        ({"memory_bytes": "512mb"}, (64 * MIB, 104 * MIB, 128 * MIB)),
+        ({"memory_bytes": "512mb", "cache_bytes": "1gb"}, (104 * MIB, 104 * MIB, 128 * MIB)),
+        ({"cache_bytes": "64mb", "vector_cache_bytes": "1mb"}, (64 * MIB, UNLIMITED_BYTES, MIB)),
+    ],
+)
+def test_cache_sizes_follow_the_budget_unless_they_are_set(flags: dict, sizes: tuple) -> None:
+    settings = load(None, flags, {})
+    limits = settings.budget.store_limits(settings.cache_bytes, settings.vector_cache_bytes)
+    assert (limits.cache_bytes, limits.all_caches_bytes, limits.vector_cache_bytes) == sizes
+
+
+def test_bounds_follow_the_budget_unless_they_are_set() -> None:
+    settings = load(None, {}, {"COMITY_MEMORY_BYTES": "512mb", "COMITY_BOUNDS_LOG_BYTES": "1gb"})
+    bounds = settings.host_config("").bounds
+    assert (bounds.backup_bytes, bounds.log_bytes) == (64 * MIB, 1024 * MIB)
+    with pytest.raises(SettingsError, match="128mb or more"):
+        load(None, {"memory_bytes": "512"}, {})

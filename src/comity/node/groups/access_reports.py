@@ -14,6 +14,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, NodeId
+from comity.store.cache_pool import CachePool
 from comity.store.machine.access_tracker import AccessTracker
 from comity.units import MILLISECOND_NS
 
@@ -27,6 +28,10 @@ class AccessReports:
     def __init__(self, context: NodeContext, router: KeyRouter) -> None:
         self.context = context
         self.router = router
+        self._pool = CachePool(
+            context.bounds.key_tracking_bytes,
+            lambda: filter(None, [replica.access_tracker for replica in router.replicas.values()]),
+        )
         self._timer = context.timers.register(TimerId.ACCESS_REPORTS, self._send)
 
     def set_policy(self, replica: Replica, policy: str) -> None:
@@ -37,6 +42,7 @@ class AccessReports:
                 lambda: replica.machine.context.keys if replica.has_log else len(replica.machine),
                 lambda: replica.machine.applied,
                 lambda: self._timer.advance(self.context.now_ns + REPORT_DELAY_NS),
+                self._pool,
             )
         replica.access_tracker = tracker
         if replica.has_log:

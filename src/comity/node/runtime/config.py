@@ -96,6 +96,11 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_chunk_bytes: int = 256 << 10
     # Applied entries buffered for the backup, above which it needs a new snapshot.
     backup_bytes: int = 256 << 20
+    script_cache_bytes: int = 64 << 20
+    key_tracking_bytes: int = 1 << 30
+    """The limit on the accesses that all groups remember for LRU and LFU eviction, and separately on the
+    expiry times that all leaderless groups index.
+    """
 
     def __post_init__(self) -> None:
         for name in self.__struct_fields__:

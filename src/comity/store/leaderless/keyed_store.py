@@ -61,6 +61,7 @@ class KeyedStore:
         self._key_count = keys
         self._prefix = layout.generation_prefix(group, GENERATION)
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
+        self._cells.join_pool(self.limits.cache_pool)
         self._turn_writes: dict[bytes, bytes | None] = {}
         """The writes of the current event-loop iteration, with the last value for each key."""
         self.written_keys: KeyBacklog | None = None
@@ -205,6 +206,11 @@ class KeyedStore:
             self.applied = number
 
     # -- flushing, with the same interface as `StateMachine`
+
+    @property
+    def cache(self) -> WriteBackCache:
+        """The cache of decoded keys."""
+        return self._cells
 
     def dirty_bytes(self) -> int:
         """Return the approximate bytes of unflushed data. The result is 0 only if there is nothing

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Iterator
 
 from xxhash import xxh3_64_intdigest
 
+from comity.store.cache_pool import CachePool
 from comity.store.command_table import INTERNAL, TABLE, arity_fits, keys_of
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.migration import READ_KEYS
@@ -19,6 +20,8 @@ from comity.store.commands.two_phase import PREPARE, decode_prepare
 
 MIN_GENERATION_KEYS = 1000
 """The number of distinct keys that a generation holds in a small shard. Otherwise it is half of all keys."""
+TRACKED_KEY_BYTES = 200
+"""The memory of one key in one generation."""
 MAX_REPORTED_KEYS = 20_000
 """The limit on `AccessTracker.unreported`. Reads of further keys count only on this replica."""
 
@@ -65,12 +68,17 @@ class AccessTracker:
     (generation) starts when enough distinct keys have been used, and the oldest one is then dropped.
 
     `key_count` returns the number of keys in the shard, and `applied` the replica's log index.
-    `on_unreported` is called when `unreported` stops being empty.
+    `on_unreported` is called when `unreported` stops being empty. A full `pool` ends periods early.
     """
 
     def __init__(
-        self, key_count: Callable[[], int], applied: Callable[[], int], on_unreported: Callable[[], None]
+        self,
+        key_count: Callable[[], int],
+        applied: Callable[[], int],
+        on_unreported: Callable[[], None],
+        pool: CachePool | None = None,
     ) -> None:
+        self._pool, self.rotated_at = pool, 0
         self._key_count = key_count
         self._applied = applied
         self._on_unreported = on_unreported
@@ -103,8 +111,24 @@ class AccessTracker:
         self._recent_moments.update(dict.fromkeys(hashes, (self._applied(), self._sequence)))
         size = len(self._recent_moments)
         if size > MIN_GENERATION_KEYS and size > self._key_count() // 2:
-            self._older_counts, self._recent_counts = self._recent_counts, Counter()
-            self._older_moments, self._recent_moments = self._recent_moments, {}
+            self.rotate()
+        elif self._pool is not None:
+            self._pool.charge(TRACKED_KEY_BYTES * len(hashes))
+
+    def generation_bytes(self) -> tuple[int, int]:
+        """Return the memory of the current period, and of the one before it."""
+        return TRACKED_KEY_BYTES * len(self._recent_moments), TRACKED_KEY_BYTES * len(self._older_moments)
+
+    def rotate(self) -> None:
+        """Start a new period."""
+        self._older_counts, self._recent_counts = self._recent_counts, Counter()
+        self._older_moments, self._recent_moments = self._recent_moments, {}
+        if self._pool is not None:
+            self.rotated_at = self._pool.next_rotation()
+
+    def drop_cold(self) -> None:
+        """Forget the previous period."""
+        self._older_counts, self._older_moments = Counter(), {}
 
     def lru_rank(self, key: bytes, written: int) -> Moment:
         """Return a sort key that puts the least recently used key first. `written` is the index of its last

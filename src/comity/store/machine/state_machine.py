@@ -61,6 +61,7 @@ from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
 from comity.store.state.probe_keys import count_probe_keys
 from comity.store.state.vector_cache import VectorCache
+from comity.store.state.write_back_cache import WriteBackCache
 from comity.store.types.strings.expiring_sets import set_all_expiring
 from comity.store.values.rows import ignore_progress
 
@@ -600,6 +601,11 @@ class StateMachine:
         return None if first is None else first[0]
 
     # -- flushing
+
+    @property
+    def cache(self) -> WriteBackCache:
+        """The cache of decoded keys."""
+        return self._context
 
     def dirty_bytes(self) -> int:
         """Return the approximate bytes of unflushed data. The result is 0 only if there is nothing

@@ -57,6 +57,7 @@ class StateStorage:
             for node, row in self._scan_family(prefix, layout.FAMILY_ORIGINS)
         )
         context = CommandContext(self.engine, prefix, self.limits.cache_bytes, clients)
+        context.join_pool(self.limits.cache_pool)
         if data is None:
             context.assume_empty_engine()
         context.keys = meta.keys

@@ -62,6 +62,8 @@ FLAGS = frozenset({"no-writes", "allow-oom", "allow-stale", "no-cluster", "allow
 TOO_LARGE = b"ERR the script exceeded its memory limit and was aborted: nothing was done"
 MAX_RESULT_BYTES = 128 << 20
 """The size limit of a script's own reply."""
+SCRIPT_OVERHEAD_BYTES = 600
+"""The memory that a cached script takes beyond its text, and again once it is compiled."""
 MAX_CACHED_SOURCE_BYTES = 4 << 20
 """The limit on the total source size of cached compiled scripts."""
 MAX_VARARGS = 100
@@ -268,7 +270,7 @@ class Lua:
             if isinstance(found, tuple):
                 raise ScriptError(b"ERR Error compiling script (new function): %b" % found[1])
             self._scripts[sha] = found
-            self._compiled_bytes += len(text)
+            self._compiled_bytes += len(text) + SCRIPT_OVERHEAD_BYTES
             if self._compiled_bytes > MAX_CACHED_SOURCE_BYTES:
                 self._scripts = {sha: found}
                 self._compiled_bytes = len(text)

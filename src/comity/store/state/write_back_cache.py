@@ -17,6 +17,7 @@ from typing import Any
 
 from xxhash import xxh3_64_digest
 
+from comity.store.cache_pool import CachePool
 from comity.store.engines import Engine, layout
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.limits import KEY_OVERHEAD_BYTES
@@ -27,6 +28,8 @@ from comity.store.values.rows import Rows
 
 LOADED_KEY_OVERHEAD_BYTES = KEY_OVERHEAD_BYTES + 40
 """A record from the engine has an int object of its own for its log index. Written records share one."""
+COLLECTION_OVERHEAD_BYTES = 600
+"""The memory of the Python objects of a collection and its trees, which `Value.size` leaves out."""
 
 ABOVE_ALL_HASHES = b"\xff" * (layout.HASH_BYTES + 1)
 
@@ -96,6 +99,7 @@ class WriteBackCache:
         "hot",
         "hot_bytes",
         "misses",
+        "rotated_at",
         "rows",
         "stored_keys",
         "weight",
@@ -135,6 +139,10 @@ class WriteBackCache:
         self.weight = 0
         """The approximate memory that all keys would take, whether cached or not."""
 
+    def join_pool(self, pool: CachePool | None) -> None:
+        """Count the cached keys and rows toward a node's total."""
+        self.rows.pool, self.rotated_at = pool, 0
+
     def assume_empty_engine(self) -> None:
         """Declare that the engine holds no key of this group. Call this before the first write."""
         self.highest_stored_hash = self.highest_evicted_hash = b""
@@ -170,8 +178,16 @@ class WriteBackCache:
     def _add_to_hot_cache(self, key: bytes, cell: Cell) -> None:
         if 2 * self.hot_bytes > self.cache_bytes:
             self.rotate()
+        size, data = len(key) + LOADED_KEY_OVERHEAD_BYTES, cell[0]
+        if data is not None:
+            size += len(data) if data.__class__ is bytes else data.size + COLLECTION_OVERHEAD_BYTES
+        self._charge(size)
         self.hot[key] = cell
-        self.hot_bytes += len(key) + len(cell[0] or b"") + LOADED_KEY_OVERHEAD_BYTES
+        self.hot_bytes += size
+
+    def _charge(self, size: int) -> None:
+        if (pool := self.rows.pool) is not None:
+            pool.charge(size)
 
     def prefetch(self, keys: Sequence[bytes]) -> None:
         """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
@@ -190,6 +206,7 @@ class WriteBackCache:
         found = self.engine.get_many(list(layout.cell_keys(self.family, candidates))) if candidates else []
         size = sum(map(len, wanted)) + KEY_OVERHEAD_BYTES * len(wanted)
         if not any(found) and 2 * (self.hot_bytes + size) <= self.cache_bytes:  # All keys are new.
+            self._charge(size)
             self.hot.update(dict.fromkeys(wanted, ABSENT))
             self.hot_bytes += size
             return
@@ -210,14 +227,14 @@ class WriteBackCache:
         elif data is None:
             size, weight = 0, -KEY_OVERHEAD_BYTES - len(key)
         else:
-            size, weight = data.size, data.charged_weight
+            size, weight = data.size + COLLECTION_OVERHEAD_BYTES, data.charged_weight
         if before.__class__ is bytes:
             old_size = old_weight = len(before)
         elif before is None:
             old_size, old_weight = 0, -KEY_OVERHEAD_BYTES - len(key)
             self.created_keys.add(key)
         else:
-            old_size, old_weight = before.size, before.charged_weight
+            old_size, old_weight = before.size + COLLECTION_OVERHEAD_BYTES, before.charged_weight
         self.dirty_bytes += size - old_size if dirty else size + len(key)
         self.weight += weight - old_weight
         self.dirty[key] = cell
@@ -229,14 +246,28 @@ class WriteBackCache:
         """Make the hot cache the cold one and start an empty hot cache, evicting the keys unused since the
         previous call.
         """
-        if self.cold:
-            self.highest_evicted_hash = self.highest_stored_hash
+        self.drop_cold()
+        if (pool := self.rows.pool) is not None:
+            self.rotated_at = pool.next_rotation()
+            if (keys := self.stored_keys) is not None and 2 * keys.size_bytes > pool.equal_share_bytes:
+                self.stored_keys = None  # It dates from a time with fewer shards or more memory.
         self.cold, self.cold_bytes = self.hot, self.hot_bytes
         # The size of each generation includes half of the filter, or less if the cache has shrunk.
         filter_bytes = 0 if self.stored_keys is None else self.stored_keys.size_bytes
         self.hot, self.hot_bytes = {}, min(filter_bytes, self.cache_bytes // 4) // 2
-        if self.rows.hot_bytes or self.rows.cold:
+        if self.rows.hot_bytes and not self.rows.keepers:
             self.rows.rotate()
+
+    def drop_cold(self) -> None:
+        """Evict the keys and rows that were not used since the last `rotate`."""
+        if self.cold:
+            self.highest_evicted_hash = self.highest_stored_hash
+        self.cold, self.rows.cold = {}, {}
+        self.cold_bytes = self.rows.cold_bytes = 0
+
+    def generation_bytes(self) -> tuple[int, int]:
+        """Return the memory of the hot keys and rows, and of the cold ones."""
+        return self.hot_bytes + self.rows.hot_bytes, self.cold_bytes + self.rows.cold_bytes
 
     def bytes_to_flush(self) -> int:
         """Return the approximate memory used by writes since the last flush began."""
@@ -312,7 +343,8 @@ class WriteBackCache:
         self.rows.begin_flush()
         self.highest_stored_hash = max(self.highest_stored_hash, self.created_keys.highest_hash())
         if self.stored_keys is not None:
-            self.stored_keys.add_all(self.created_keys.hashed_keys(), self.cache_bytes)
+            share_bytes = self.cache_bytes if self.rows.pool is None else self.rows.pool.equal_share_bytes
+            self.stored_keys.add_all(self.created_keys.hashed_keys(), min(self.cache_bytes, share_bytes))
             if self.stored_keys.is_full:
                 self.stored_keys = None
         self.flushing_created, self.created_keys = self.created_keys, CreatedKeys()
@@ -322,6 +354,7 @@ class WriteBackCache:
         """Move the key records that a flush has written into the read cache. If they are too large for it,
         empty the cache instead.
         """
+        row_bytes = self.rows.flushing_bytes
         self.rows.end_flush()
         size = self.flushing_bytes
         if 2 * (self.hot_bytes + size) > self.cache_bytes:
@@ -335,6 +368,7 @@ class WriteBackCache:
             self.hot_bytes += size
         self.flushing, self.flushing_bytes = {}, 0
         self.flushing_created = CreatedKeys()
+        self._charge(size + row_bytes)
 
     def restart(self, engine: Engine) -> None:
         """Drop all cached and unflushed keys, and read from `engine`, which has no keys, from now on."""

@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.versions import FIRST
+from comity.store.cache_pool import CachePool
 from comity.store.engines import Engine, EngineView, layout
 from comity.store.engines.memory import MemoryEngine
 from comity.store.values.journal import Journal
@@ -54,6 +55,7 @@ class Rows:
         "allows_batches",
         "cache_bytes",
         "cold",
+        "cold_bytes",
         "deleted_collections",
         "dirty",
         "dirty_bytes",
@@ -75,6 +77,7 @@ class Rows:
         "min_leaf_entries",
         "misses",
         "on_progress",
+        "pool",
         "sealed",
         "steps_left",
         "view_count",
@@ -83,6 +86,7 @@ class Rows:
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
         self.engine = engine
         self.cache_bytes = cache_bytes
+        self.pool: CachePool | None = None
         self.family = layout.family_prefix(prefix, layout.FAMILY_ROWS)
         """The prefix of the engine keys of this group's rows."""
         self.last_collection_id = 0
@@ -151,7 +155,7 @@ class Rows:
         self.flushing: dict[int, Node | None] = {}
         self.hot: dict[int, Node] = {}
         self.cold: dict[int, Node] = {}
-        self.dirty_bytes = self.flushing_bytes = self.hot_bytes = 0
+        self.dirty_bytes = self.flushing_bytes = self.hot_bytes = self.cold_bytes = 0
 
     def load(self, number: int) -> Node:
         """Return the B-tree node stored in row `number`. The caller must not modify it."""
@@ -169,6 +173,8 @@ class Rows:
                 node = unpack_node(_decode_row(self.engine, self.family, number), number >> ROW_BITS)
             if 2 * self.hot_bytes > self.cache_bytes and not self.keepers:
                 self.rotate()
+            if self.pool is not None:
+                self.pool.charge(node.weight)
             self.hot[number] = node
             self.hot_bytes += node.weight
         return node
@@ -230,7 +236,8 @@ class Rows:
         """Make the hot cache the cold one and start an empty hot cache, evicting the nodes unused since the
         previous call.
         """
-        self.cold, self.hot, self.hot_bytes = self.hot, {}, 0
+        self.cold, self.cold_bytes = self.hot, self.hot_bytes
+        self.hot, self.hot_bytes = {}, 0
 
     # -- flushing
 
@@ -250,7 +257,7 @@ class Rows:
         """
         if 2 * self.flushing_bytes > self.cache_bytes:
             # Too large to cache. Also drop the cached rows, which may be stale copies of these.
-            self.hot, self.cold, self.hot_bytes = {}, {}, 0
+            self.hot, self.cold, self.hot_bytes, self.cold_bytes = {}, {}, 0, 0
         else:
             if self.view_count:
                 self.hot = self.hot.copy()  # The views must not see what has been flushed.

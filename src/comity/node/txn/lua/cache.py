@@ -11,11 +11,9 @@ from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.store.compat import replies
-from comity.store.scripts.lua import Lua, Program, ScriptError, flags_of, sha_of
+from comity.store.scripts.lua import SCRIPT_OVERHEAD_BYTES, Lua, Program, ScriptError, flags_of, sha_of
 
 MAX_SCRIPT_BYTES = 1 << 20
-SCRIPT_CACHE_BYTES = 64 << 20
-"""The capacity of the script cache. The oldest scripts are evicted first."""
 
 
 @dataclass(eq=False)
@@ -27,6 +25,8 @@ class ScriptCache:
     lua: Lua
     programs: dict[bytes, Program] = field(default_factory=dict)
     """The scripts by SHA-1, oldest first."""
+    named: set[bytes] = field(default_factory=set)
+    """The cached scripts that a client has loaded, or called by their SHA-1. They are evicted last."""
     _cached_bytes: int = 0
 
     def register(self, text: bytes) -> bytes:
@@ -46,11 +46,17 @@ class ScriptCache:
 
     def _cache_script(self, sha: bytes, text: bytes) -> None:
         flags = flags_of(text)
+        self._cached_bytes += len(text) + SCRIPT_OVERHEAD_BYTES
+        if self._cached_bytes > (limit := self.context.bounds.script_cache_bytes):
+            self._evict(limit - limit // 8)
         self.programs[sha] = Program(sha, text, flags=flags or (), declares_flags=flags is not None)
-        self._cached_bytes += len(text)
-        while self._cached_bytes > SCRIPT_CACHE_BYTES:
-            oldest = next(iter(self.programs))
-            self._cached_bytes -= len(self.programs.pop(oldest).text)
+
+    def _evict(self, target_bytes: int) -> None:
+        for sha in sorted(self.programs, key=self.named.__contains__):
+            if self._cached_bytes <= target_bytes:
+                return
+            self._cached_bytes -= len(self.programs.pop(sha).text) + SCRIPT_OVERHEAD_BYTES
+            self.named.discard(sha)
 
     def on_script(self, peer: int, number: int, script: messages.Script) -> None:
         """Cache a script that a peer has broadcast, so that EVALSHA also works on this node."""
@@ -63,9 +69,11 @@ class ScriptCache:
     def load(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle SCRIPT LOAD."""
         try:
-            return resp.bulk(self.register(args[2]))
+            sha = self.register(args[2])
         except ScriptError as error:
             return replies.error(error.text)
+        self.named.add(sha)
+        return resp.bulk(sha)
 
     def exists(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle SCRIPT EXISTS."""
@@ -76,6 +84,7 @@ class ScriptCache:
         if len(args) > 3 or (args[2:] and args[2].upper() not in (b"ASYNC", b"SYNC")):
             return resp.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
         self.programs.clear()
+        self.named.clear()
         self.lua.reset()
         self._cached_bytes = 0
         return resp.OK

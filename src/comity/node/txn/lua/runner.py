@@ -174,9 +174,12 @@ class ScriptRunner(Commands):
         if function is not None:
             program = function
         else:
-            sha = args[1].lower() if name in _SHA_COMMANDS else self.cache.register(args[1])
-            if sha not in self.cache.programs:
-                raise ScriptError(NO_SCRIPT[1:-2])
+            if name not in _SHA_COMMANDS:
+                sha = self.cache.register(args[1])
+            elif (sha := args[1].lower()) not in self.cache.named:
+                if sha not in self.cache.programs:
+                    raise ScriptError(NO_SCRIPT[1:-2])
+                self.cache.named.add(sha)
             program = self.cache.programs[sha]
         if read_only and program.declares_flags and "no-writes" not in program.flags:
             raise ScriptError(b"ERR Can not execute a script with write flag using *_ro command.")
