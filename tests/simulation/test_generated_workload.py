@@ -30,7 +30,7 @@ def test_events_of_change_feeds_fit_the_model() -> None:
     """The tests of the feed's mutants run two seeds of Raft, also without their bugs. In this seed, a
     transaction also copies a value that it has changed without having fetched all its rows.
     """
-    result = run_case(Plan(protocol="primary-backup", generated="only", feeds=True).case(271))
+    result = run_case(generated_case(271, "primary-backup", feeds=True))
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
     assert result.feeds["events"] > 50
@@ -40,7 +40,7 @@ def test_events_of_change_feeds_fit_the_model() -> None:
 @pytest.mark.parametrize(("protocol", "seed"), [("chain", 24), ("primary-backup", 27)])
 def test_searches_fit_a_full_scan(protocol: str, seed: int) -> None:
     """The tests of the search mutants run seeds of Raft, also without their bugs."""
-    result = run_case(Plan(protocol=protocol, generated="only", searches=True).case(seed))
+    result = run_case(generated_case(seed, protocol, searches=True))
     assert result.violation is None, result.violation.detail
     assert (result.rounds, result.undecided_rounds) == (16, 0)
     assert 2 * result.searches["partial"] > result.searches["checked"] > 40
@@ -78,3 +78,12 @@ def test_every_threshold_that_names_a_constant_replaces_it() -> None:
         name for _, name, _ in replacements_for({name: values[0] for name, values in THRESHOLDS.items()})
     }
     assert patched >= {constant for name in THRESHOLDS if (constant := name.rpartition(".")[2]).isupper()}
+
+
+@pytest.mark.parametrize(
+    ("protocol", "seed"), [("raft", 0), ("raft", 8), ("chain", 9), ("primary-backup", 20)]
+)
+def test_generated_seed_passes_on_slow_hardware(protocol: str, seed: int) -> None:
+    case = Plan(protocol=protocol).generated_case(seed)
+    assert case.settings.hardware is not None
+    assert run_case(case).violation is None

@@ -47,6 +47,8 @@ class Observer:
         hosts = self.hosts
         if len(hosts) < len(self._cluster.processes):
             return "a node is not running"
+        if any(process.is_busy for process in self._cluster.processes.values()):
+            return "a node waits for its disk"
         if len({(host.metadata_group.catalogue.version, host.context.format) for host in hosts}) > 1:
             return "the nodes have different catalogues"
         catalogue = hosts[0].metadata_group.catalogue

@@ -19,8 +19,8 @@ from comity.simulator.generated.steps import Command, Step, SwitchProtocol, Tran
 from comity.simulator.rounds import probes
 from comity.simulator.rounds.patterns import ConcurrentGenerator
 from comity.simulator.rounds.themes import with_themes
-from comity.simulator.rounds.thresholds import WORK_BUDGETS, draw_thresholds
-from comity.simulator.settings import Case, Fault, Round, Session, Settings
+from comity.simulator.rounds.thresholds import SLOW_HARDWARE_THRESHOLDS, WORK_BUDGETS, draw_thresholds
+from comity.simulator.settings import Case, Fault, Hardware, Round, Session, Settings
 
 PROTOCOLS = ("raft", "chain", "primary-backup")
 """The profiles that run the generated workload."""
@@ -30,6 +30,7 @@ ROUND_MS = 500
 MAX_FAULTS = 3
 """The most faults in eight seconds. A round with a fault costs as much as ten others."""
 MAX_FAULT_MS = 1500
+SLOW_HARDWARE_SHARE = 0.3
 FEED_SHARE, SEARCH_SHARE = 0.25, 0.1
 """The shares of the default seeds that have change feeds, and search indexes."""
 _LASTING_FAULTS = {"rot", "remove", "replace"}
@@ -113,6 +114,18 @@ def generated_case(
         rounds=rounds,
     )
     return with_storage_swarm(case, () if limits_memory else CHECKSUM_DAMAGE_KINDS)  # A repair restarts.
+
+
+def with_slow_hardware(case: Case) -> Case:
+    """Give some cases of rounds narrow links and slow reads, and make most of their reads miss the cache."""
+    stream, settings = SeededRng(case.seed, "generated hardware"), case.settings
+    if not stream.chance(SLOW_HARDWARE_SHARE):
+        return case
+    links = tuple(tuple(stream.pick((200_000, 2_000_000)) for _ in range(NODES)) for _ in range(NODES))
+    hardware = Hardware(link_bytes_per_s=links, read_us=stream.pick((300, 1000)))
+    small = {name: stream.pick(values) for name, values in SLOW_HARDWARE_THRESHOLDS.items()}
+    thresholds = settings.thresholds | small
+    return replace(case, settings=replace(settings, hardware=hardware, thresholds=thresholds))
 
 
 def with_suitable_faults(case: Case) -> Case:

@@ -110,6 +110,12 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 }
 """The small values of each threshold: a module's constant, or a field of some limits."""
 
+SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
+    "StoreLimits.cache_bytes": (300, 1000),
+    "NodeLimits.flush_bytes": (200, 1000),
+}
+"""The thresholds that every seed with slow hardware shrinks."""
+
 _NODE_PACKAGES = ("comity.node", "comity.store", "comity.replica", "comity.protocols")
 _SCRIPT_LIMITS = {"short scripts": "SHORT_SCRIPT_LIMITS", "long scripts": "LONG_SCRIPT_LIMITS"}
 
