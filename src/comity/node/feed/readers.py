@@ -37,7 +37,7 @@ from comity.node.feed.query import (
     other_prefixes,
     parse_query,
 )
-from comity.node.feed.replies import encode_scope, merge_pages
+from comity.node.feed.replies import Merged, encode_scope, merge_pages
 from comity.node.feed.shared_work import SharedWork
 from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.local import LogReplicaBase
@@ -47,7 +47,17 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.compat import replies
 from comity.store.errors import CommandError
-from comity.store.feed.records import FIRST, NEWEST, OLDEST, READY_KEY, Page, decode_page, read_command
+from comity.store.execution import INTERNAL_ERROR
+from comity.store.feed.records import (
+    FIRST,
+    NEWEST,
+    OLDEST,
+    READY_KEY,
+    Page,
+    decode_page,
+    decoding_work,
+    read_command,
+)
 from comity.units import MILLISECOND_NS
 
 RETRY_NS = 10 * MILLISECOND_NS
@@ -57,6 +67,8 @@ SHARING_NS = 250 * MILLISECOND_NS
 """The longest time for which `SharedWork` is kept."""
 FULL_PAGES = 8
 """One attempt reads at most this many times COUNT events, from all groups together."""
+MAX_INLINE_EVENTS = 10_000
+"""The events of one log entry are never split. A reply from a larger entry is encoded on another thread."""
 
 
 @dataclass(eq=False, slots=True)
@@ -98,6 +110,8 @@ class FeedReaders(Commands):
     _changed: set[int] = field(default_factory=set)
     """The groups whose waiting readers are about to be woken."""
     _shared: SharedWork = field(default_factory=SharedWork)
+    _encoding: dict[Hashable, list[Reader]] = field(default_factory=dict)
+    """The questions whose replies other threads are encoding, each with further readers that have it."""
 
     def __post_init__(self) -> None:
         self._timer = self.context.timers.register(TimerId.FEED_READERS, self._on_timer)
@@ -134,6 +148,8 @@ class FeedReaders(Commands):
             return
         elif reply := self._shared.replies_at(self.context.now_ns).get(reader.question):
             self._finish(reader, reply)
+        elif reader.question in self._encoding:
+            self._encoding[reader.question].append(reader)
         elif self._may_wait(reader) and (cursor := self._end_without_events(reader, view, was_waiting)):
             reader.query.cursor = cursor
             self._wait(reader, cursor)
@@ -276,6 +292,7 @@ class FeedReaders(Commands):
         """Pass a group's page, or an error reply, to `done`."""
 
         def on_replies(found: list[bytes]) -> None:
+            self.context.timeout_extension.on_progress(decoding_work(found[0]))
             done(decode_page(found[0]) if found[0][:1] == b"$" else found[0])
 
         group = self.router.serving_handle(number)
@@ -327,9 +344,38 @@ class FeedReaders(Commands):
     def _advance(
         self, reader: Reader, view: FeedView, cursor: Cursor, pages: dict[int, Page], errors: list[bytes]
     ) -> None:
+        """Encode the events of the pages, and continue with `_on_merged`."""
+        merge = partial(merge_pages, pages, view, reader.query, reader.request.connection.protocol)
+        conclude = partial(self._on_merged, reader, view, cursor, pages, errors)
+        if all(len(entry.events) <= MAX_INLINE_EVENTS for page in pages.values() for entry in page.entries):
+            conclude(merge())
+            return
+        merged: list[Merged] = []
+        if reader.question:
+            self._encoding.setdefault(reader.question, [])
+
+        def then() -> None:
+            others = self._encoding.pop(reader.question, [])
+            if merged:
+                conclude(merged.pop())
+            else:
+                self._finish(reader, INTERNAL_ERROR)
+            for other in others:
+                self._attempt(other)
+
+        self.context.offload(lambda: merged.append(merge()), then)
+
+    def _on_merged(
+        self,
+        reader: Reader,
+        view: FeedView,
+        cursor: Cursor,
+        pages: dict[int, Page],
+        errors: list[bytes],
+        merged: Merged,
+    ) -> None:
         """Move the cursor past the pages. Then reply, read on, or wait."""
-        query, connection, now_ns = reader.query, reader.request.connection, self.context.now_ns
-        events, reached = merge_pages(pages, view, query, connection.protocol)
+        query, now_ns, (events, reached) = reader.query, self.context.now_ns, merged
         at_end = {
             number for number, page in pages.items() if page.is_at_end and reached[number] == page.position
         }

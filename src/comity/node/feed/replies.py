@@ -13,6 +13,8 @@ from comity.store.feed.records import Entry, Page
 MAX_REPLY_BYTES = 4 << 20
 """A reply takes no further log entry once it has this size."""
 
+Merged = tuple[list[bytes], dict[int, int]]
+
 _HEADERS = {2: b"*18\r\n", 3: b"%9\r\n"}
 _FIELDS = (
     b"%b$2\r\nop\r\n%b$3\r\nkey\r\n%b$4\r\ntype\r\n%b$7\r\nexpires\r\n:%d\r\n$5\r\nvalue\r\n%b"
@@ -21,9 +23,7 @@ _FIELDS = (
 _BOUNDS = b"$5\r\nslots\r\n%b$5\r\nrange\r\n%b"
 
 
-def merge_pages(
-    pages: Mapping[int, Page], view: FeedView, query: Query, protocol: int
-) -> tuple[list[bytes], dict[int, int]]:
+def merge_pages(pages: Mapping[int, Page], view: FeedView, query: Query, protocol: int) -> Merged:
     """Return the encoded events of the oldest entries, and the position that each group has then reached.
 
     `pages` is by group ID. Entries are never split, and those of one group keep their order.

@@ -7,7 +7,7 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from comity.node.feed.query import DEFAULT_COUNT, FeedView
-from comity.store.feed.records import decode_page, read_command
+from comity.store.feed.records import decode_page, decoding_work, read_command
 from comity.store.machine.state_machine import StateMachine
 
 
@@ -43,7 +43,7 @@ class SharedWork:
 def _changed_keys(machine: StateMachine, position: int) -> list[bytes] | None:
     """Return the sorted keys of all events after a position, or None after a flush or beyond one page."""
     (reply,) = machine.read([read_command(position, b"", DEFAULT_COUNT)], 2)
-    if reply[:1] != b"$" or not (page := decode_page(reply)).is_at_end:
+    if reply[:1] != b"$" or decoding_work(reply) or not (page := decode_page(reply)).is_at_end:
         return None
     events = [event for entry in page.entries for event in entry.events]
     keys = [event.key for event in events if event.key is not None]

@@ -8,14 +8,24 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from struct import Struct
 
 import msgspec
 
 from comity.store.engines import Engine, layout
-from comity.store.feed.records import FIRST, NEWEST, OLDEST, Entry, Event, FeedSettings, Page, StoredEvent
+from comity.store.feed.records import (
+    FIRST,
+    NEWEST,
+    OLDEST,
+    Entry,
+    Event,
+    FeedSettings,
+    Page,
+    StoredEvent,
+    decoding_work,
+)
 
 RECORD_OVERHEAD_BYTES = 64
 """What a record counts for beyond its length."""
@@ -47,8 +57,11 @@ _decode_header = msgspec.msgpack.Decoder(_Header).decode
 class FeedLog:
     """A group's events after the position `trimmed_through`, up to the position `last_index`."""
 
-    def __init__(self, engine: Engine, prefix: bytes, may_be_stored: bool) -> None:
-        self._engine = engine
+    def __init__(
+        self, engine: Engine, prefix: bytes, may_be_stored: bool, expect: Callable[[int], None]
+    ) -> None:
+        """`expect` is the group's `Rows.expect`."""
+        self._engine, self._expect = engine, expect
         self._family = layout.family_prefix(prefix, layout.FAMILY_FEED)
         data = engine.get(self._family) if may_be_stored else None
         header = _Header() if data is None else _decode_header(data)
@@ -154,6 +167,7 @@ class FeedLog:
         entries, examined = [], 0
         for index, record in self._step_after(position):
             position = index
+            self._expect(decoding_work(record))
             stored = _decode_events(memoryview(record)[_NUMBER.size :])
             examined += len(stored)
             events = [

@@ -36,6 +36,9 @@ MAX_ENTRY_VALUE_BYTES = 16 << 20
 """The events of one log entry omit the values that exceed this total. Short commands such as APPEND could
 otherwise produce a record of any size.
 """
+LARGE_PAGE_BYTES = 2 << 20
+BYTES_PER_ELEMENT = 16
+"""Decoding a larger record or page is announced as work on its size divided by this many elements."""
 
 
 class FeedState(IntEnum):
@@ -115,6 +118,11 @@ def configure_command(settings: FeedSettings) -> list[bytes]:
 def read_command(after: int, prefix: bytes, count: int) -> list[bytes]:
     """Return the command that reads about `count` events of the keys with `prefix`, from position `after`."""
     return [READ, b"%d" % after, prefix, b"%d" % count]
+
+
+def decoding_work(data: bytes) -> int:
+    """Return what to pass to `Rows.on_progress` before a record or a page is decoded."""
+    return len(data) // BYTES_PER_ELEMENT if len(data) > LARGE_PAGE_BYTES else 0
 
 
 def encode_page(page: Page) -> bytes:

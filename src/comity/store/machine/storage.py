@@ -71,12 +71,15 @@ class StateStorage:
         context.index = meta.applied
         context.format = max(meta.version, WITH_ENGINES)
         blocks = self._scan_family(prefix, layout.FAMILY_DELETIONS)
-        context.deletions.load(meta.buckets, (block for _, block in blocks))
+        engine, family = self.engine, layout.family_prefix(prefix, layout.FAMILY_DELETIONS)
+        context.deletions.load(
+            meta.buckets, (block for _, block in blocks), lambda suffix: engine.get(family + suffix)
+        )
         context.catalogue, context.catalogue_version = meta.catalogue, meta.catalogue_version
         context.weight = meta.weight if meta.weight >= 0 else context.estimate_total_weight(meta.keys)
         context.frozen_version = meta.sealed
         context.txns = TxnTable(meta.ledger)
-        context.feed = FeedLog(self.engine, prefix, meta.version >= WITH_CHANGE_FEED)
+        context.feed = FeedLog(self.engine, prefix, meta.version >= WITH_CHANGE_FEED, context.rows.expect)
         context.search_indexes = IndexSet(context.rows, self._scan_family(prefix, layout.FAMILY_SEARCH))
         self.generation = meta.generation
         self._version = meta.version
@@ -186,6 +189,7 @@ class StateStorage:
         self.flush_job = None
         self._context.clients.expired.end_flush()
         self._context.feed.end_flush()
+        self._context.deletions.end_flush()
         if not self._emptied_since_flush_began:
             self._context.complete_flush(self.engine)
 

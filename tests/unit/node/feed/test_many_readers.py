@@ -63,3 +63,22 @@ def test_follower_with_a_reader_learns_of_commits_at_once(mode):
     client.send("SET o:a 1")
     cluster.run(1)
     assert b"o:a" in cluster.received(consumer.client.node, consumer.client.connection)
+
+
+def test_large_entry_is_announced_and_encoded_once_off_the_event_loop(monkeypatch):
+    monkeypatch.setattr("comity.node.feed.readers.MAX_INLINE_EVENTS", 2)
+    monkeypatch.setattr("comity.store.feed.records.LARGE_PAGE_BYTES", 40)
+    cluster, client = cluster_with_feed(nodes=1)
+    consumers, context = [waiting(cluster, "COUNT 1") for _ in range(3)], cluster.hosts[1].context
+    with (
+        mock.patch.object(context, "offload") as offload,
+        mock.patch.object(context.timeout_extension, "on_progress") as announce,
+    ):
+        client("MSET o:a 1 o:b 1 o:c 1")
+        assert client("GET o:a") == b"1"
+    assert offload.call_count == 1
+    assert announce.call_args.args[0] > 0
+    context.offload(*offload.call_args.args)
+    cluster.turn(1)
+    for consumer in consumers:
+        assert brief(consumer.receive()) == [(b"set", key, b"1") for key in (b"o:a", b"o:b", b"o:c")]
