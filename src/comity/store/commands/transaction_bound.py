@@ -40,7 +40,7 @@ def limit_rejection(ctx: CommandContext, queued: Sequence[list[bytes] | bytes], 
         ctx.is_budget_spent = True
         return replies.error(REPLIES_TOO_LARGE % ctx.limits.answer_bytes)
     ctx.generated_bytes, ctx.scanned_count, ctx.is_budget_spent = work
-    if not _may_exceed_limits(ctx, commands, size):
+    if not (_may_change_indexes(ctx, commands) or _may_exceed_limits(ctx, commands, size)):
         return b""
     # An overlay shares the client sessions, which internal commands change. The real run may forbid those.
     commands = [args for args in commands if not args[0].upper().startswith(INTERNAL_COMMAND_PREFIX)]
@@ -61,6 +61,12 @@ def _lists_too_much(ctx: CommandContext, commands: list[list[bytes]]) -> bool:
         else:
             room -= len(ctx.execute(ctx, args)) + min(added_bytes, MAX_REPLY_BYTES)
     return False
+
+
+def _may_change_indexes(ctx: CommandContext, commands: list[list[bytes]]) -> bool:
+    return ctx.limits_indexing and any(
+        key.startswith(ctx.indexed_prefixes) for args in commands for key in ctx.keys_in(args, ctx.format)
+    )
 
 
 def _may_exceed_limits(ctx: CommandContext, commands: list[list[bytes]], size: int) -> bool:

@@ -65,7 +65,11 @@ def exec_(ctx: CommandContext, args: list[bytes]) -> bytes:
         return _ABORTED + rejection[1:]
     if ctx.before_transaction:
         ctx.before_transaction(commands)
-    return array([given if isinstance(given, bytes) else ctx.execute(ctx, given) for given in commands])
+    ctx.inside_transaction = True
+    try:
+        return array([given if isinstance(given, bytes) else ctx.execute(ctx, given) for given in commands])
+    finally:
+        ctx.inside_transaction = False
 
 
 def _exec_within_budgets(ctx: CommandContext, commands: list[list[bytes] | bytes]) -> bytes:

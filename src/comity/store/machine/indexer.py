@@ -69,6 +69,7 @@ class Indexer(Relay):
         indexes = [index for _, index in sorted(self._context.search_indexes.items())]
         self._upkeeps = [Upkeep(index, self._on_failure) for index in indexes]
         self._prefixes = tuple(set(chain.from_iterable(index.definition.prefixes for index in indexes)))
+        self._context.indexed_prefixes = self._prefixes
         self.is_indexing = not all(index.is_complete for index in indexes)
         """Whether existing keys have yet to be indexed, for which the group needs log entries."""
 
@@ -95,7 +96,10 @@ class Indexer(Relay):
             self._has_copies = True
         # A rewind reports expired keys before the entry's budget and collection IDs begin.
         if len(self._before_by_key) >= KEYS_PER_UPDATE and args is not EXPIRED and not self._has_copies:
-            self._update_changed_keys()
+            context = self._context
+            # A transaction's limit counts each key once, however often it changes.
+            if not (context.limits_indexing and (context.inside_effects or context.inside_transaction)):
+                self._update_changed_keys()
 
     def put_all(
         self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
@@ -124,6 +128,7 @@ class Indexer(Relay):
         self._dirtied_bytes -= context.rows.dirty_bytes
         for key, before in changed.items():
             cell = context.dirty.get(key) or context.load(key)
+            context.rows.step()
             for upkeep in self._upkeeps:
                 work += upkeep.update(key, cell, before)
         self._dirtied_bytes += context.rows.dirty_bytes

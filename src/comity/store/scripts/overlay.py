@@ -29,6 +29,7 @@ from comity.store.script_forms import Draft
 from comity.store.scripts.effects import ANY_DELETION, Read, are_current, ignoring_deletions
 from comity.store.scripts.hard_limits import HardLimits
 from comity.store.scripts.listings import as_read, digest_of, listing_of
+from comity.store.search.transaction_cost import indexing_visits
 from comity.store.state.context import CommandContext
 from comity.store.values.node import Node
 from comity.store.values.rows import Rows
@@ -186,6 +187,25 @@ class Overlay(CommandContext):
             super().add_finished_work(generated_bytes, scanned_count)
         except LimitError as error:
             self.error_reply(error)
+
+    def count_indexing(self) -> None:
+        """At the end of a request, count the work that its writes will cause in the search indexes."""
+        below = self.underlying
+        if not (below.limits_indexing and self.effects):
+            return
+        for key in sorted([key for key in self.touched_keys if key.startswith(below.indexed_prefixes)]):
+            if self.revalidates and not self.are_reads_current((key,)):
+                self.abort_reason = self.abort_reason or STALE
+            if self.abort_reason:
+                return
+            if key in self.drafts:
+                self.settle(key)
+            if key in self.dirty:
+                values = self.dirty[key][0], (below.dirty.get(key) or below.load(key))[0]
+                for _, index in sorted(below.search_indexes.items()):
+                    visits = sum([indexing_visits(index.definition, key, value) for value in values])
+                    self.add_finished_work(0, visits)
+                    self.rows.report_progress()
 
     def count_reply(self, reply: bytes) -> bytes:
         """Return the reply to a command of a transaction. Abort the transaction if it has too many."""
@@ -390,7 +410,7 @@ def speculate(
     Before format 10, raise `CommandError` if the current log entry has spent its budget for scans.
     """
     below.charge_visits(0)
-    if all(
+    if not below.limits_indexing and all(
         map(_is_overwrite, commands)
     ):  # No overlay is needed, which saves a quarter of a cross-shard MSET.
         effects = cast("list[list[bytes]]", list(commands))
@@ -410,6 +430,7 @@ def speculate(
         for given in commands
     ]
     if is_whole:
+        overlay.count_indexing()
         below.add_finished_work(overlay.generated_bytes, overlay.scanned_count)
     else:
         below.generated_bytes, below.scanned_count = overlay.generated_bytes, overlay.scanned_count

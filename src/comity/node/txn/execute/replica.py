@@ -431,6 +431,8 @@ def _execute_on_overlay(group: LogReplicaBase, txn: Transaction, overlay: Overla
         txn.watches, txn.execute = (), lambda _: resp.null_array(txn.request.connection.protocol)
     listing_count, overlay.is_caught_up = overlay.listing_count, txn.is_caught_up
     txn.reply = txn.execute(overlay)
+    if overlay.underlying.indexed_prefixes:
+        overlay.count_indexing()
     if group.access_tracker is not None:
         group.access_tracker.record_local(sorted(overlay.touched_keys))
     if overlay.listing_count > listing_count and overlay.listings is None and not txn.is_replica_current:
