@@ -94,7 +94,9 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
     node_entries: int = 128
     """The number of elements that a collection holds inline before it is split into B-tree nodes (rows)."""
     reclaimed_per_entry: int = 64
-    """Expired keys deleted by one log entry at most."""
+    """The expired keys, and the expired hash fields, that any log entry may delete. Since cluster format 11
+    it deletes more if it adds TTLs, or if earlier entries have left a backlog.
+    """
     made_per_entry: int = 64 << 20
     """The budget of one log entry for bytes generated from small inputs.
 

@@ -51,8 +51,9 @@ class Leader(StableReplica):
     def send_pending(self) -> None:
         """Propose the open batch, or start a ReadIndex round. Doing both takes a turn."""
         replica, writes = self.replica, self.writes
-        if replica.eviction.budget is not None:
-            replica.eviction.tick()
+        if replica.eviction.budget is not None and replica.eviction.tick():
+            self.leave()
+            return
         if writes.linger.until_ns != NEVER:
             writes.linger.tick(self.context.now_ns, writes.queue.waiting_commands)
             if writes.linger.until_ns != NEVER and self._only_lingers():

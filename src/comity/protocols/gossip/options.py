@@ -39,7 +39,7 @@ class GossipOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     max_unanswered: int = 100_000
     """Maximum operations waiting for fsync."""
     collect_keys: int = 256
-    """Maximum keys whose tombstones are collected per turn."""
+    """Keys whose tombstones are collected per turn. During a backlog, each new tombstone adds two."""
     scan_keys: int = 1000
     """Records scanned for tombstones per round after a restart."""
     max_drift_ns: int = 60_000 * MILLISECOND_NS

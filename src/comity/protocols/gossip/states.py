@@ -32,6 +32,8 @@ class States:
         """Keys known to have tombstones worth collecting. Incomplete until the scan after a restart ends."""
         self.collectable: deque[bytes] = deque()
         """Keys with tombstones that were in no logged batch when queued."""
+        self._backlog = 0
+        """The size of `tombstones` after the previous collection if that left keys queued, and else 0."""
         self.scan_cursor = 0 if len(self.cells) else -1
         """The key hash at which the tombstone scan after a restart continues, or -1 when it is done."""
 
@@ -80,8 +82,12 @@ class States:
             self.collectable.append(key)
 
     def collect_tombstones(self, limit: int) -> int:
-        """Strip the tombstones from up to `limit` queued keys. Return the number of keys collected."""
+        """Strip the tombstones from up to `limit` queued keys, and during a backlog from two more for
+        each new tombstone. Return the number of keys collected.
+        """
         collected = 0
+        if self._backlog:
+            limit += 2 * max(0, len(self.tombstones) - self._backlog)
         for _ in range(min(limit, len(self.collectable))):
             key = self.collectable.popleft()
             # Check again: the key may have been written since it was queued.
@@ -91,6 +97,7 @@ class States:
                 self.pending_acks.open_turn.keys[key] = None
                 del self.tombstones[key]
                 collected += 1
+        self._backlog = len(self.tombstones) if self.collectable else 0
         return collected
 
     def scan_for_tombstones(self, limit: int) -> None:

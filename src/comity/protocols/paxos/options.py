@@ -49,8 +49,8 @@ class PaxosOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     collect_ns: int = 1_000 * MILLISECOND_NS
     """The delay before a tombstone is collected, and the minimum delay before another attempt."""
     collect_window: int = 64
-    """The maximum number of tombstones collected concurrently."""
-    max_tombstones: int = 10_000
+    """The number of tombstones collected concurrently at first. It grows while collections succeed."""
+    max_tombstones: int = 50_000
     """The maximum number of tombstones queued for collection. A sweep finds the others later."""
     sweep_ns: int = 1_000 * MILLISECOND_NS
     """The interval between the steps of a sweep for tombstones."""

@@ -27,6 +27,10 @@ MAX_TOMBSTONE_BYTES = 4096
 """The stored size above which a sweep assumes, without decoding it, that a register is not a tombstone."""
 MAX_COLLECT_RESENDS = 3
 """The number of times that a step of a collection is resent before the collection is aborted."""
+MAX_WINDOW_GROWTH = 128
+"""The limit on concurrent collections, as a multiple of `collect_window`."""
+SWEEP_SPEEDUP = 32
+"""Divides the pause after a step of a sweep in which at least one key in eight was a new tombstone."""
 
 
 class Collection(Timed):
@@ -71,6 +75,10 @@ class TombstoneCollector:
         """The queued keys and their earliest collection times, roughly in time order."""
         self.collections: dict[bytes, Collection] = {}
         """The garbage collections in progress, by key."""
+        self.window = self.options.collect_window
+        """The limit on `collections`. It grows with each success while more tombstones wait than it admits,
+        and otherwise shrinks, so that little is attempted while a replica is down.
+        """
         self.collect_timer = CollectTimer()
         self.sweep_timer = SweepTimer()
         self.sweep_position: tuple[int, bytes] = (0, b"")
@@ -95,7 +103,7 @@ class TombstoneCollector:
         """Dequeue and yield the keys whose tombstones are due for collection, within the limit on concurrent
         collections.
         """
-        room = self.options.collect_window - len(self.collections)
+        room = self.window - len(self.collections)
         due = [key for key, due_ns in self.tombstones.items() if due_ns <= now_ns][: max(room, 0)]
         for key in due:
             del self.tombstones[key]
@@ -115,7 +123,7 @@ class TombstoneCollector:
         """Scan the next few registers for tombstones, including keys that were prepared but never written."""
         cells, options = self.acceptors.disk.cells, self.options
         last: tuple[int, bytes] | None = None
-        seen = 0
+        seen, queued = 0, len(self.tombstones)
         for position, name, cell in cells.walk(self.sweep_position[0]):
             if (position, name) <= self.sweep_position:
                 continue
@@ -133,7 +141,8 @@ class TombstoneCollector:
             if not self.sweep_again:
                 return
             self.sweep_again = False
-        self.common.timers.arm(timer, now_ns + options.sweep_ns)
+        is_behind = 8 * (len(self.tombstones) - queued) >= options.sweep_keys
+        self.common.timers.arm(timer, now_ns + options.sweep_ns // (SWEEP_SPEEDUP if is_behind else 1))
 
     # -- the steps of a collection
 
@@ -200,8 +209,15 @@ class TombstoneCollector:
         """End a collection, and queue another attempt if the tombstone is still stored here."""
         collection.deadline_ns = -1
         self.collections.pop(collection.key, None)
-        if self.acceptors.is_tombstone(self.acceptors.disk.cells.get(CLIENT + collection.key)):
+        remains = self.acceptors.is_tombstone(self.acceptors.disk.cells.get(CLIENT + collection.key))
+        window = self.window + (-1 if remains or len(self.tombstones) < self.window else 1)
+        self.window = max(self.options.collect_window, min(window, self._max_window))
+        if remains:
             self.enqueue(now_ns, collection.key, self.retry_delay_ns())
+
+    @property
+    def _max_window(self) -> int:
+        return MAX_WINDOW_GROWTH * self.options.collect_window
 
     def retry_delay_ns(self) -> int:
         """Return a random retry delay, so that two replicas collecting the same key stop colliding."""
@@ -219,6 +235,6 @@ class TombstoneCollector:
     def find_violation(self) -> str:
         """Describe a violated limit of the collector, or return ""."""
         waiting, under_way = len(self.tombstones), len(self.collections)
-        if waiting > self.options.max_tombstones or under_way > self.options.collect_window:
+        if waiting > self.options.max_tombstones or under_way > self._max_window:
             return f"too many tombstones: {waiting} are waiting, and {under_way} are being collected"
         return ""

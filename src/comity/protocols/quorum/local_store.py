@@ -63,6 +63,8 @@ class LocalStore:
         """Deleted keys, each with the time when this process stored its current tombstone or found it in a
         scan.
         """
+        self._backlog = 0
+        """The size of `tombstones` after the previous pass if that found a backlog, and else 0."""
         self.collect_deadline_ns = NEVER
         """The time of the next tombstone collection pass, or `NEVER`."""
 
@@ -128,10 +130,13 @@ class LocalStore:
         it is older than the grace period, which bounds the delay of messages and hints, and every other
         replica of the key has completed an anti-entropy round that began after the tombstone arrived here
         (`synced_since`). A replica that is down therefore blocks collection.
+
+        During a backlog, a pass examines two more tombstones for each new one.
         """
         self.collect_deadline_ns = NEVER
         before = len(self.tombstones)
-        for key, since_ns in list(islice(self.tombstones.items(), self.options.collect_keys)):
+        extra = 2 * max(0, before - self._backlog) if self._backlog else 0
+        for key, since_ns in list(islice(self.tombstones.items(), self.options.collect_keys + extra)):
             copy = self.get(key)
             young = self.within_grace(copy)
             if not copy.entries or not copy.removed:
@@ -142,8 +147,9 @@ class LocalStore:
             else:
                 # Requeue, so that it does not starve the rest.
                 self.tombstones[key] = self.tombstones.pop(key)
+        backlog = before - len(self.tombstones) >= BACKLOG_KEYS
+        self._backlog = len(self.tombstones) if backlog else 0
         if self.tombstones:
-            backlog = before - len(self.tombstones) >= BACKLOG_KEYS
             self.collect_deadline_ns = now_ns + self.options.collect_ns // (BACKLOG_SPEEDUP if backlog else 1)
 
     # -- copies from peers

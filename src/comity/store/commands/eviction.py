@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.formats.resp import integer as number
-from comity.formats.versions import FIRST
+from comity.formats.versions import FIRST, WITH_PACED_CLEANUP
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.state.context import CommandContext
@@ -15,13 +15,15 @@ NAME = b"COMITY.EVICT"
 
 def evict(ctx: CommandContext, args: Sequence[bytes]) -> bytes:
     """COMITY.EVICT {key version}...: delete the keys that were not written since they were chosen for
-    eviction.
+    eviction. Since format 11 it skips locked keys, where one of them used to hold up the whole command.
     """
     chosen = [
         key
         for key, version in zip(args[1::2], args[2::2], strict=True)
         if ctx.version(key)[0] == integer(version)
     ]
+    if ctx.txns and ctx.format >= WITH_PACED_CLEANUP:
+        chosen = [key for key in chosen if not ctx.txns.blocks((key,), writes=True)]
     gone = sum([ctx.delete(key) for key in chosen])
     ctx.evicted_key_count += gone
     ctx.changes.evicted_keys += gone

@@ -259,6 +259,7 @@ def apply_patch(ctx: CommandContext, args: list[bytes]) -> bytes:
         _edit_list(value.trees[0], patch.edits)
     else:
         _edit_keys(value, patch.edits)
+        ctx.field_ttls_set += len(patch.edits)
     if not kind.has_field_ttls:  # `CommandContext.save` maintains the metadata of a hash.
         value.metadata = patch.facts
     value.order = patch.order

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import SUPPORTED, WITH_PACED_CLEANUP
 from comity.store.command_table import (
     COMMANDS_READING_UNDECLARED_KEYS,
     INTERNAL,
@@ -67,7 +67,7 @@ def key_accesses(args: list[bytes], cluster_format: int = SUPPORTED.newest) -> I
         yield keys_of(INTERNAL[name], args), False
     elif name == LIST_KEYS:
         yield None, False
-    elif name == EVICT:
+    elif name == EVICT and cluster_format < WITH_PACED_CLEANUP:
         yield args[1::2], True
     elif name in TABLE:
         found = find(name)

@@ -13,7 +13,13 @@ from operator import itemgetter
 import msgspec
 
 from comity.formats.resp import OK
-from comity.formats.versions import FIRST, SUPPORTED, WITH_LARGE_COLLECTIONS, WITH_RUN_FORMATS
+from comity.formats.versions import (
+    FIRST,
+    SUPPORTED,
+    WITH_LARGE_COLLECTIONS,
+    WITH_PACED_CLEANUP,
+    WITH_RUN_FORMATS,
+)
 from comity.store.command_table import names_with_flag
 from comity.store.commands.two_phase import PREPARE
 from comity.store.engines import Engine, layout
@@ -70,6 +76,14 @@ PREFETCH_THRESHOLD_MISSES = 8
 
 VALUE_COUNTER_BITS = 20
 """A large collection's ID is the log index that created it, followed by a counter of this many bits."""
+
+RECLAIMED_PER_NEW_TTL = 2
+"""The expired keys or fields that an entry deletes for each one that it gives a TTL."""
+BACKLOG_QUOTA_MS, MAX_BACKLOG_QUOTAS = 4, 16
+"""While expired data is left over, an entry gets another `reclaimed_per_entry` for each such interval since
+the previous entry, up to this many. A backlog then shrinks as fast where entries are rare, as on long links.
+These three constants are part of cluster format 11.
+"""
 
 AT_ONCE_MS = 1
 """The `next_expiry_ms` of a group that needs log entries to index its keys."""
@@ -298,24 +312,53 @@ class StateMachine:
         context.reset_work_counters()
         self.last_entry_command_count = 0
         context.rows.last_collection_id = index << VALUE_COUNTER_BITS
-        if stamp_ms > context.now_ms:
-            self.stamp_ms = context.now_ms = stamp_ms
-        if context.expiry.count:
-            context.reclaim_expired_keys(self._reclaimed_per_entry)
-        if context.field_expiry.count:
-            context.reclaim_expired_fields(self._reclaimed_per_entry)
-        if context.changes.enabled:
-            context.changes.end_command(EXPIRED)
+        if context.expiry.count or context.field_expiry.count:
+            quota = self._reclaim_quota(stamp_ms)
+            self.stamp_ms = context.now_ms = max(stamp_ms, context.now_ms)
+            self._reclaim(quota, quota)
+            ttl_count, context.field_ttls_set = context.expiry.count, 0
+        else:
+            ttl_count = None  # Nothing can expire during this entry.
+            if stamp_ms > context.now_ms:
+                self.stamp_ms = context.now_ms = stamp_ms
+            if context.changes.enabled:
+                context.changes.end_command(EXPIRED)
         answers = []
         for batch in batches:
             answer = self._apply_batch(context, batch, index)
             if answer is not None:
                 answers.append(answer)
+        if ttl_count is not None:
+            self._reclaim_for_new_ttls(context.expiry.count - ttl_count, context.field_ttls_set)
         if self._has_relays:
             self._end_relayed_entry(context)
         if 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()
         return answers
+
+    def _reclaim_quota(self, stamp_ms: int) -> int:
+        """Return how many expired keys, and fields, the next entry may delete before its commands run."""
+        context = self._context
+        quotas = min((stamp_ms - context.now_ms) // BACKLOG_QUOTA_MS, MAX_BACKLOG_QUOTAS)
+        if quotas > 0 and context.format >= WITH_PACED_CLEANUP and context.has_expired_data():
+            return self._reclaimed_per_entry * (1 + quotas)
+        return self._reclaimed_per_entry
+
+    def _reclaim_for_new_ttls(self, keys: int, fields: int) -> None:
+        """Delete more expired data than an entry's commands have given a TTL, so that it cannot pile up."""
+        if (quota := self._reclaimed_per_entry) and self._context.format >= WITH_PACED_CLEANUP:
+            keys, fields = RECLAIMED_PER_NEW_TTL * keys - quota, RECLAIMED_PER_NEW_TTL * fields - quota
+            if keys > 0 or fields > 0:
+                self._reclaim(keys, fields)
+
+    def _reclaim(self, max_keys: int, max_fields: int) -> None:
+        context = self._context
+        if context.expiry.count:
+            context.reclaim_expired_keys(max_keys)
+        if context.field_expiry.count:
+            context.reclaim_expired_fields(max_fields)
+        if context.changes.enabled:
+            context.changes.end_command(EXPIRED)
 
     def _advance_applied(self, index: int, term: int) -> None:
         if index != self.applied + 1:

@@ -117,6 +117,7 @@ class CommandContext(WriteBackCache):
         "expiry",
         "feed",
         "field_expiry",
+        "field_ttls_set",
         "flush_all",
         "format",
         "frozen_version",
@@ -162,6 +163,8 @@ class CommandContext(WriteBackCache):
         self.expiry = ExpiryIndex(engine, prefix)
         self.field_expiry = ExpiryIndex(engine, prefix, FAMILY_FIELDS)
         """An index of hashes by the expiry time of their earliest field."""
+        self.field_ttls_set = 0
+        """An upper bound on the hash fields that the current log entry has given a TTL."""
         self.deletions = Deletions()
         self.catalogue = b""
         self.catalogue_version = 0
@@ -418,6 +421,7 @@ class CommandContext(WriteBackCache):
         if data.__class__ is not bytes and before is not data:
             if data.kind.has_field_ttls and data.metadata:
                 self.field_expiry.add(data.metadata, key)
+                self.field_ttls_set += len(data.trees[2])
             self.signal_ready(key)
         if old_expires_ms != expires_ms:
             if old_expires_ms:

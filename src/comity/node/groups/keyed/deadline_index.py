@@ -12,7 +12,7 @@ MAX_INDEX_BYTES = 16 << 20
 ENTRY_BYTES = 200
 """The estimated memory use of an index entry, excluding its key."""
 SCAN_STEP_RECORDS, SCAN_STEP_BYTES = 256, 4 << 20
-"""The maximum number of records and of bytes that one step of a scan reads."""
+"""The records that one step of a scan reads if nothing is written, and the most bytes that it reads."""
 
 
 class DeadlineIndex:
@@ -54,15 +54,15 @@ class DeadlineIndex:
         """Whether a scan of the stored records for deadlines is in progress."""
         return self._scan_position is not None
 
-    def index_writes(self, puts: Iterable[Put]) -> bool:
+    def index_writes(self, puts: Iterable[Put]) -> list[int]:
         """Add the keys with an expiry deadline among the records written in one event-loop turn, and return
-        whether there were any.
+        their deadlines.
         """
-        found = False
+        found = []
         for name, cell in puts:
             if cell is not None and name[:1] == CLIENT and (deadline_ms := self.deadline_of(cell)):
                 self.add(name[1:], deadline_ms)
-                found = True
+                found.append(deadline_ms)
         return found
 
     def add(self, key: bytes, deadline_ms: int, *, force: bool = False) -> None:
@@ -96,7 +96,7 @@ class DeadlineIndex:
         """Restart the scan from the first stored record."""
         self._scan_position, self._earliest_omitted_ms = 0, NEVER
 
-    def scan(self, before_ms: int) -> None:
+    def scan(self, before_ms: int, extra_records: int = 0) -> None:
         """Scan the next stored records for expiry deadlines. If no scan is in progress, start one only if a
         key that did not fit in the index expires by `before_ms`.
 
@@ -111,7 +111,7 @@ class DeadlineIndex:
             return
         size, last = 0, -1
         for count, (place, name, cell) in enumerate(self.store.peek_walk(self._scan_position or 0)):
-            if (count >= SCAN_STEP_RECORDS or size >= SCAN_STEP_BYTES) and place != last:
+            if (count >= SCAN_STEP_RECORDS + extra_records or size >= SCAN_STEP_BYTES) and place != last:
                 self._scan_position = place
                 return
             size, last = size + len(cell), place

@@ -2,7 +2,8 @@
 
 Each replica scans its stored records in small steps. One pass yields the size of the shard, and during the
 next pass the first reachable replica evicts the excess. If no replica has all keys, each evicts a share. The
-limit is approximate: writes can exceed it for about two passes.
+limit is approximate: writes can exceed it for about two passes. The further they exceed it, the larger the
+steps become.
 
 Only the `allkeys-*` policies are supported. A DEL is unconditional, so under a `volatile-*` policy it could
 delete a key whose TTL was just removed on another replica.
@@ -23,7 +24,10 @@ from comity.store.state.write_back_cache import weight_of
 from comity.units import MILLISECOND_NS
 
 STEP_RECORDS, STEP_BYTES = 256, 4 << 20
-"""The maximum number of stored records and of bytes that the eviction scan reads in one step."""
+"""The stored records that the scan reads in one step near the limit, and the most bytes that it reads."""
+TOLERATED_FILL, MAX_SPEEDUP = 1.1, 64
+"""Above this multiple of the limit the steps grow, and at 0.5 more they reach this multiple of their size."""
+HASHES = 1 << 64
 STEP_NS = 10 * MILLISECOND_NS
 """The pause between two steps of a scan."""
 PAUSE_NS = 100 * MILLISECOND_NS
@@ -44,8 +48,10 @@ class LeaderlessEviction:
         """The size of the whole shard in bytes, estimated from the last complete scan of this replica's
         records.
         """
-        self._deleting = False
-        """Whether a batch of DELs is in flight."""
+        self._deleting = 0
+        """The number of batches of DELs in flight."""
+        self._speedup = 1
+        """The size of the next step, as a multiple of `STEP_RECORDS`."""
         self._position: int | None = None
         """The key hash at which the current scan continues; None between scans."""
         self._counted_bytes = 0
@@ -84,14 +90,15 @@ class LeaderlessEviction:
                 return PAUSE_NS
             self._position, self._counted_bytes, self._began_ns = 0, 0, now_ns
             self._measured_at_record = replica.machine.applied
-        weights, self._position = self._scan(self._position)
+        start = self._position
+        weights, self._position = self._scan(start)
+        # Hashes are uniform, so one step estimates the current size long before the pass has measured it.
+        estimate = self._of_all_nodes(sum(weights.values())) * HASHES // ((self._position or HASHES) - start)
+        overfill = estimate * budget.shard_count / budget.limit - TOLERATED_FILL
+        self._speedup = max(1, self._speedup // 2, min(MAX_SPEEDUP, int(2 * MAX_SPEEDUP * overfill)))
         self._evict(budget, weights)
         if self._position is None:
-            self.weight = (
-                self._counted_bytes
-                * self._node_count()
-                // min(replica.guarantees.replication_factor, self._node_count())
-            )
+            self.weight = self._of_all_nodes(self._counted_bytes)
             self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
         return STEP_NS
 
@@ -104,8 +111,10 @@ class LeaderlessEviction:
         first = next((node for node in nodes if node == own or node in reachable), None)
         return excess if first == own else 0
 
-    def _node_count(self) -> int:
-        return max(1, len(self.replica.core.current.nodes))
+    def _of_all_nodes(self, local_bytes: int) -> int:
+        """Return the size of a shard of which this replica holds `local_bytes`."""
+        nodes = max(1, len(self.replica.core.current.nodes))
+        return local_bytes * nodes // min(self.replica.guarantees.replication_factor, nodes)
 
     def _scan(self, start: int) -> tuple[dict[bytes, int], int | None]:
         """Read one step's records, and return the sizes of the live keys and the hash at which the next step
@@ -116,7 +125,7 @@ class LeaderlessEviction:
         read_bytes, last = 0, -1
         following = None
         for visited, (place, name, cell) in enumerate(replica.machine.peek_walk(start)):
-            if (visited >= STEP_RECORDS or read_bytes >= STEP_BYTES) and place != last:
+            if (visited >= STEP_RECORDS * self._speedup or read_bytes >= STEP_BYTES) and place != last:
                 following = place
                 break
             read_bytes, last = read_bytes + len(cell), place
@@ -146,17 +155,18 @@ class LeaderlessEviction:
                 break
             victims.append(key)
             bytes_to_evict -= weights[key]
-        if not victims:
-            return
-        self._deleting = True
-        accepted = submit_one_batch(replica, [[b"DEL", key] for key in victims], self._on_deleted)
-        if not accepted:
-            self._deleting = False
-        freed_bytes = sum(weights[key] for key in victims[:accepted])
-        self._bytes_to_evict -= freed_bytes
-        self._counted_bytes -= freed_bytes
+        while victims:
+            self._deleting += 1
+            accepted = submit_one_batch(replica, [[b"DEL", key] for key in victims], self._on_deleted)
+            if not accepted:
+                self._deleting -= 1
+                return
+            freed_bytes = sum(weights[key] for key in victims[:accepted])
+            self._bytes_to_evict -= freed_bytes
+            self._counted_bytes -= freed_bytes
+            del victims[:accepted]
 
     def _on_deleted(self, replies: list[bytes]) -> None:
-        self._deleting = False
+        self._deleting -= 1
         self.replica.context.changes.evicted_keys += replies.count(ONE)
         self._measured_at_record = -1  # A DEL may have failed, so the next pass has to measure again.

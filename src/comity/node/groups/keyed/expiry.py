@@ -44,8 +44,13 @@ reset and lost it.
 """
 IDLE_INTERVAL_NS = 1000 * MILLISECOND_NS
 BUSY_INTERVAL_NS = 20 * MILLISECOND_NS
-MAX_KEYS_PER_STEP = 128
-"""The maximum number of keys reclaimed in one step, and of operations in flight."""
+MIN_KEYS_PER_STEP = 128
+"""The number of keys examined in one step, and of operations in flight, if nothing is written."""
+KEYS_PER_WRITE = 4
+"""The further keys that a step examines for each write with a TTL since the previous step. A key can come up
+three times: at its deadline, after `STAGGER_MS`, and when its removal rewrites the record.
+"""
+MAX_IN_FLIGHT = 4096
 MAX_BYTES_PER_STEP = 8 << 20
 
 
@@ -87,6 +92,10 @@ class ExpiryReclaimer:
         """The keys with an operation in flight, and the sizes of their records (0 for the write of
         a marker).
         """
+        self._is_behind = False
+        """Whether the previous step has left work."""
+        self._extra_keys = 0
+        """The keys that writes have added to the next step."""
 
     def _record_deadline_ms(self, cell: bytes) -> int:
         """Return the earliest deadline in a stored record, or 0 if it has none or is corrupt.
@@ -108,7 +117,10 @@ class ExpiryReclaimer:
         the keyspace is known to use TTLs.
         """
         self._start_indexing()
-        if self.index.index_writes(puts):
+        if deadlines := self.index.index_writes(puts):
+            if self._is_behind:
+                oldest_ms = self.context.wall_ms - MARGIN_MS  # Reclaiming itself rewrites older ones.
+                self._extra_keys += KEYS_PER_WRITE * sum(map(oldest_ms.__lt__, deadlines))
             self._schedule_step()
 
     def _schedule_step(self) -> None:
@@ -183,7 +195,7 @@ class ExpiryReclaimer:
         """
         index, context = self.index, self.context
         before_ms, busy = self._majority_time_ms(), False
-        index.scan(before_ms)
+        index.scan(before_ms, self._extra_keys)
         # Where nodes hold only some of the keys, the coordinator of a write may never index it.
         if index.earliest_deadline_ms != NEVER or 0 < self.group.guarantees.replication_factor < len(
             self.group.core.current.nodes
@@ -194,7 +206,8 @@ class ExpiryReclaimer:
                 before_ms if self._stability_core is None else self._stable_until_ms(before_ms)
             )
             self._request_clocks()
-        if busy or index.scanning:
+        self._is_behind, self._extra_keys = busy or index.scanning, 0
+        if self._is_behind:
             self.deadline_ns = context.now_ns + BUSY_INTERVAL_NS
         else:
             self.deadline_ns = (
@@ -228,8 +241,9 @@ class ExpiryReclaimer:
     def _reclaim(self, before_ms: int) -> bool:
         """Reclaim a batch of keys that expired by `before_ms`, and return True if more are due."""
         index, size = self.index, sum(self._in_flight_sizes.values())
-        for _ in range(MAX_KEYS_PER_STEP - len(self._in_flight_sizes)):
-            if size >= MAX_BYTES_PER_STEP or not index.has_due(before_ms):
+        for _ in range(max(0, MIN_KEYS_PER_STEP - len(self._in_flight_sizes)) + self._extra_keys):
+            is_full = size >= MAX_BYTES_PER_STEP or len(self._in_flight_sizes) >= MAX_IN_FLIGHT
+            if is_full or not index.has_due(before_ms):
                 break
             key = index.pop()
             cell = None if key is None else self.group.machine.peek(CLIENT + key)

@@ -110,6 +110,18 @@ class BatchQueue:
         if self.waiting_commands >= bounds.commands_waiting:
             self.replica.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
 
+    def submit_first(self, request: ClientRequest) -> None:
+        """Add an internal request to the batch that leaves next. Its reply may be in either RESP version."""
+        if not self.closed_batches:
+            self.submit(request)
+            return
+        request.connection.add_outstanding(LOG, self.replica.number, request.count)
+        self.waiting_commands += request.count
+        builder = self.closed_batches[0]
+        builder.commands += request.commands
+        builder.requests.append(request)
+        builder.size += request.size
+
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
         builder = self.builders[requests[0].connection.protocol]

@@ -1,21 +1,23 @@
 """Eviction in log-replicated keyspaces that have a `maxmemory` limit.
 
 The leader chooses the victims from random samples and writes them to the log, so all replicas evict the same
-keys.
+keys. One eviction is in flight at a time, and it frees up to twice what was written since the previous one.
+Choosing that many victims can take several turns, during which the leader proposes no writes.
 """
 
 from __future__ import annotations
 
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
 
-from xxhash import xxh3_64_intdigest
-
-from comity.node.groups.internal_requests import submit
+from comity.node.clients.command_info import LOG
+from comity.node.clients.connection import ClientRequest
+from comity.node.groups.internal_requests import COMMAND_INFO_BY_NAME, anonymous_session, size_of
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.store.commands.eviction import NAME
 from comity.store.engines.layout import HASH_BYTES, Cell
-from comity.store.state.expiry import Entry, ExpiryIndex
+from comity.store.state.expiry import ExpiryIndex
 from comity.store.state.key_versions import INDEX_MASK
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
 from comity.store.state.write_back_cache import weight_of
@@ -23,7 +25,13 @@ from comity.store.state.write_back_cache import weight_of
 SAMPLE_KEYS = 64
 """The number of consecutive keys, in hash order, in one sample."""
 MAX_SAMPLES = 16
-"""The maximum number of random key samples from which the victims of one eviction command are chosen."""
+"""The maximum number of samples in one step."""
+EVICTED_PER_WRITTEN = 2
+"""The bytes that an eviction may free for each byte by which the shard has grown since the previous one."""
+MAX_SPARE_VICTIMS = 16_384
+"""The limit on the victims of one eviction beyond those for new keys. A huge value displaces small ones in
+several rounds.
+"""
 EVICT_ONE_IN = 4
 """At most one in this many keys of a sample is evicted, rounded up."""
 MAX_PROBE_KEYS = 1000
@@ -37,15 +45,21 @@ OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 class Eviction:
     """The evictor that keeps one log-replicated shard near its share of the keyspace's `maxmemory`."""
 
-    def __init__(self, log: LogReplicaBase) -> None:
+    def __init__(self, log: LogReplicaBase, submit_first: Callable[[ClientRequest], None]) -> None:
+        self._submit_first = submit_first
         self.replica = log
         self.context = log.context
         self.machine = log.machine
         self.budget: MemoryBudget | None = None
         """The keyspace's memory budget, or None if it has no limit."""
         self.policy = "noeviction"
-        self._samples_taken = 0
-        """The number of samples so far, whose hash gives the position of the next."""
+        self._position = 0
+        """The key hash at which the next sample begins."""
+        self._victims: dict[bytes, int] = {}
+        """The keys that are chosen and not submitted yet, with their versions."""
+        self._victim_bytes = 0
+        self._settled_weight = self._settled_keys = 0
+        """What the shard would hold after the previous eviction, if nothing had been written since."""
         self._in_flight = False
         """Whether an eviction command has been submitted and is not answered yet."""
 
@@ -53,8 +67,15 @@ class Eviction:
         """Set the memory budget and its eviction policy. None disables eviction."""
         self.budget = budget
         self.policy = "noeviction" if budget is None else budget.policy
+        self.restart()
         if budget is not None:
             self.context.dirty_groups[self.replica.key] = None
+
+    def restart(self) -> None:
+        """Forget the chosen victims, and measure the shard's growth from now on."""
+        context = self.machine.context
+        self._victims, self._victim_bytes = {}, 0
+        self._settled_weight, self._settled_keys = context.weight, context.keys
 
     @property
     def weight(self) -> int:
@@ -88,44 +109,91 @@ class Eviction:
 
     # -- choosing victims
 
-    def tick(self) -> None:
-        """Propose an eviction if the shard is over its budget. Only the leader calls this."""
-        if self._in_flight or self.replica.frozen or (excess := self.excess_bytes()) <= 0:
-            return
+    def tick(self) -> bool:
+        """Choose some victims if the shard is over its budget, and submit them once there are enough. Return
+        whether writes must wait for another step. Only the leader calls this.
+        """
+        if self._in_flight:
+            return False
+        if self.replica.frozen or (excess := self.excess_bytes()) <= 0:
+            self.restart()
+            return False
         if self.budget is None or not self.budget.is_current():
-            return
+            return False
         if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
-        args = [NAME]
-        for _ in range(MAX_SAMPLES):
-            for key, cell in self._sample_victims():
-                args += (key, b"%d" % cell[1])
-                excess -= weight_of(key, cell[0])
-                if excess <= 0:
-                    break
-            if excess <= 0:
-                break
-        if len(args) > 1:
-            self._in_flight = True
-            submit(self.replica, [args], self._on_evicted)
+        may_find_more = self._choose(self._sampled_candidates(), excess) >= MAX_SAMPLES
+        if not may_find_more and self.policy.startswith("volatile"):
+            self._choose(self._expiring_candidates(), excess)  # Too few keys have a TTL for sampling.
+        if not self._victims:
+            return False
+        if may_find_more and self._victim_bytes < excess and self._is_behind_writes():
+            self.context.dirty_groups[self.replica.key] = None
+            return True
+        self._submit()
+        return False
 
-    def _sample_victims(self) -> list[tuple[bytes, Cell]]:
-        """Sample keys from a pseudo-random position in hash order, and return those that the policy ranks
-        lowest, each with its (value, log index, expiry time).
-
-        Under a `volatile` policy, a sample without a TTL yields the client key that expires first.
-        """
-        self._samples_taken += 1
+    def _is_behind_writes(self) -> bool:
+        """Return whether the victims are too few for what was written since the previous eviction."""
         context = self.machine.context
-        start = xxh3_64_intdigest(b"%d" % self._samples_taken) if context.keys > SAMPLE_KEYS else 0
-        cells = dict(islice(without_probe_keys(context.walk(start)), SAMPLE_KEYS))
-        if start and len(cells) < SAMPLE_KEYS:  # A short sample could consist of hot keys only.
-            cells.update(islice(without_probe_keys(context.walk(0)), SAMPLE_KEYS - len(cells)))
-        found = [(place[HASH_BYTES:], cell) for place, cell in cells.items()]
+        new_keys = max(0, context.keys - self._settled_keys)
+        return (
+            self._victim_bytes < EVICTED_PER_WRITTEN * (context.weight - self._settled_weight)
+            and len(self._victims) < EVICTED_PER_WRITTEN * new_keys + MAX_SPARE_VICTIMS
+        )
+
+    def _choose(self, candidates: Iterator[tuple[bytes, Cell]], excess: int) -> int:
+        """Add candidates to the victims until these have `excess` bytes, and return the number added."""
+        victims, before = self._victims, len(self._victims)
+        while self._victim_bytes < excess and (candidate := next(candidates, None)):
+            key, cell = candidate
+            victims[key] = cell[1]
+            self._victim_bytes += weight_of(key, cell[0])
+        return len(victims) - before
+
+    def _submit(self) -> None:
+        victims, freed_bytes, replica = self._victims, self._victim_bytes, self.replica
+        self.restart()
+        self._settled_weight -= freed_bytes
+        self._settled_keys -= len(victims)
+        self._in_flight = True
+        commands = [[NAME, *chain.from_iterable([(key, b"%d" % at) for key, at in victims.items()])]]
+        info, now_ns = COMMAND_INFO_BY_NAME[NAME], self.context.now_ns
+        request = ClientRequest(anonymous_session(), replica, info, LOG, replica.level, commands, now_ns)
+        request.size, request.finish = size_of(commands), self._on_evicted
+        self._submit_first(request)
+
+    def _sampled_candidates(self) -> Iterator[tuple[bytes, Cell]]:
+        """Yield the lowest-ranked keys of the next samples, each with its (value, log index, expiry time).
+        The samples follow each other in hash order, so that one scan serves them all.
+        """
+        walk = self._unchosen_from(self._position)
+        for _ in range(MAX_SAMPLES):
+            cells = dict(islice(walk, SAMPLE_KEYS))
+            if len(cells) < SAMPLE_KEYS:  # A short sample could consist of hot keys only.
+                walk = self._unchosen_from(0)
+                cells.update(islice(walk, SAMPLE_KEYS - len(cells)))
+            if not cells:
+                return
+            self._position = int.from_bytes(next(reversed(cells))[:HASH_BYTES])
+            yield from self._lowest_ranked(cells.items())
+
+    def _unchosen_from(self, position: int) -> Iterator[tuple[bytes, Cell]]:
+        cells = without_probe_keys(self.machine.context.walk(position))
+        return (each for each in cells if each[0][HASH_BYTES:] not in self._victims)
+
+    def _expiring_candidates(self) -> Iterator[tuple[bytes, Cell]]:
+        """Yield the clients' keys that expire first."""
+        context = self.machine.context
+        for key in _first_client_keys(context.expiry, MAX_SAMPLES * SAMPLE_KEYS // EVICT_ONE_IN):
+            if key not in self._victims:
+                yield key, context.dirty.get(key) or context.load(key)
+
+    def _lowest_ranked(self, cells: Iterable[tuple[bytes, Cell]]) -> list[tuple[bytes, Cell]]:
+        """Return the keys of a sample that the policy evicts first."""
+        found = [(place[HASH_BYTES:], cell) for place, cell in cells]
         if self.policy.startswith("volatile"):
             found = [(key, cell) for key, cell in found if cell[2]]
-            if not found and (first := _first_client_entry(context.expiry)) is not None:
-                return [(first[1], context.dirty.get(first[1]) or context.load(first[1]))]
         uses = self.machine.access_tracker
         if self.policy == "volatile-ttl":
             found.sort(key=lambda each: each[1][2])
@@ -139,14 +207,16 @@ class Eviction:
         self.context.dirty_groups[self.replica.key] = None  # More may have to be evicted.
 
 
-def _first_client_entry(index: ExpiryIndex) -> Entry | None:
-    """Return the earliest expiry entry that is not for a key of the node's probe traffic. The index exposes
-    only its first entry, so those of probe keys are removed and then added back.
+def _first_client_keys(index: ExpiryIndex, limit: int) -> list[bytes]:
+    """Return the `limit` keys that expire first, without those of the node's probe traffic. The index exposes
+    only its first entry, so the entries are removed and then added back.
     """
-    skipped = []
-    while (first := index.first()) is not None and is_probe_key(first[1]):
+    removed, keys = [], list[bytes]()
+    while len(keys) < limit and (first := index.first()) is not None:
         index.remove(*first)
-        skipped.append(first)
-    for entry in skipped:
+        removed.append(first)
+        if not is_probe_key(first[1]):
+            keys.append(first[1])
+    for entry in removed:
         index.add(*entry)
-    return first
+    return keys

@@ -101,7 +101,7 @@ class LogReplica(LogReplicaBase):
         self.writes = WritePipeline(self, clients, self.entry_tracer, self.combines_batches)
         self.reads = ReadPipeline(self, clients, jobs.disk)
         self.clients = clients
-        self.eviction = Eviction(self)
+        self.eviction = Eviction(self, self._submit_first)
         self.committed_entries: deque[Committed] = deque()
         self.committed_bytes = 0
         """The total payload size of `committed_entries`."""
@@ -146,6 +146,14 @@ class LogReplica(LogReplicaBase):
             self.writes.wave.on_submitted(awaited_count(request.commands))
         # The event that held commands wait for schedules a turn.
         if not (self.reads if is_read else self.writes).held:
+            self.context.dirty_groups[self.key] = None
+
+    def _submit_first(self, request: ClientRequest) -> None:
+        """Submit an internal write ahead of the clients' queued ones."""
+        self.writes.queue.submit_first(request)
+        if self.writes.wave is not None:
+            self.writes.wave.on_submitted(request.count)
+        if not self.writes.held:
             self.context.dirty_groups[self.key] = None
 
     def _can_skip_log(self, request: ClientRequest) -> bool:
@@ -271,9 +279,8 @@ class LogReplica(LogReplicaBase):
         leader = self.core.leader
         if leader != self.leader:
             self._leader_changed(leader)
-        if self.eviction.budget is not None and leader == self.context.node:
-            self.eviction.tick()
-        self.writes.send_batches(now_ns, leader)
+        if self.eviction.budget is None or leader != self.context.node or not self.eviction.tick():
+            self.writes.send_batches(now_ns, leader)
         reads = self.reads
         if reads.awaiting_round or reads.linger.until_ns != NEVER:
             reads.start_round(now_ns)
@@ -287,6 +294,7 @@ class LogReplica(LogReplicaBase):
             self.context.log_event("keyspace has no leader", keyspace=self.name, lost=self.leader, **planned)
             self.context.changes.invalidate_all()  # Cached keys may go stale while there is no leader.
         self.leader = leader
+        self.eviction.restart()
         self.writes.leader_changed()
         self.reads.next_round_ns = 0
         self.reads.execute_ready_reads()

@@ -59,6 +59,7 @@ def _expire(form: TimeForm, ctx: CommandContext, args: list[bytes]) -> bytes:
             set_deadline(value, place, at_ms)
             results.append(EXPIRY_CHANGED)
     if EXPIRY_CHANGED in results or FIELD_DELETED in results:
+        ctx.field_ttls_set += len(fields)
         ctx.save(args[1], value)
     return array([number(each) for each in results])
 

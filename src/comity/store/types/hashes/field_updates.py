@@ -83,6 +83,7 @@ def _read_and_update(
             else:
                 set_deadline(value, place, at_ms or 0)
         if changed:
+            ctx.field_ttls_set += len(changed)
             ctx.save(key, value)
     return array([ctx.null if data is None else bulk(data) for data in found])
 
@@ -128,6 +129,7 @@ def hsetex(ctx: CommandContext, args: list[bytes]) -> bytes:
             note_inserted(ctx, value, (place,))
         if expiry.name != b"KEEPTTL":
             set_deadline(value, place, at_ms)
+    ctx.field_ttls_set += len(places)
     ctx.save(args[1], value)
     return ONE
 

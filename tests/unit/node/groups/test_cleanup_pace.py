@@ -1,0 +1,124 @@
+"""Expiry, eviction and the collection of tombstones keep pace with writes, at a round trip of 60 ms."""
+
+from itertools import count
+
+import pytest
+from tests.support.distant_cluster import DistantCluster
+from tests.support.memory_client import OK, Client
+from tests.support.replies import parse_replies
+from tests.support.settled_cluster import settled_cluster
+
+from comity.node.groups.keyed import deadline_index, eviction, expiry
+
+pytestmark = pytest.mark.slow
+
+EACH_KEY = "for _, key in ipairs(KEYS) do redis.call(ARGV[1], key, unpack(ARGV, 2)) end"
+FIELDS = """redis.call('HSET', KEYS[1], unpack(ARGV))
+redis.call('HPEXPIRE', KEYS[1], 20, 'FIELDS', #ARGV, unpack(ARGV))"""
+
+
+def pairs(keys):
+    return [word for key in keys for word in (key, "v")]
+
+
+def sets(*options):
+    return lambda keys: [("SET", key, "v", *options) for key in keys]
+
+
+def started(*commands):
+    """Return a cluster that has executed `commands`, and its leader."""
+    cluster = settled_cluster(DistantCluster())
+    for command in commands:
+        assert Client(cluster)(command) == OK
+    cluster.run(1500)
+    return cluster, cluster.elect()
+
+
+def write(cluster, node, commands_for, rounds, keys_per_round):
+    """Write new keys in one pipeline after another, and yield after every hop."""
+    client, numbers = Client(cluster, node), count()
+    cluster.delays_frames = True
+    for _ in range(rounds):
+        commands = commands_for([f"c:{next(numbers)}" for _ in range(keys_per_round)])
+        client.send(*commands)
+        replies = []
+        while len(replies) < len(commands):
+            cluster.hop()
+            replies += parse_replies(cluster.received(node, client.connection), error=str)
+            yield
+        assert not [reply for reply in replies if isinstance(reply, str)]
+
+
+EXPIRING_WRITES = {
+    "pipeline": sets("PX", 20),
+    "MULTI": lambda keys: [("MULTI",), *sets("PX", 20)(keys), ("EXEC",)],
+    "script": lambda keys: [("EVAL", EACH_KEY, len(keys), *keys, "PSETEX", 20, "v")],
+    "fields": lambda keys: [("HSETEX", keys[0], "PX", 20, "FIELDS", len(keys), *pairs(keys))],
+    "fields in a script": lambda keys: [("EVAL", FIELDS, 1, keys[0], *pairs(keys))],
+}
+
+
+@pytest.mark.parametrize("kind", EXPIRING_WRITES)
+def test_expired_data_does_not_pile_up(kind):
+    cluster, leader = started()
+    context = cluster.hosts[leader].default.machine.context
+    for _ in write(cluster, leader, EXPIRING_WRITES[kind], 6, 2000):
+        assert context.keys <= (2 if "fields" in kind else 3000)
+
+
+@pytest.mark.parametrize(
+    ("policy", "commands_for", "keys_per_round", "through_follower"),
+    [
+        ("allkeys-lru", sets(), 12_000, False),
+        ("volatile-ttl", sets("EX", 100), 2000, True),
+        ("allkeys-random", lambda keys: [("MSET", *pairs(keys))], 2000, False),
+        ("allkeys-lfu", lambda keys: [("EVAL", EACH_KEY, len(keys), *keys, "SET", "v")], 2000, False),
+    ],
+)
+def test_data_exceeds_maxmemory_by_few_round_trips(policy, commands_for, keys_per_round, through_follower):
+    cluster, leader = started(f"CONFIG SET maxmemory 1mb maxmemory-policy {policy}")
+    context = cluster.hosts[leader].default.machine.context
+    node = leader % 3 + 1 if through_follower else leader
+    sizes = [
+        context.weight for _ in write(cluster, node, commands_for, 36_000 // keys_per_round, keys_per_round)
+    ]
+    later = sizes[2 * len(sizes) // 3 :]  # The leader first confirms the limit with the metadata group.
+    assert 1e6 < min(later) <= max(later) < 2e6  # A round trip adds 0.43 MB.
+
+
+def leaderless(mode, *commands):
+    cluster, _ = started(f"KEYSPACE CREATE c REPLICATION {mode}", *commands)
+    return cluster, next(each for each in cluster.hosts[1].router.replicas.values() if not each.has_log)
+
+
+@pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
+def test_leaderless_expiry_outgrows_its_smallest_step(mode, monkeypatch):
+    monkeypatch.setattr(expiry, "MIN_KEYS_PER_STEP", 1)
+    monkeypatch.setattr(deadline_index, "SCAN_STEP_RECORDS", 2)
+    cluster, replica = leaderless(mode)
+    rounds, keys_per_round = {"paxos": (160, 24), "quorum": (320, 12), "gossip": (640, 6)}[mode]
+    for _ in write(cluster, 1, sets("PX", 20), rounds, keys_per_round):
+        pass
+    deadlines = [
+        replica.reclaimer.index.deadline_of(cell)
+        for _, name, cell in replica.machine.peek_walk(0)
+        if name[1:3] == b"c:"
+    ]
+    assert cluster.wall_ms - min(filter(None, deadlines)) < 9000
+
+
+@pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
+def test_leaderless_eviction_outgrows_its_smallest_step(mode, monkeypatch):
+    monkeypatch.setattr(eviction, "STEP_RECORDS", 16)
+    cluster, replica = leaderless(mode, "CONFIG SET c:maxmemory 100kb c:maxmemory-policy allkeys-lru")
+    for _ in write(cluster, 1, sets(), 80, 50):
+        pass
+    assert 300 < replica.count_keys()[0] < 1200  # About 430 fit.
+
+
+@pytest.mark.parametrize("mode", ["paxos OPTION collect_window 2", "gossip OPTION collect_keys 1"])
+def test_tombstones_do_not_pile_up(mode):
+    cluster, replica = leaderless(mode)
+    for _ in write(cluster, 1, lambda keys: sets()(keys) + [("DEL", key) for key in keys], 100, 25):
+        pass
+    assert len(replica.machine) < 800
