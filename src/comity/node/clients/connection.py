@@ -275,6 +275,8 @@ class Connection(msgspec.Struct, eq=False):
 
     The kind is `p` for a pattern and `s` for a shard channel.
     """
+    subscription_counts: dict[str, int] = {}
+    """The number of `subscriptions` of each kind that the connection has used."""
     close_callbacks: dict[Callable[[Connection], None], None] = {}
     """The callbacks to run when the connection closes."""
     tracking: Tracking | None = None

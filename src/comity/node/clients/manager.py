@@ -116,6 +116,7 @@ class ClientManager:
         `READ_BYTES_PER_TURN`.
         """
         self._connections_to_unpause: list[int] = []
+        self.by_client_id: dict[int, Connection] = {}
         self._departed: deque[tuple[int, Connection]] = deque()
         """The `indirect_writers` that have disconnected, each with the deadline of its command."""
 
@@ -123,13 +124,14 @@ class ClientManager:
 
     def find(self, client_id: int) -> Connection | None:
         """Return the connection with a client ID, or None if this node has none."""
-        return next(
-            (each for each in reversed(self.connections.values()) if each.client_id == client_id), None
-        )
+        return self.by_client_id.get(client_id)
 
-    def listed_connections(self) -> list[Connection]:
-        """Return the connections that CLIENT LIST and INFO show: all but those of the consistency probe."""
-        return list(filterfalse(attrgetter("is_uncounted"), self.connections.values()))
+    def listed_connections(self, client_ids: Collection[int] | None = None) -> list[Connection]:
+        """Return the connections that CLIENT LIST and INFO show: all but those of the consistency probe, and
+        only those with `client_ids` if these are given.
+        """
+        found = self.connections.values() if client_ids is None else map(self.find, sorted(client_ids))
+        return list(filterfalse(attrgetter("is_uncounted"), filter(None, found)))
 
     def hide_probe(self, connection: Connection, greeting: list[bytes]) -> None:
         """Leave a connection of the consistency probe out of the statistics, including its first command."""
@@ -153,6 +155,7 @@ class ClientManager:
         connection = self.connections.pop(number, None)
         if connection is not None:
             connection.closed = True
+            self.by_client_id.pop(connection.client_id, None)
             if connection.outstanding and self._writes_indirectly(connection):
                 self._departed.append((self.context.now_ns + self.context.request_timeout_ns, connection))
                 while self._departed[0][0] < self.context.now_ns:

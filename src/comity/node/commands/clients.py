@@ -75,12 +75,11 @@ class ClientCommands(Commands):
 
     def _fields(self, connection: Connection) -> ClientFields:
         """Return a connection's fields in CLIENT LIST: Redis's in Redis's order, then comity's own."""
-        now, channels = self.context.now_ns, [kind for kind, _ in connection.subscriptions]
-        kinds = {kind: channels.count(kind) for kind in channels}
+        now, kinds = self.context.now_ns, connection.subscription_counts
         tracking = connection.tracking
         pending = connection.parser.pending_bytes
         flags = {
-            "P": bool(channels),
+            "P": bool(connection.subscriptions),
             "x": connection.multi_commands is not None,
             "b": connection.number in self.blocked_clients.waiters
             or connection.number in self.feed_readers.readers
@@ -192,7 +191,7 @@ class ClientCommands(Commands):
         skipped = caller if chosen.skips_caller else None
         found = [
             (connection, fields)
-            for connection in self.clients.listed_connections()
+            for connection in self.clients.listed_connections(chosen.ids)
             if connection is not skipped and chosen.admits_id(connection.client_id)
             if chosen.admits(fields := self._fields(connection))
         ]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from operator import attrgetter
 
 from comity.formats import resp
 from comity.node.clients.connection import Connection
@@ -27,7 +28,6 @@ from comity.node.search.runner import Runner
 from comity.node.search.settings import search_fields
 from comity.node.status.key_counts import keyspace_fields
 from comity.node.storage.health import DiskHealth
-from comity.replica import NEVER
 from comity.units import MILLISECOND_NS, SECOND_NS
 
 NON_DEFAULT_SECTIONS = {"commandstats", "latencystats"}
@@ -125,7 +125,8 @@ class InfoCommand(Commands):
         }
 
     def _clients(self) -> Fields:
-        connections, waiters = self.clients.listed_connections(), self.blocked.waiters.values()
+        connections = self.clients.listed_connections()
+        watches = list(filter(None, map(attrgetter("watches"), connections)))
         pause = self.clients.pause
         paused_ms = max(0, pause.until_ns - self.context.now_ns) // MILLISECOND_NS
         return {
@@ -136,14 +137,10 @@ class InfoCommand(Commands):
             + len(self.waits.waits)
             + len(self.feed_readers.readers),
             "tracking_clients": len(self.tracking.tracking_connections),
-            "pubsub_clients": sum([bool(each.subscriptions) for each in connections]),
-            "watching_clients": sum([bool(each.watches) for each in connections]),
-            "total_watched_keys": sum([len(each.watches) for each in connections]),
-            "total_blocking_keys_on_nokey": len(
-                {place for each in waiters if each.request.info.name == "xreadgroup" for place in each.keys}
-            ),
-            "total_blocking_keys": len({place for each in waiters for place in each.keys}),
-            "clients_in_timeout_table": sum([each.deadline_ns != NEVER for each in waiters]),
+            "pubsub_clients": sum(map(bool, map(attrgetter("subscriptions"), connections))),
+            "watching_clients": len(watches),
+            "total_watched_keys": sum(map(len, watches)),
+            **self.blocked.info_fields(),
             "paused_reason": "client_pause" if paused_ms else "none",
             "paused_actions": ("write" if pause.writes_only else "all") if paused_ms else "none",
             "paused_timeout_milliseconds": paused_ms,
@@ -177,8 +174,8 @@ class InfoCommand(Commands):
             "pubsub_patterns": len(pubsub.patterns),
             "pubsubshard_channels": len(pubsub.shard_channels),
             "tracking_total_keys": len(readers),
-            "tracking_total_items": sum(map(len, readers.values())),
-            "tracking_total_prefixes": len(self.tracking.prefixes()),
+            "tracking_total_items": self.tracking.read_count,
+            "tracking_total_prefixes": len(self.tracking.by_prefix),
         }
 
     def _replication(self) -> Fields:

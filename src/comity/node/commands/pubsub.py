@@ -15,12 +15,12 @@ from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.commands.keyspace_events import KeyspaceEvents
+from comity.node.commands.pattern_index import PatternIndex
 from comity.node.commands.remote_subscribers import (
     CHANNEL,
     PATTERN,
     SHARD_CHANNEL,
     RemoteSubscribers,
-    matches,
 )
 from comity.node.commands.subscription_feed import SubscriptionFeed
 from comity.node.control.cluster_slots import SlotMap
@@ -65,8 +65,7 @@ class PubSub(Commands):
     shard_channels: Subscribers = field(default_factory=dict)
     last_received: dict[int, tuple[int, int]] = field(default_factory=dict)
     """The incarnation and sequence number of the last message from each peer, for deduplication."""
-    _matchers: dict[bytes, Callable[[bytes], object | None]] = field(default_factory=dict)
-    """The compiled form of each subscribed pattern."""
+    _pattern_index: PatternIndex = field(default_factory=PatternIndex)
 
     def __post_init__(self) -> None:
         self._by_kind = {CHANNEL: self.channels, PATTERN: self.patterns, SHARD_CHANNEL: self.shard_channels}
@@ -147,18 +146,12 @@ class PubSub(Commands):
                 return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
             if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
                 return CHANNEL_NAME_TOO_LONG
-            if subscribers is self.patterns:
-                for pattern in args[1:]:  # `matcher` raises if a pattern is too long.
-                    self._matchers[pattern] = matcher(pattern)
             connection.call_on_close(self.unsubscribe_all)
             self.context.timers.invalidate(TimerId.SENTINEL)  # It runs only while there are subscribers.
-            count, confirmations = self._subscription_count(connection, subscribers), []
+            confirmations = []
             for channel in args[1:]:
-                count += (kind, channel) not in connection.subscriptions
-                if channel not in subscribers:
-                    self.events.count_subscription(kind, channel, 1)
-                subscribers.setdefault(channel, {})[connection.number] = connection
-                connection.subscriptions[kind, channel] = subscribers
+                self._subscribe(connection, kind, subscribers, channel)
+                count = _subscription_count(connection, kind)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
             self.feed.announce(connection, [(kind, channel) for channel in args[1:]])
             return self._send_confirmation(connection, b"".join(confirmations))
@@ -169,12 +162,12 @@ class PubSub(Commands):
         subscribers = self._by_kind[kind]
 
         def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            subscribed = [channel for of, channel in connection.subscriptions if of == kind]
-            count, confirmations = self._subscription_count(connection, subscribers), []
-            changed = [
-                (kind, name) for name in args[1:] or subscribed if (kind, name) in connection.subscriptions
-            ]
-            for channel in args[1:] or subscribed:
+            names = args[1:]
+            if not names and connection.subscription_counts.get(kind):
+                names = [channel for of, channel in connection.subscriptions if of == kind]
+            count, confirmations = _subscription_count(connection, kind), []
+            changed = [(kind, name) for name in names if (kind, name) in connection.subscriptions]
+            for channel in names:
                 count -= self._unsubscribe(connection, kind, subscribers, channel)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
             self.feed.announce(connection, changed)
@@ -191,14 +184,17 @@ class PubSub(Commands):
         self.clients.push(connection, confirmations)
         return None
 
-    def _subscription_count(self, connection: Connection, subscribers: Subscribers) -> int:
-        """Return a connection's number of subscriptions. Shard channels are counted separately from
-        the rest.
-        """
-        apart = subscribers is self.shard_channels
-        return sum(
-            [(subscribed is self.shard_channels) == apart for subscribed in connection.subscriptions.values()]
-        )
+    def _subscribe(self, connection: Connection, kind: str, subscribers: Subscribers, channel: bytes) -> None:
+        """Add one subscription, unless it exists."""
+        if (kind, channel) in connection.subscriptions:
+            return
+        if channel not in subscribers:
+            if kind == PATTERN:
+                self._pattern_index.add(channel)
+            self.events.count_subscription(kind, channel, 1)
+        subscribers.setdefault(channel, {})[connection.number] = connection
+        connection.subscriptions[kind, channel] = subscribers
+        connection.subscription_counts[kind] = connection.subscription_counts.get(kind, 0) + 1
 
     def _unsubscribe(
         self, connection: Connection, kind: str, subscribers: Subscribers, channel: bytes
@@ -206,12 +202,13 @@ class PubSub(Commands):
         """Remove one subscription, and return whether it existed."""
         if connection.subscriptions.pop((kind, channel), None) is None:
             return False
+        connection.subscription_counts[kind] -= 1
         del subscribers[channel][connection.number]
         if not subscribers[channel]:
             del subscribers[channel]
             self.events.count_subscription(kind, channel, -1)
             if subscribers is self.patterns:
-                del self._matchers[channel]
+                self._pattern_index.remove(channel)
         return True
 
     def unsubscribe_all(self, connection: Connection) -> None:
@@ -249,8 +246,7 @@ class PubSub(Commands):
         channel, sharded = args[1], args[0].upper() == b"SPUBLISH"
         count = len((self.shard_channels if sharded else self.channels).get(channel, ()))
         if not sharded:
-            patterns = self.patterns.items()
-            count += sum([len(found) for name, found in patterns if matches(self._matchers[name], channel)])
+            count += sum([len(self.patterns[name]) for name in self._pattern_index.matching(channel)])
         return count if connection.has_node_scope else count + self.remote.receivers(channel, sharded)
 
     def on_publication(self, peer: int, number: int, publication: messages.Publication) -> None:
@@ -281,15 +277,10 @@ class PubSub(Commands):
         subscribers = self.shard_channels if sharded else self.channels
         parts = [resp.bulk(b"smessage" if sharded else b"message"), resp.bulk(channel), resp.bulk(message)]
         count = self._push(subscribers.get(channel, {}).values(), parts, key, publisher)
-        if not sharded:
-            for pattern, found in self.patterns.items():
-                if matches(self._matchers[pattern], channel):
-                    count += self._push(
-                        found.values(),
-                        [resp.bulk(b"pmessage"), resp.bulk(pattern), *parts[1:]],
-                        key,
-                        publisher,
-                    )
+        if self.patterns and not sharded:
+            for pattern in self._pattern_index.matching(channel):
+                with_pattern = [resp.bulk(b"pmessage"), resp.bulk(pattern), *parts[1:]]
+                count += self._push(self.patterns[pattern].values(), with_pattern, key, publisher)
         return count
 
     def _push(
@@ -319,7 +310,7 @@ class PubSub(Commands):
 
     def _has_subscribers(self, channel: bytes) -> bool:
         """Return whether a client of this node would receive a message on a channel."""
-        return channel in self.channels or any(matches(each, channel) for each in self._matchers.values())
+        return channel in self.channels or bool(self._pattern_index.matching(channel))
 
     # -- PUBSUB
 
@@ -344,6 +335,12 @@ class PubSub(Commands):
             remote = 0 if connection.has_node_scope else self.remote.count(kind, channel)
             parts += [resp.bulk(channel), resp.integer(len(self._by_kind[kind].get(channel, ())) + remote)]
         return resp.array(parts)
+
+
+def _subscription_count(connection: Connection, kind: str) -> int:
+    """Return the count in a confirmation. Shard channels are counted separately from the rest."""
+    sharded = connection.subscription_counts.get(SHARD_CHANNEL, 0)
+    return sharded if kind == SHARD_CHANNEL else len(connection.subscriptions) - sharded
 
 
 def _kind_of(args: list[bytes]) -> str:

@@ -5,16 +5,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from comity.node.commands.pattern_index import PatternIndex
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
-from comity.store.compat.glob import matcher
-from comity.store.errors import CommandError
 from comity.units import SECOND_NS
 
 CHANNEL, PATTERN, SHARD_CHANNEL = KINDS = "", "p", "s"
@@ -22,16 +20,6 @@ CHANNEL, PATTERN, SHARD_CHANNEL = KINDS = "", "p", "s"
 
 EXPIRY_NS = 5 * SECOND_NS
 """The subscribers of a node that has sent no update for this long are no longer counted."""
-
-Matcher = Callable[[bytes], object | None]
-
-
-def matches(pattern: Matcher, channel: bytes) -> bool:
-    """Return whether a channel matches a compiled pattern. A match that exceeds its work limit fails."""
-    try:
-        return bool(pattern(channel))
-    except CommandError:
-        return False
 
 
 @dataclass(eq=False)
@@ -43,17 +31,16 @@ class SubscriberCounts:
     expires_ns: int = 0
     by_kind: dict[str, dict[bytes, int]] = field(default_factory=lambda: {kind: {} for kind in KINDS})
     """The number of subscribers, by kind of subscription and then by channel or pattern."""
-    matchers: dict[bytes, Matcher] = field(default_factory=dict)
-    """The compiled form of each subscribed pattern."""
+    patterns: PatternIndex = field(default_factory=PatternIndex)
 
     def set(self, kind: str, name: bytes, count: int) -> None:
         """Record the number of subscribers of a channel or pattern."""
         if count:
+            if kind == PATTERN and name not in self.by_kind[kind]:
+                self.patterns.add(name)
             self.by_kind[kind][name] = count
-            if kind == PATTERN and name not in self.matchers:
-                self.matchers[name] = matcher(name)
         elif self.by_kind[kind].pop(name, 0) and kind == PATTERN:
-            del self.matchers[name]
+            self.patterns.remove(name)
 
 
 @dataclass(eq=False)
@@ -77,10 +64,8 @@ class RemoteSubscribers:
         total = 0
         for counts in self._reachable():
             total += counts.by_kind[SHARD_CHANNEL if sharded else CHANNEL].get(channel, 0)
-            if not sharded:
-                for pattern, compiled in counts.matchers.items():
-                    if matches(compiled, channel):
-                        total += counts.by_kind[PATTERN][pattern]
+            if not sharded and (by_pattern := counts.by_kind[PATTERN]):
+                total += sum([by_pattern[pattern] for pattern in counts.patterns.matching(channel)])
         return total
 
     def count(self, kind: str, name: bytes) -> int:

@@ -8,6 +8,7 @@ node that never had a subscriber sends nothing.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -65,7 +66,7 @@ class SubscriptionFeed:
     subscribers: Mapping[str, Mapping[bytes, Collection[int]]]
     """This node's subscribers, by kind and name."""
     _streams: dict[int, PeerStream] = field(default_factory=dict)
-    _held: dict[int, HeldConfirmation] = field(default_factory=dict)
+    _held: OrderedDict[int, HeldConfirmation] = field(default_factory=OrderedDict)
     """The connections whose output is held back, by connection number, oldest first."""
     _refresh_ns: int = NEVER
     """The time of the next periodic empty update, or `NEVER`."""

@@ -28,6 +28,7 @@ from comity.node.groups.lineage import FIRST_TERM
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
+from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER, KeyedProtocol
 from comity.store.compat.arguments import integer
@@ -62,7 +63,6 @@ class Wait:
     deadline_ns: int
     counts: dict[int, GroupCount]
     """The state of each group that the connection has written to, by group number."""
-    poll_at_ns: int = 0
     poll_ns: int = MIN_POLL_NS
 
 
@@ -76,6 +76,8 @@ class WaitCommands(Commands):
     """The commands in progress, by request ID."""
     request_by_connection: dict[int, int] = field(default_factory=dict)
     """The request ID of each waiting connection, by connection number."""
+    _polls: RankedSet[int] = field(default_factory=RankedSet)
+    """The request IDs, ranked by the time of their next queries."""
     _written_at_loss: dict[int, Written] = field(default_factory=dict)
     """For each connection that was told of a lost write, its other writes. WAIT keeps replying 0 until they
     change, so that repeating it cannot confirm the lost write.
@@ -243,9 +245,9 @@ class WaitCommands(Commands):
             for node in self._reporters(count):
                 if node != self.context.node:
                     self.context.send(node, number, messages.KIND_COPIES_QUERY, body)
-        wait.poll_at_ns = min(self.context.now_ns + wait.poll_ns, wait.deadline_ns)
+        self._polls.put(request, min(self.context.now_ns + wait.poll_ns, wait.deadline_ns))
         wait.poll_ns = min(2 * wait.poll_ns, MAX_POLL_NS)
-        self.timer.advance(wait.poll_at_ns)
+        self.timer.advance(self._polls.lowest_rank)
 
     def on_query(self, peer: int, number: int, query: messages.CopiesQuery) -> None:
         """Tell a peer whether this node's replica of a group has certain writes."""
@@ -262,10 +264,8 @@ class WaitCommands(Commands):
                 self._finish(report.request)
 
     def _on_timer(self) -> None:
-        self.timer.set(NEVER)
-        for request, wait in list(self.waits.items()):
-            if wait.poll_at_ns > self.context.now_ns:
-                self.timer.advance(wait.poll_at_ns)
+        for request in self._polls.up_to(self.context.now_ns):
+            if (wait := self.waits.get(request)) is None:
                 continue
             self._follow_migrations(wait)
             self._ask_own_replicas(request, wait)
@@ -273,6 +273,7 @@ class WaitCommands(Commands):
                 self._finish(request)
             else:
                 self._ask_peers(request, wait)
+        self.timer.set(self._polls.lowest_rank)
 
     def _follow_migrations(self, wait: Wait) -> None:
         """Start counting again if one of the groups no longer exists."""
@@ -338,6 +339,7 @@ class WaitCommands(Commands):
 
     def _finish(self, request: int, reply: bytes = b"") -> None:
         wait = self.waits.pop(request)
+        self._polls.discard(request)
         del self.request_by_connection[wait.connection.number]
         info = self.admission.command_index.by_name[wait.name]
         # The time that a command is blocked does not count as its latency.

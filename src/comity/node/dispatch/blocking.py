@@ -18,11 +18,10 @@ whose attempts have not been executed, or whose replica has not kept up, for the
 from __future__ import annotations
 
 import re
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
-from heapq import heappop, heappush
 
 import msgspec
 
@@ -37,6 +36,7 @@ from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.interruptions import Interruption
+from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.command import Command
@@ -73,6 +73,8 @@ class Waiter(msgspec.Struct, eq=False):
     """The command, in which each `$` of an XREAD is replaced by a stream ID before the first attempt."""
     keys: tuple[WaitKey, ...] = ()
     """The keys whose changes trigger a retry."""
+    arrival: int = 0
+    """The command's position among all blocking commands of this node."""
     blocked: bool = False
     """Whether an attempt has found nothing or had to be postponed, so that the client is now blocked."""
     wait_class: bytes = b""
@@ -130,10 +132,13 @@ class BlockedClients(Commands):
     last check, and its `swap_epoch`, which SWAPDB increases. If either has changed, the clients register
     again.
     """
-    _deadline_heap: list[tuple[int, int, Waiter]] = field(default_factory=list)
-    """A heap of (time, tie-breaker, waiter) for both timeouts and polls."""
-    _heap_sequence: int = 0
-    """The latest tie-breaker in `_deadline_heap`."""
+    _idle: dict[WaitKey, dict[bytes, RankedSet[Waiter]]] = field(default_factory=dict)
+    """The waiters without an attempt in flight, by key and `Waiter.wait_class`, ranked by arrival."""
+    _consumer_counts: Counter[WaitKey] = field(default_factory=Counter)
+    """For each key that has any, the number of its waiters that run XREADGROUP."""
+    _arrivals: int = 0
+    _timeouts: RankedSet[Waiter] = field(default_factory=RankedSet)
+    _polls: RankedSet[Waiter] = field(default_factory=RankedSet)
     _wakes: deque[tuple[WaitKey, bytes, int]] = field(default_factory=deque)
     """The arguments of the calls of `_wake` that are not completed. The first is in progress."""
     _catalogue_version: int = 0
@@ -147,7 +152,8 @@ class BlockedClients(Commands):
     def submit(self, request: ClientRequest) -> None:
         """Make the first attempt of a blocking command."""
         args = request.commands[0]
-        waiter = Waiter(request, args, wait_class=_wait_class(request.info, args))
+        self._arrivals += 1
+        waiter = Waiter(request, args, arrival=self._arrivals, wait_class=_wait_class(request.info, args))
         if request.info.kind == READ and (ends := _last_ids_command(args)):
             self._submit(waiter, ends, partial(self._on_last_ids, waiter))
         else:
@@ -166,6 +172,7 @@ class BlockedClients(Commands):
         connection, info = waiter.request.connection, waiter.request.info
         if waiter.blocked:
             connection.outstanding -= 1  # Submitting counts the command as outstanding again.
+            self._end_idling(waiter)
         group = self._route(waiter)
         now_ns, size = self.context.now_ns, sum(map(len, args))
         # Another node rejects a level that the group lacks, as with asynchronous replication.
@@ -316,15 +323,18 @@ class BlockedClients(Commands):
             waiter.give_up_ns = now_ns + self.context.request_timeout_ns
             if timeout:
                 waiter.deadline_ns = now_ns + int(timeout * MILLISECOND_NS)
-                self._schedule(waiter, waiter.deadline_ns)
+                self._schedule(self._timeouts, waiter, waiter.deadline_ns)
             request.connection.call_on_close(self.on_disconnect)
             self.waiters[number] = waiter
             waiter.blocked = True
             self.context.interruptions.listen(self)
         group = self._register(waiter)
+        for wait_key in waiter.keys:
+            queues = self._idle.setdefault(wait_key, {})
+            queues.setdefault(waiter.wait_class, RankedSet()).put(waiter, waiter.arrival)
         poll = poll or _claims_idle_entries(waiter)
         if not isinstance(group, LogReplicaBase) or poll or group is not request.executor:
-            self._schedule(waiter, now_ns + waiter.poll_ns)
+            self._schedule(self._polls, waiter, now_ns + waiter.poll_ns)
             if waiter.found_nothing:
                 waiter.poll_ns = min(2 * waiter.poll_ns, POLL_MAX_NS)
         return True
@@ -342,7 +352,10 @@ class BlockedClients(Commands):
         keys = dict.fromkeys(waiter.args[1:2] if command.last_key == 2 else keys_of(command, waiter.args))
         waiter.keys = tuple([(group.number, key) for key in keys])
         for wait_key in waiter.keys:
-            self._waiters_by_key.setdefault(wait_key, {})[request.connection.number] = waiter
+            waiters = self._waiters_by_key.setdefault(wait_key, {})
+            if request.info.name == "xreadgroup" and request.connection.number not in waiters:
+                self._consumer_counts[wait_key] += 1
+            waiters[request.connection.number] = waiter
         if isinstance(group, LogReplicaBase):
             group.machine.blocked_keys.update(keys)
         return group
@@ -351,11 +364,21 @@ class BlockedClients(Commands):
         request = waiter.request
         return self.router.tables[request.connection.database].route_command(request.info, waiter.args)
 
-    def _schedule(self, waiter: Waiter, at_ns: int) -> None:
+    def _schedule(self, times: RankedSet[Waiter], waiter: Waiter, at_ns: int) -> None:
         """Have `on_timer` retry a waiter, or time it out, at `at_ns`."""
-        self._heap_sequence += 1
-        heappush(self._deadline_heap, (at_ns, self._heap_sequence, waiter))
-        self.timer.set(self._deadline_heap[0][0])
+        times.put(waiter, at_ns)
+        self.timer.advance(at_ns)
+
+    def _end_idling(self, waiter: Waiter) -> None:
+        """Remove a waiter from the queues of those that a change can wake."""
+        for wait_key in waiter.keys:
+            queues = self._idle.get(wait_key, {})
+            if (queue := queues.get(waiter.wait_class)) is not None:
+                queue.discard(waiter)
+                if not queue:
+                    del queues[waiter.wait_class]
+                if not queues:
+                    del self._idle[wait_key]
 
     def _finish(self, waiter: Waiter) -> None:
         """Mark a waiter as finished, remove it from all tables, and pass on a wake-up that it holds."""
@@ -364,8 +387,10 @@ class BlockedClients(Commands):
         if self.waiters.get(number) is waiter:
             del self.waiters[number]
         self._unregister(waiter)
+        if waiter.blocked:
+            self._timeouts.discard(waiter)
+            self._polls.discard(waiter)
         if not self.waiters:
-            self._deadline_heap.clear()
             self.timer.set(NEVER)
             self._groups.clear()
         elif waiter.owes_wake and not waiter.in_flight:
@@ -375,11 +400,16 @@ class BlockedClients(Commands):
 
     def _unregister(self, waiter: Waiter) -> None:
         """Unregister a waiter from its keys."""
+        self._end_idling(waiter)
         number = waiter.request.connection.number
         for wait_key in waiter.keys:
             waiters = self._waiters_by_key.get(wait_key, {})
             if waiters.get(number) is waiter:
                 del waiters[number]
+                if waiter.request.info.name == "xreadgroup":
+                    self._consumer_counts[wait_key] -= 1
+                    if self._consumer_counts[wait_key] <= 0:
+                        del self._consumer_counts[wait_key]
                 if not waiters:
                     del self._waiters_by_key[wait_key]
                     group = self.router.serving_handle(wait_key[0])
@@ -402,6 +432,14 @@ class BlockedClients(Commands):
         waiter.unblock_reply, waiter.deadline_ns, waiter.give_up_ns = reply, 0, 0
         self._time_out(waiter)
         return True
+
+    def info_fields(self) -> dict[str, int]:
+        """Return the counts of awaited keys and of timeouts for INFO."""
+        return {
+            "total_blocking_keys_on_nokey": len(self._consumer_counts),
+            "total_blocking_keys": len(self._waiters_by_key),
+            "clients_in_timeout_table": len(self._timeouts),
+        }
 
     def awaited_groups(self) -> Iterable[int]:
         """Return the groups of the keys that clients are blocked on."""
@@ -446,9 +484,8 @@ class BlockedClients(Commands):
             if self.router.serving_handle(number) is group and group.swap_epoch == swap_epoch:
                 for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
                     wait_key = (number, key)
-                    for wait_class in {
-                        waiter.wait_class: None for waiter in self._waiters_by_key.get(wait_key, {}).values()
-                    }:
+                    queues = self._idle.get(wait_key, {}).items()
+                    for _, wait_class in sorted([(queue.lowest_rank, name) for name, queue in queues]):
                         self._wake(wait_key, wait_class, 1)
             else:  # The group's handle was replaced or its database swapped, so register and try again.
                 del self._groups[number]
@@ -472,16 +509,12 @@ class BlockedClients(Commands):
                 wakes.clear()
 
     def _wake_now(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
-        waiters = self._waiters_by_key.get(wait_key)
+        waiters = self._idle.get(wait_key, {}).get(wait_class)
         if not waiters or (not wait_class.startswith(b"stream ") and self._is_missing(wait_key)):
             return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
-        for waiter in list(waiters.values()):
-            if waiter.wait_class == wait_class and not waiter.in_flight:
-                if waiter.request.info.kind != READ:
-                    if not count:
-                        return
-                    count -= 1
-                self._retry(waiter)
+        are_readers = waiters.first(1)[0].request.info.kind == READ
+        for waiter in waiters.first(len(waiters) if are_readers else count):
+            self._retry(waiter)
 
     def _is_missing(self, wait_key: WaitKey) -> bool:
         """Return whether this node has a replica of a key's group, and the key does not exist there. A key
@@ -515,15 +548,16 @@ class BlockedClients(Commands):
         polling interval has elapsed.
         """
         now_ns = self.context.now_ns
-        while self._deadline_heap and self._deadline_heap[0][0] <= now_ns:
-            _, _, waiter = heappop(self._deadline_heap)
-            if waiter.finished:
-                continue
-            if waiter.expires_ns <= now_ns:
-                self._time_out(waiter)
-            else:
-                self._retry(waiter)
-        self.timer.set(self._deadline_heap[0][0] if self._deadline_heap else NEVER)
+        for times in (self._timeouts, self._polls):
+            for waiter in times.up_to(now_ns):
+                times.discard(waiter)
+                if waiter.finished:
+                    continue
+                if waiter.expires_ns <= now_ns:
+                    self._time_out(waiter)
+                else:
+                    self._retry(waiter)
+        self.timer.set(min(self._timeouts.lowest_rank, self._polls.lowest_rank))
 
 
 def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:

@@ -99,6 +99,7 @@ class ClientInput:
         now_ns = self.context.now_ns
         connection = Connection(number, address, parser, now_ns, now_ns, on_cluster_port=clustered)
         connection.client_id = client_id(self.context.node, self.context.incarnation, number)
+        self.clients.by_client_id[connection.client_id] = connection
         # Redis Cluster clients ask every node, and add up the results themselves.
         connection.role, connection.has_node_scope = role, clustered
         metrics = self.context.metrics

@@ -18,6 +18,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.interruptions import Interruption
+from comity.node.runtime.prefix_map import PrefixMap
 from comity.security.visibility import may_see_key
 from comity.store.command_table import arity_fits, find, keys_of, nested_command
 from comity.store.state.change_feed import EXPIRED
@@ -39,6 +40,10 @@ class TrackingTable:
     """The clients that read each key since it last changed. Some may have turned tracking off since."""
     tracking_connections: dict[int, Connection] = field(default_factory=dict)
     """The connections with tracking on, by ID."""
+    read_count: int = 0
+    """The total number of clients in `readers_by_key`."""
+    by_prefix: PrefixMap[dict[int, Tracking]] = field(default_factory=PrefixMap)
+    """The clients that follow each BCAST prefix, by connection number."""
     _writes_by_connection: dict[int, int] = field(default_factory=dict)
     """For NOLOOP, the number of writes that each connection has in the log entry being applied."""
     _counted_entry: int = -1
@@ -50,12 +55,14 @@ class TrackingTable:
     # -- turning tracking on and off
 
     def enable(self, connection: Connection, tracking: Tracking) -> None:
-        """Turn tracking on for a connection, or update its options."""
+        """Turn tracking on for a connection, or update its options. An update keeps its prefixes."""
         if connection.tracking is None:
             connection.tracking = tracking
         else:  # Update in place, because `readers_by_key` refers to the existing object.
             for name in tracking.__struct_fields__:
                 setattr(connection.tracking, name, getattr(tracking, name))
+        for prefix in tracking.prefixes:
+            self.by_prefix.setdefault(prefix, {})[connection.number] = connection.tracking
         connection.call_on_close(self.disable)
         self.tracking_connections[connection.number] = connection
         self.context.changes.listen(self._on_change, wanted=True)
@@ -65,9 +72,13 @@ class TrackingTable:
         """Turn tracking off for a connection."""
         if self.tracking_connections.pop(connection.number, None) is None:
             return
+        for prefix in connection.tracking.prefixes if connection.tracking else ():
+            del self.by_prefix[prefix][connection.number]
+            if not self.by_prefix[prefix]:
+                del self.by_prefix[prefix]
         connection.tracking = None
         if not self.tracking_connections:
-            self.readers_by_key.clear()
+            self._invalidate_all()
             self.context.changes.listen(self._on_change, wanted=False)
 
     # -- recording reads
@@ -108,9 +119,14 @@ class TrackingTable:
             self._invalidate(tracking, list(keys))
         elif not tracking.prefixes and (tracking.mode != "optin" if caching is None else caching):
             for key in keys:
-                self.readers_by_key.setdefault(key, {})[connection.number] = tracking
+                self._add_reader(key, tracking)
             if len(self.readers_by_key) > self._max_keys:
                 self._enforce_limit()
+
+    def _add_reader(self, key: bytes, tracking: Tracking) -> None:
+        readers = self.readers_by_key.setdefault(key, {})
+        self.read_count += tracking.number not in readers
+        readers[tracking.number] = tracking
 
     def _enforce_limit(self) -> None:
         """Evict and invalidate the oldest keys until the table fits `tracking-table-max-keys`."""
@@ -119,6 +135,7 @@ class TrackingTable:
             self._invalidate_all()
         while len(self.readers_by_key) > self._max_keys:
             key, readers = self.readers_by_key.popitem(last=False)
+            self.read_count -= len(readers)
             for tracking in readers.values():
                 self._invalidate(tracking, [key])
 
@@ -141,17 +158,27 @@ class TrackingTable:
         )
         for key in keys:
             for number, tracking in self.readers_by_key.pop(key, {}).items():
+                self.read_count -= 1
                 if tracking.noloop and number in alone and key not in expired:
-                    self.readers_by_key.setdefault(key, {})[number] = tracking
+                    self._add_reader(key, tracking)
                 else:
                     self._invalidate(tracking, [key])
-        for tracking in self._active_trackings():
-            changed = expired if tracking.noloop and tracking.number in alone else keys
-            for prefix in tracking.prefixes:
-                if found := [
-                    key for key in changed if key.startswith(prefix) and self._may_see(tracking, key)
-                ]:
-                    self._invalidate(tracking, found)
+        if self.by_prefix:
+            self._broadcast(keys, expired, alone)
+
+    def _broadcast(self, keys: Iterable[bytes], expired: Collection[bytes], alone: Collection[int]) -> None:
+        """Send each BCAST client one invalidation for each of its prefixes that has changed keys. The clients
+        in `alone` have made all changes except the expiries.
+        """
+        keys_by_prefix: dict[bytes, list[bytes]] = {}
+        for key in keys:
+            for prefix in self.by_prefix.prefixes_of(key):
+                keys_by_prefix.setdefault(prefix, []).append(key)
+        for prefix, changed in sorted(keys_by_prefix.items()):
+            for number, tracking in self.by_prefix[prefix].items():
+                is_own = tracking.noloop and number in alone
+                found = filter(expired.__contains__, changed) if is_own else changed
+                self._invalidate(tracking, [key for key in found if self._may_see(tracking, key)])
 
     def awaited_groups(self) -> Iterable[int]:
         """Return all groups if any client tracks keys, because the table does not record their groups."""
@@ -172,12 +199,9 @@ class TrackingTable:
     def _invalidate_all(self) -> None:
         """Invalidate every client's whole cache."""
         self.readers_by_key.clear()
+        self.read_count = 0
         for tracking in self._active_trackings():
             self._invalidate(tracking, None)
-
-    def prefixes(self) -> set[bytes]:
-        """Return the BCAST prefixes of all clients."""
-        return {prefix for tracking in self._active_trackings() for prefix in tracking.prefixes}
 
     def _active_trackings(self) -> list[Tracking]:
         """Return the tracking state of each connection that has tracking on."""

@@ -43,6 +43,7 @@ from comity.node.groups.internal_requests import submit_or_fail
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.interruptions import Interruption
+from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.compat import replies
@@ -85,8 +86,6 @@ class Reader:
     """Whether the current or next attempt is an exact one."""
     question: Hashable
     """What readers have in common if the same events answer them. None for the cursors `$` and `0`."""
-    wake_ns: int = NEVER
-    """The time of the next attempt. It is `NEVER` during one."""
     is_waiting: bool = False
     """Whether it has found nothing, and a change should wake it."""
     poll_ns: int = POLL_MIN_NS
@@ -107,6 +106,10 @@ class FeedReaders(Commands):
     """The commands in progress, by connection number."""
     _watched: dict[int, LogReplicaBase] = field(default_factory=dict)
     """The local replicas that report their changes, by group ID."""
+    _wake_times: RankedSet[Reader] = field(default_factory=RankedSet)
+    """The readers that are between two attempts, ranked by the time of the next."""
+    _waiting: dict[int, dict[Reader, None]] = field(default_factory=dict)
+    """The readers that wait for a change of each group."""
     _changed: set[int] = field(default_factory=set)
     """The groups whose waiting readers are about to be woken."""
     _shared: SharedWork = field(default_factory=SharedWork)
@@ -141,7 +144,7 @@ class FeedReaders(Commands):
             reader.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
             reader.is_exact = self.context.now_ns >= reader.deadline_ns
             reader.request.arrived_ns = self.context.now_ns  # Waiting does not make a command slow.
-        reader.wake_ns, reader.is_waiting = NEVER, False
+        self._end_wait(reader)
         if reader.is_exact:
             self.lease.read(lambda error: self._fail(reader, error) if error else self._read(reader))
         elif (view := self._view(reader)) is None:
@@ -411,6 +414,7 @@ class FeedReaders(Commands):
             del self.readers[number]
             if reader.is_waiting:
                 reader.request.arrived_ns = self.context.now_ns
+            self._end_wait(reader)
             self.clients.deliver([reader.request], [reply])
 
     def _on_close(self, connection: Connection) -> None:
@@ -442,8 +446,22 @@ class FeedReaders(Commands):
         self._schedule(reader, wake_ns)
 
     def _schedule(self, reader: Reader, at_ns: int) -> None:
-        reader.wake_ns = at_ns
+        if self._is_unanswered(reader):
+            for number in _awaited_by(reader):
+                self._waiting.setdefault(number, {})[reader] = None
+            self._wake_times.put(reader, at_ns)
         self._timer.advance(at_ns)
+
+    def _is_unanswered(self, reader: Reader) -> bool:
+        return self.readers.get(reader.request.connection.number) is reader
+
+    def _end_wait(self, reader: Reader) -> None:
+        for number in _awaited_by(reader):
+            del self._waiting[number][reader]
+            if not self._waiting[number]:
+                del self._waiting[number]
+        self._wake_times.discard(reader)
+        reader.is_waiting = False
 
     def _wake(self, numbers: Iterable[int]) -> None:
         self._changed.update(numbers)
@@ -457,23 +475,24 @@ class FeedReaders(Commands):
             machine.on_feed_change = None
             machine.blocked_keys.discard(READY_KEY)
         self._timer.set(NEVER)
-        for reader in list(self.readers.values()):
-            if reader.wake_ns <= now_ns or not changed.isdisjoint(_awaited_by(reader)):
-                self._attempt(reader)
-            else:
-                self._timer.advance(reader.wake_ns)
+        due = dict.fromkeys(self._wake_times.up_to(now_ns))
+        for number in sorted(changed):
+            due.update(self._waiting.get(number, {}))
+        for reader in filter(self._is_unanswered, due):
+            self._attempt(reader)
+        self._timer.advance(self._wake_times.lowest_rank)
         self._shared = SharedWork()
 
     def awaited_groups(self) -> set[int]:
         """Return the groups whose changes readers are waiting for."""
-        return {number for reader in self.readers.values() for number in _awaited_by(reader)}
+        return set(self._waiting)
 
     def on_interruption(self, group: int, cause: Interruption) -> None:
         """Fail the readers that a replica cannot wake. Skipped entries only make them read again."""
         if cause is not Interruption.UNAVAILABLE:
             self._wake((group,))
             return
-        for reader in [reader for reader in self.readers.values() if group in _awaited_by(reader)]:
+        for reader in list(self._waiting.get(group, ())):
             self._finish(reader, NO_QUORUM)
 
     def unblock(self, number: int, reply: bytes) -> bool:
@@ -484,7 +503,8 @@ class FeedReaders(Commands):
         if reader is None or reader.deadline_ns <= self.context.now_ns:
             return False
         reader.deadline_ns, reader.unblock_reply = 0, reply
-        self._wake(_awaited_by(reader))
+        if reader.is_waiting:
+            self._schedule(reader, self.context.now_ns)
         return True
 
 

@@ -32,6 +32,13 @@ def literal_prefix(pattern: bytes) -> bytes:
     return _ESCAPE.sub(rb"\1", literals[0])
 
 
+def literal_suffix(pattern: bytes) -> bytes:
+    """Return bytes with which every matching key ends, or none if the pattern has a set or an escape."""
+    if b"[" in pattern or b"\\" in pattern:
+        return b""
+    return pattern[max(pattern.rfind(b"*"), pattern.rfind(b"?")) + 1 :]
+
+
 def matcher(pattern: bytes) -> Callable[[bytes], object | None]:
     """Return a predicate for the keys that match `pattern`. Raise `CommandError` if the pattern is too long.
     The predicate raises it if a match would exceed `MAX_COMPARISONS`.

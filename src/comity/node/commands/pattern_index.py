@@ -1,0 +1,56 @@
+"""Finds the subscribed patterns that match a channel, without trying them all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from comity.node.runtime.prefix_map import PrefixMap
+from comity.store.compat.glob import literal_prefix, literal_suffix, matcher
+from comity.store.errors import CommandError
+
+Matcher = Callable[[bytes], object | None]
+
+
+class PatternIndex:
+    """A set of glob patterns. Only those whose literal start and end fit a channel are compared with it."""
+
+    def __init__(self) -> None:
+        self._by_start: PrefixMap[PrefixMap[dict[bytes, tuple[int, Matcher]]]] = PrefixMap()
+        """Each pattern's sequence number and compiled form, by its start and then by its reversed end."""
+        self._sequence = 0
+
+    def add(self, pattern: bytes) -> None:
+        """Add a pattern that is not in the set. Raise `CommandError` if it is too long."""
+        compiled = matcher(pattern)
+        self._sequence += 1
+        by_end = self._by_start.setdefault(literal_prefix(pattern), PrefixMap())
+        by_end.setdefault(literal_suffix(pattern)[::-1], {})[pattern] = self._sequence, compiled
+
+    def remove(self, pattern: bytes) -> None:
+        """Remove a pattern that is in the set."""
+        start, end = literal_prefix(pattern), literal_suffix(pattern)[::-1]
+        by_end = self._by_start[start]
+        del by_end[end][pattern]
+        if not by_end[end]:
+            del by_end[end]
+        if not by_end:
+            del self._by_start[start]
+
+    def matching(self, channel: bytes) -> list[bytes]:
+        """Return the patterns that match a channel, oldest first."""
+        found = []
+        for start in self._by_start.prefixes_of(channel):
+            by_end = self._by_start[start]
+            for end in by_end.prefixes_of(channel[::-1]):
+                for pattern, (sequence, compiled) in by_end[end].items():
+                    if _matches(compiled, channel):
+                        found.append((sequence, pattern))
+        return [pattern for _, pattern in sorted(found)]
+
+
+def _matches(pattern: Matcher, channel: bytes) -> bool:
+    """Return whether a channel matches a compiled pattern. A match that exceeds its work limit fails."""
+    try:
+        return bool(pattern(channel))
+    except CommandError:
+        return False
