@@ -223,3 +223,7 @@ class KeyedProtocol(msgspec.Struct, frozen=True, kw_only=True):
     """A function of (core, session token) that tells whether a replica has all writes of the session on disk.
     If None, WAIT knows only the write quorum.
     """
+    keys_in: Callable[[Any], list[bytes]] | None = None
+    """A function that lists the client keys that the core will look up for a message. If the disk is slow,
+    the node fetches them before it delivers the message.
+    """

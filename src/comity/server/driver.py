@@ -9,7 +9,7 @@ from operator import attrgetter
 from comity.node import Host, Job, Turn, WalWrite
 from comity.node.control.disk_stalls import DiskWork
 from comity.node.fast_path import StepOutput
-from comity.node.runtime.turn import LongTask
+from comity.node.runtime.turn import LongTask, ReadTask
 from comity.server.audit import AuditLog
 from comity.server.clients import ClientPort
 from comity.server.cluster_key import ClusterKeyFile
@@ -18,7 +18,7 @@ from comity.server.headroom import Headroom
 from comity.server.host_loop import HostLoop
 from comity.server.peer_server import PeerPort
 from comity.server.sync_policy import SyncPolicy
-from comity.server.threads import Worker
+from comity.server.threads import Worker, WorkerPool
 from comity.server.tls import Tls
 from comity.server.wal_files import LARGE_FRAME_BYTES, DiskFailedError, DiskFullError, NoFiles, WalFiles
 from comity.server.watchdog import DiskWatchdog
@@ -81,6 +81,7 @@ class AsyncioDriver(HostLoop):
                 *((DiskWork.READ, worker) for worker in self._read_workers),
             ],
         )
+        self._readers = WorkerPool(self.loop, "comity-disk", partial(self.watchdog.watch, DiskWork.READ))
         self._loop_lock = self.watchdog.loop_lock
         self._engine_calls = EngineCallPool(self)
         self._audit = audit
@@ -157,6 +158,9 @@ class AsyncioDriver(HostLoop):
         for job in turn.jobs:
             self._submit_job(job)
         for number, work in turn.tasks:
+            if isinstance(work, ReadTask):
+                self._readers.submit(work, partial(self._on_work_done, number))
+                continue
             workers = self._read_workers if isinstance(work, LongTask) else [self._task_worker]
             min(workers, key=attrgetter("pending_tasks")).submit(work, partial(self._on_work_done, number))
         for call in turn.engine_calls:
@@ -348,7 +352,7 @@ class AsyncioDriver(HostLoop):
             *self._read_workers,
         )
         ended = [worker.stop(WORKER_STOP_S) for worker in workers]
-        self.workers_stopped = all(ended)
+        self.workers_stopped = self._readers.stop(WORKER_STOP_S) and all(ended)
         if self.workers_stopped:
             self.files.close()
             if self._audit is not None:

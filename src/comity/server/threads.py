@@ -69,3 +69,28 @@ class Worker:
     def _on_task_finished(self, done: Done, error: BaseException | None) -> None:
         self.pending_tasks -= 1
         done(error)
+
+
+class WorkerPool:
+    """Runs all its tasks at once, each on a worker that is idle or new. The caller limits their number."""
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, name: str, on_started: Callable[[Worker], None]
+    ) -> None:
+        self._loop, self._name, self._on_started = loop, name, on_started
+        self._workers: list[Worker] = []
+
+    def submit(self, work: Work, done: Done) -> None:
+        """Start a task. Call this only on the loop's thread."""
+        for worker in self._workers:
+            if not worker.pending_tasks:
+                break
+        else:
+            worker = Worker(self._loop, self._name)
+            self._workers.append(worker)
+            self._on_started(worker)
+        worker.submit(work, done)
+
+    def stop(self, timeout_s: float) -> bool:
+        """Finish the tasks and stop the threads. Return False as soon as one of them times out."""
+        return all(worker.stop(timeout_s) for worker in self._workers)

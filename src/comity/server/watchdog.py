@@ -112,6 +112,10 @@ class DiskWatchdog:
         self.loop_lock = threading.Lock()
         self.loop_lock.acquire()
 
+    def watch(self, work: DiskWork, worker: Worker) -> None:
+        """Measure the tasks of one more worker."""
+        self._workers = [*self._workers, (work, worker, wait_of(work))]
+
     def start(self) -> None:
         threading.Thread(target=self._run, name="comity-watchdog", daemon=True).start()
 

@@ -37,6 +37,13 @@ class EngineError(StoreError):
         super().__init__(f"{where}: {what}; {advice}")
 
 
+class Uncached(StoreError):
+    """An attempt needs `records`, given by their engine keys, from a slow disk; see `engines.reader`."""
+
+    def __init__(self, records: list[bytes]) -> None:
+        self.records = records
+
+
 class StateError(StoreError):
     """The stored state is unreadable or inconsistent, so the replica must not run."""
 

@@ -110,7 +110,9 @@ class ReplicaFactory:
         )
         own = context.node, context.incarnation
         on_progress = context.timeout_extension.on_progress
-        machine = ByzantineStateMachine(number, self.engine, self.limits, own, context.changes, on_progress)
+        machine = ByzantineStateMachine(
+            number, self.engine, self.limits, own, context.changes, on_progress, context.disk_speed
+        )
         recovered = Recovered(records=self.wal.take_recovered(number), applied=machine.applied)
         protocol = self.protocols["byzantine"]
         assert isinstance(protocol, Protocol)
@@ -295,6 +297,7 @@ class ReplicaFactory:
             lambda: context.format,
             context.timeout_extension.on_progress,
             self.vector_cache,
+            context.disk_speed,
         )
         machine.format_1_until = self.wal.format_1_until(number)
         recovered = Recovered(

@@ -104,6 +104,10 @@ class LocalReplica(ActiveGroup):
         """Apply about `limit` bytes of committed entries. Return whether more can be applied right away."""
         return False
 
+    def delays_message(self, peer: int, message: object, size: int, handle: Callable[[], object]) -> bool:
+        """Return True if a protocol message must wait for the disk. The replica then calls `handle` later."""
+        return False
+
     def apply_postponed(self) -> None:
         """Apply the committed entries that `apply` has postponed because nothing waited for them."""
 

@@ -6,12 +6,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Protocol
 
 import msgspec
 
 from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, Formats
 from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.local import LocalReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime import messages
@@ -421,6 +423,18 @@ class Peers:
         message = group.protocol.codec.decode(body)
         if peer not in self.members and not number and self.members:
             self._notify_removed(peer)
+        if group.keyed and group.delays_message(
+            peer, message, len(body), partial(self._on_delayed_message, group, peer, message)
+        ):
+            return True
+        return self._pass_to_core(group, peer, message)
+
+    def _on_delayed_message(self, group: LocalReplica, peer: NodeId, message: object) -> None:
+        is_heard = not (self.context.withdrawn or self.own_state_loss_report or peer in self.rejected)
+        if is_heard and self.router.replicas.get(group.number) is group:
+            self._pass_to_core(group, peer, message)
+
+    def _pass_to_core(self, group: LocalReplica, peer: NodeId, message: object) -> bool:
         try:
             group.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:

@@ -10,6 +10,7 @@ from comity.formats.versions import WITH_LARGE_REQUESTS
 from comity.node.runtime import messages
 from comity.node.runtime.backup_buffer import BackupBuffers
 from comity.node.runtime.config import HostConfig
+from comity.node.runtime.disk_reads import DiskReads
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.event_log import EventRecorder
 from comity.node.runtime.interruptions import Interruptions
@@ -23,6 +24,7 @@ from comity.node.runtime.timers import TimerQueue
 from comity.node.runtime.turn import EngineCall, Envelope
 from comity.protocols.engine.contract import Engine, EngineError
 from comity.replica import NEVER, NodeId
+from comity.store.engines.disk_speed import DiskSpeed
 from comity.store.errors import EngineError as StorageEngineError
 from comity.store.limits import ENCODING_LIMITS
 from comity.store.state.change_feed import ChangeFeed
@@ -56,6 +58,8 @@ class NodeContext:
         self.request_limits = RequestLimits(config.bounds, self.settings)
         self.connected_peers: set[NodeId] = set()
         """The peers to which this node's connection is up. `Peers` maintains it."""
+        self.disk_speed = DiskSpeed()
+        self.disk_reads = DiskReads(self.offload)
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
         self._send_at_once: Callable[[Sequence[NodeId], Envelope], object] | None = None
         self.latency = LatencyMonitor(self.settings)
@@ -174,7 +178,7 @@ class NodeContext:
         An I/O driver whose turns take no time does not call this.
         """
         self._send_at_once = send_at_once
-        self.timeout_extension.read_clock_ns = read_clock_ns
+        self.timeout_extension.read_clock_ns = self.disk_speed.clock_ns = read_clock_ns
 
     def _announce_extension(self, extension_ns: int, at_once: bool) -> None:
         self.on_fast_path = False
@@ -215,6 +219,11 @@ class NodeContext:
         self._last_request_id += 1
         return self._last_request_id
 
+    @property
+    def has_slow_disk(self) -> bool:
+        """Whether reads have recently been slow. Unlike `DiskSpeed.is_slow`, it stays true for the turn."""
+        return self.now_ns < self.disk_speed.slow_until_ns
+
     def offload(self, work: Callable[[], object], then: Callable[[], None]) -> None:
         """Run `work` in another thread, then call `then` on the event loop, even if `work` raised.
 
@@ -223,7 +232,7 @@ class NodeContext:
         self._last_task_id += 1
         self.task_callbacks[self._last_task_id] = then
         self.offloaded_tasks.append((self._last_task_id, work))
-        self.background_due = True
+        self.background_due, self.on_fast_path = True, False
 
     def call_engine(
         self,

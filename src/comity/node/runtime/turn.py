@@ -52,6 +52,16 @@ class LongTask:
         self.run()
 
 
+@dataclass(slots=True, frozen=True)
+class ReadTask:
+    """A function in `Turn.tasks` that waits for disk reads. Each gets a thread, so that they overlap."""
+
+    run: Callable[[], None]
+
+    def __call__(self) -> None:
+        self.run()
+
+
 class EngineCall(NamedTuple):
     """A call to the external backend at `url`, which the I/O driver makes off the event loop.
 

@@ -9,6 +9,7 @@ import msgspec
 
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import ClientRequest
+from comity.node.runtime.disk_reads import Fetch
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
@@ -58,11 +59,16 @@ class Transaction(msgspec.Struct, eq=False):
     """The flushes of the latest run that have to be recorded before the next; see `dispatch.destructive`."""
     is_replica_current: bool = False
     """Whether the replica has applied every write that was acknowledged before the command arrived."""
+    fetch: Fetch | None = None
+    """The records that were fetched for the transaction from a slow disk."""
     on_release: Callable[[], None] | None = None
     """Frees the memory and the keys that the current stage holds for the transaction."""
 
     def release(self) -> None:
         """Call `on_release`, at most once. `ReplyOrder` does so however the transaction ends."""
+        if self.fetch is not None:
+            self.fetch.release()
+            self.fetch = None
         if (on_release := self.on_release) is not None:
             self.on_release = None
             on_release()

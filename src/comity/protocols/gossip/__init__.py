@@ -6,7 +6,7 @@ from __future__ import annotations
 
 from comity.protocols.gossip.core import GossipCore
 from comity.protocols.gossip.guarantees import promise
-from comity.protocols.gossip.messages import CODEC
+from comity.protocols.gossip.messages import CODEC, keys_in
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.vectors import joined_tokens
 from comity.replica import KeyedProtocol
@@ -18,6 +18,7 @@ PROTOCOL = KeyedProtocol(
     summary="asynchronous multi-primary replication with CRDTs and causal delivery",
     options=GossipOptions,
     codec=CODEC,
+    keys_in=keys_in,
     semantics="lattice",
     build=GossipCore,
     promise=promise,

@@ -86,3 +86,9 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Gossip).decode)
 """The message codec. Decoding raises `msgspec.DecodeError` for malformed input."""
+
+
+def keys_in(message: Gossip) -> list[bytes]:
+    """Return the keys that the receiver of a message looks up."""
+    keys = [key for batch in message.batches for key, _ in batch.deltas]
+    return keys if message.part is None else keys + [key for key, _ in message.part.cells]

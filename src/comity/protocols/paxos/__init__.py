@@ -6,7 +6,7 @@ from comity.protocols.paxos.acceptor import Acceptance, Acceptor
 from comity.protocols.paxos.core import PaxosCore
 from comity.protocols.paxos.guarantees import promise
 from comity.protocols.paxos.learner import Learner
-from comity.protocols.paxos.messages import CODEC
+from comity.protocols.paxos.messages import CODEC, keys_in
 from comity.protocols.paxos.options import PaxosOptions
 from comity.protocols.paxos.proposer import Proposer, value_to_propose
 from comity.protocols.paxos.tokens import merge_tokens
@@ -28,6 +28,7 @@ PROTOCOL = KeyedProtocol(
     summary="leaderless consensus for each key (CASPaxos)",
     options=PaxosOptions,
     codec=CODEC,
+    keys_in=keys_in,
     semantics="register",
     majority_settles=True,
     build=PaxosCore,

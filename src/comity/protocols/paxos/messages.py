@@ -209,3 +209,9 @@ def size_of(item: Ask | Answer) -> int:
     if key is not None:
         size += len(key)
     return size
+
+
+def keys_in(message: Message) -> list[bytes]:
+    """Return the keys that the receiver of a message looks up."""
+    items = message.items if isinstance(message, Asks) else ()
+    return [item.key for item in items if not isinstance(item, (Learn, Survey))]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from comity.protocols.quorum.arithmetic import Promise, Quorums, quorum_promise, quorums_of
 from comity.protocols.quorum.core import QuorumCore
 from comity.protocols.quorum.guarantees import promise
-from comity.protocols.quorum.messages import CODEC
+from comity.protocols.quorum.messages import CODEC, keys_in
 from comity.protocols.quorum.options import QuorumOptions
 from comity.protocols.quorum.placement import preference
 from comity.replica import KeyedProtocol
@@ -26,6 +26,7 @@ PROTOCOL = KeyedProtocol(
     summary="leaderless read and write quorums: linearizable if R+W > N, otherwise eventual",
     options=QuorumOptions,
     codec=CODEC,
+    keys_in=keys_in,
     semantics="register",
     atomic=False,
     build=QuorumCore,

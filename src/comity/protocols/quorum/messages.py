@@ -172,3 +172,12 @@ Message = Turn | Stale | Ping | Pong | Compare | Differ | Listing | Missing | Pu
 
 CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Message).decode)
 """The message codec. Decoding raises `msgspec.DecodeError` for malformed input."""
+
+
+def keys_in(message: Message) -> list[bytes]:
+    """Return the keys that the receiver of a message looks up."""
+    if isinstance(message, Turn):
+        return [ask.key for ask in message.asks] + [store.key for store in message.stores]
+    if isinstance(message, Missing):
+        return message.keys + message.wanted
+    return message.keys if isinstance(message, Push) else []

@@ -95,6 +95,18 @@ def decode_prepare(args: list[bytes]) -> tuple[TxnId, list[int], list[list[bytes
     return name, participants, [each for each in commands if isinstance(each, list) and each]
 
 
+def pending_work(ctx: CommandContext, args: list[bytes]) -> tuple[list[bytes], list[list[bytes]]]:
+    """Return the keys that COMITY.PREPARE or COMITY.DECIDE will validate, and the commands to run."""
+    try:
+        if args[0] == DECIDE:
+            vote = ctx.txns.votes.get(_decode_name(args[1])[0])
+            return [], [] if vote is None else vote.effects
+        watches, commands = _decode_watches(args[3]), _decode_commands(args[4])
+    except (msgspec.MsgspecError, IndexError):
+        return [], []
+    return [watch[0] for watch in watches], [each for each in commands if isinstance(each, list)]
+
+
 def encode_vote_query(name: TxnId, participants: Sequence[int]) -> list[bytes]:
     """Return the COMITY.ASK command, which queries a participant's vote."""
     return [b"COMITY.ASK", _encode((name, participants))]

@@ -34,7 +34,9 @@ class Engine(Protocol):
         """Return the value of a key, or None."""
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
-        """Return the value of each key in order, with None for missing keys."""
+        """Return the value of each key in order, with None for missing keys. Calls from several threads
+        overlap, and may fail during `recover`.
+        """
 
     def write(
         self, puts: Iterable[tuple[bytes, bytes | None]], clear: Sequence[tuple[bytes, bytes]] = ()

@@ -79,6 +79,8 @@ THREADS_NICE = 10
 """The nice value of RocksDB's background threads: about a tenth of the CPU share of others, plus
 idle time.
 """
+SLOW_LOOKUP_SECONDS = 0.0003
+"""After a lookup that took this long, a view waits for the disk without holding the GIL."""
 REOPEN_RETRY_SECONDS = 0.1
 REOPEN_ATTEMPTS = 30
 
@@ -96,13 +98,14 @@ class RocksView:
     a scan must not continue after another scan or a `get`.
     """
 
-    __slots__ = ("_engine", "_iterator", "_scan", "_snapshot")
+    __slots__ = ("_engine", "_is_slow", "_iterator", "_scan", "_snapshot")
 
     def __init__(self, engine: RocksEngine, database: Rdict) -> None:
         self._engine = engine
         self._iterator: RdictIter | None = database.iter(bulk_read_options())
         self._snapshot: Snapshot | None = database.snapshot()
         self._scan: Scan | None = None
+        self._is_slow = False
 
     def _open_iterator(self) -> RdictIter:
         if self._iterator is None:
@@ -113,7 +116,12 @@ class RocksView:
         if (snapshot := self._snapshot) is not None:
             self._engine.view_was_scanned = True
             try:
-                return cast("bytes", snapshot[key])
+                if self._is_slow:  # Only `get_many` releases the GIL. It leaves the block in the cache.
+                    self._engine.get_many([key])
+                began = time.perf_counter()
+                record = cast("bytes", snapshot[key])
+                self._is_slow = self._is_slow or time.perf_counter() - began > SLOW_LOOKUP_SECONDS
+                return record
             except Exception:  # noqa: BLE001, S110  # A missing key or a fault. The slower seek tells which.
                 pass
         iterator = self._open_iterator()
@@ -171,6 +179,8 @@ class RocksEngine:
         self._read_only = False
         """Whether RocksDB has become read-only after a write error."""
         self._views: list[RocksView] = []
+        self._readers: list[None] = []
+        """One item for each `get_many` in progress. Unlike a counter, a list needs no lock."""
         self.view_was_scanned = False
         """Whether a view has been read since the last call of `is_busy`."""
         self.is_bulk_loading = False
@@ -217,12 +227,15 @@ class RocksEngine:
             raise _engine_error(error, self.path) from error
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
+        self._readers.append(None)
         try:
             found: list[bytes | None] = self._require_database().get(list(keys))  # type: ignore[assignment]
         except EngineError:
             raise
         except Exception as error:
             raise _engine_error(error, self.path) from error
+        finally:
+            self._readers.pop()
         return found
 
     def write(
@@ -442,6 +455,8 @@ class RocksEngine:
         for view in [*self._views]:
             view.close()
         database, self._database = self._require_database(), None
+        while self._readers:  # rocksdict refuses to close a database that is being read.
+            time.sleep(SLICE_PAUSE_SECONDS)
         with contextlib.suppress(Exception):  # Closing repeats any earlier write error.
             database.close()
 

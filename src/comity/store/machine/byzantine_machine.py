@@ -16,6 +16,7 @@ from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.engines import Engine
+from comity.store.engines.disk_speed import DiskSpeed
 from comity.store.execution import POSTPONED, execute_nested
 from comity.store.limits import StoreLimits
 from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN, OriginRow
@@ -62,11 +63,12 @@ class ByzantineStateMachine(StateMachine):
         own: tuple[int, int],
         changes: ChangeFeed,
         on_progress: Callable[[int], None] = ignore_progress,
+        disk_speed: DiskSpeed | None = None,
     ) -> None:
         origins = SESSIONS_PER_ORIGIN * limits.replicated.origins
         replicated = msgspec.structs.replace(limits.replicated, origins=origins)
         limits = msgspec.structs.replace(limits, replicated=replicated)
-        super().__init__(group, engine, limits, own, changes, on_progress=on_progress)
+        super().__init__(group, engine, limits, own, changes, on_progress=on_progress, disk_speed=disk_speed)
         self._storage.sender = self._sender = CheckpointSender(engine, group, UNBOUNDED)
         self._own_origin = own
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from functools import partial
 from operator import itemgetter
 
 import msgspec
@@ -23,8 +24,9 @@ from comity.formats.versions import (
 from comity.store.command_table import names_with_flag
 from comity.store.commands.two_phase import PREPARE
 from comity.store.engines import Engine, layout
+from comity.store.engines.disk_speed import DiskSpeed
 from comity.store.engines.memory import MemoryEngine
-from comity.store.errors import StateError
+from comity.store.errors import StateError, Uncached
 from comity.store.execution import (
     ENVIRONMENT_ERRORS,
     INTERNAL_ERROR,
@@ -41,6 +43,7 @@ from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PE
 from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import OriginRow
 from comity.store.machine.digest import digest_of
+from comity.store.machine.footprint import Footprint
 from comity.store.machine.indexer import Indexer
 from comity.store.machine.lock_checks import touches_locked
 from comity.store.machine.long_read import LongRead, can_read_view
@@ -117,7 +120,9 @@ class StateMachine:
         cluster_format: Callable[[], int] = lambda: FIRST,
         on_progress: Callable[[int], None] = ignore_progress,
         vector_cache: VectorCache | None = None,
+        disk_speed: DiskSpeed | None = None,
     ) -> None:
+        self._disk_speed = disk_speed or DiskSpeed()
         self._cluster_format = cluster_format
         self.group = group
         self.changes = changes
@@ -147,7 +152,9 @@ class StateMachine:
         self.on_progress = on_progress
         """Called during long commands; see `Rows.on_progress`."""
         self.stopped_at_long_read = False
-        """Whether the last `read` has stopped before a command that `begin_long_read` should execute."""
+        """Whether the last `read` has stopped before a command that is long, or lacks `missed_records`."""
+        self.missed_records: list[bytes] = []
+        """The engine keys that the command at which a `read` has last stopped needs from a slow disk."""
         self._abandonable: tuple[Sequence[list[bytes]], list[bytes]] | None = None
         """The commands and the replies so far of a `read` in progress that may stop at a long command."""
         self._reporting_position = -1
@@ -172,6 +179,7 @@ class StateMachine:
         context.vector_cache = self._vector_cache
         context.flush_all = self._flush_all
         context.rows.on_progress = self._report_progress
+        context.rows.reader.speed, context.rows.reader.on_wait = self._disk_speed, self._on_disk_wait
         context.blocked_keys = self.blocked_keys
         context.configure_feed = self._configure_feed
         context.configure_indexes = self._configure_indexes
@@ -196,6 +204,9 @@ class StateMachine:
             if is_long and can_read_view(commands[len(answers)]):
                 raise ReadAbandoned
         self.on_progress(upcoming_elements)
+
+    def _on_disk_wait(self) -> None:
+        self._report_progress(0)
 
     def watch(self, changes: ChangeFeed) -> None:
         """Report key changes to `changes` from now on."""
@@ -279,6 +290,15 @@ class StateMachine:
         if proposal.marker and self.on_marker is not None:
             self.on_marker(proposal.marker)
         return answers
+
+    def footprint(self, index: int, stamp_ms: int, batches: Iterable[Batch]) -> Footprint:
+        """Return what a log entry that is not applied yet will access, including the keys that it expires."""
+        context, footprint = self._context, Footprint(index, max(stamp_ms, self.stamp_ms))
+        footprint.add_batches(context, batches)
+        limit = self._reclaimed_per_entry
+        footprint.add_deletions(context, context.expiry.stored_keys_due(footprint.now_ms, limit))
+        footprint.keys += context.field_expiry.stored_keys_due(footprint.now_ms, limit)
+        return footprint
 
     def _rewind(self, index: int, to_ms: int, short_ttl_ms: int) -> None:
         context = self._context
@@ -560,7 +580,7 @@ class StateMachine:
 
         Execution stops early once the replies and the scan work amount to `max_bytes`. `draw` and the index
         of the last COMMAND entry seed random choices; by default, each call uses a new `draw`.
-        With `stops_at_long`, it also stops before a command that turns out to be long.
+        With `stops_at_long`, it also stops before a command that turns out to be long or to need a slow disk.
         """
         context = self._context
         if context.format < _NEWEST_FORMAT:
@@ -574,21 +594,24 @@ class StateMachine:
         many = self._last_batch_cache_misses > PREFETCH_THRESHOLD_MISSES
         # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
         self._last_batch_cache_misses = -context.misses
-        if many:
-            context.prefetch([args[1] for args in commands if len(args) > 1])
+        reader = context.rows.reader
+        if many and not self._disk_speed.is_slow():
+            reader.attempt(partial(context.prefetch, [args[1] for args in commands if len(args) > 1]))
         left = max_bytes if max_bytes is not None else sys.maxsize
         answers: list[bytes] = []
         self.stopped_at_long_read = False
         if stops_at_long:
             self._abandonable, self._reporting_position = (commands, answers), -1
+        reader.is_attempt = stops_at_long
         try:
             read_all(context, commands, left, self._on_command_failure, answers)
-        except ReadAbandoned:
-            self.stopped_at_long_read = True
+        except (ReadAbandoned, Uncached):
+            self.stopped_at_long_read, self.missed_records = True, reader.take_missed()
         finally:
-            self._abandonable = None
+            self._abandonable, reader.is_attempt = None, False
         if self.access_tracker is not None:
-            self.access_tracker.record_local(used_keys(commands[: len(answers) + self.stopped_at_long_read]))
+            is_long = self.stopped_at_long_read and not self.missed_records
+            self.access_tracker.record_local(used_keys(commands[: len(answers) + is_long]))
         self._last_batch_cache_misses += context.misses
         if context.rows.hot_bytes and 2 * (context.hot_bytes + context.rows.hot_bytes) > context.cache_bytes:
             context.rotate()

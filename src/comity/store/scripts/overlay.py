@@ -273,7 +273,7 @@ class Overlay(CommandContext):
         self.dirty[key] = cell
         return old
 
-    def prefetch(self, keys: Sequence[bytes]) -> None:
+    def prefetch(self, keys: Sequence[bytes], min_count: int = 2) -> None:
         """Do nothing, because reads go through the underlying state's cache."""
 
     def walk(self, position: int = 0) -> Iterator[tuple[bytes, Cell]]:

@@ -135,6 +135,19 @@ class ExpiryIndex:
             self._read_ahead_start = stored[passed - 1]
         return due
 
+    def stored_keys_due(self, now_ms: int, limit: int) -> list[bytes]:
+        """Return the keys of up to `limit` of the earliest flushed entries that expire by `now_ms`."""
+        first = self._first_stored_entry() if self.count else None
+        if first is None or first[0] > now_ms:
+            return []
+        entries = self._read_ahead_entries[self._read_ahead_position :]
+        if len(entries) < limit and entries[-1][0] <= now_ms and not self._read_ahead_at_end:
+            start, end = (layout.expiry_key(self._family, *each) for each in (first, (now_ms + 1, b"")))
+            entries = layout.decode_expiry_keys(
+                self._family, dict(islice(self.engine.scan(start, end), limit))
+            )
+        return [key for expires_ms, key in entries[:limit] if expires_ms <= now_ms]
+
     def _first_stored_entry(self) -> Entry | None:
         while True:
             while self._read_ahead_position < len(self._read_ahead_entries):

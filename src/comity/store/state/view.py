@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from comity.store.engines import EngineView
 from comity.store.engines.layout import ABSENT, Cell, cell_key
 from comity.store.engines.memory import MemoryEngine
 from comity.store.state.context import CommandContext
@@ -18,10 +19,12 @@ class KeysView(CommandContext):
 
     __slots__ = ("_rows_view", "_scanned", "_stored")
 
-    def __init__(self, source: CommandContext, keys: Sequence[bytes] | None) -> None:
+    def __init__(
+        self, source: CommandContext, keys: Sequence[bytes] | None, stored: EngineView | None = None
+    ) -> None:
         """`keys` are the only keys that will be read. None allows any, and copies the unflushed records."""
         super().__init__(MemoryEngine(), source.prefix, source.cache_bytes, source.clients)
-        self._stored = source.engine.view()
+        self._stored = stored or source.engine.view()
         # A lookup would disturb a scan of the same view.
         self._scanned = self._stored if keys is not None else source.engine.view()
         self.rows = self._rows_view = RowsView(source.rows, self._stored)
@@ -47,7 +50,7 @@ class KeysView(CommandContext):
             return cell
         return cell[0].on_rows(self.rows), cell[1], cell[2]
 
-    def prefetch(self, keys: Sequence[bytes]) -> None:
+    def prefetch(self, keys: Sequence[bytes], min_count: int = 2) -> None:
         """Do nothing, because a view caches no keys."""
 
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:

@@ -99,6 +99,7 @@ class WriteBackCache:
         "hot",
         "hot_bytes",
         "misses",
+        "pinned",
         "rotated_at",
         "rows",
         "stored_keys",
@@ -118,6 +119,8 @@ class WriteBackCache:
         self.hot_bytes = 0
         self.cold: dict[bytes, Cell] = {}
         self.cold_bytes = 0
+        self.pinned: dict[bytes, Cell] = {}
+        """Cached cells that the fetched keys of the same request must not evict before it has used them."""
         self.dirty: dict[bytes, Cell] = {}
         self.dirty_bytes = 0
         self.flushing: dict[bytes, Cell] = {}
@@ -164,14 +167,14 @@ class WriteBackCache:
 
     def _read_through(self, key: bytes) -> Cell:
         """Return a key's record from the cold cache or else the engine, without caching it."""
-        cell = self.cold.get(key)
+        cell = self.cold.get(key) or self.pinned.get(key)
         if cell is None:
             if not self.highest_evicted_hash:
                 return ABSENT
             self.misses += 1
             if self.stored_keys is not None and not self.stored_keys.may_contain(xxh3_64_digest(key)):
                 return ABSENT
-            value = self.engine.get(layout.cell_key(self.family, key))
+            value = self.rows.reader.get(self.engine, layout.cell_key(self.family, key))
             cell = ABSENT if value is None else decode_cell(value, self.rows)
         return cell
 
@@ -189,21 +192,24 @@ class WriteBackCache:
         if (pool := self.rows.pool) is not None:
             pool.charge(size)
 
-    def prefetch(self, keys: Sequence[bytes]) -> None:
-        """Load the records of the uncached `keys` with a single engine call, if there are at least two."""
+    def prefetch(self, keys: Sequence[bytes], min_count: int = 2) -> None:
+        """Load the records of the uncached `keys` together, if there are at least `min_count`."""
         if not self.highest_evicted_hash:
             return
         wanted = list(filterfalse(self.dirty.__contains__, dict.fromkeys(keys)))
-        for cache in filter(None, (self.hot, self.cold, self.flushing)):
+        if self.rows.reader.hold_counts:
+            hot, cold = self.hot, self.cold
+            self.pinned.update({key: cell for key in wanted if (cell := hot.get(key) or cold.get(key))})
+        for cache in filter(None, (self.hot, self.cold, self.flushing, self.pinned)):
             wanted = list(filterfalse(cache.__contains__, wanted))
-        if len(wanted) < 2:
+        if len(wanted) < min_count:
             return
-        self.misses += len(wanted)
         hashes = list(map(xxh3_64_digest, wanted))
         candidates = wanted if any(map(self.highest_evicted_hash.__ge__, hashes)) else []
         if candidates and self.stored_keys is not None:
             candidates = self.stored_keys.candidates(wanted, hashes)
-        found = self.engine.get_many(list(layout.cell_keys(self.family, candidates))) if candidates else []
+        found = self.rows.reader.get_many(self.engine, list(layout.cell_keys(self.family, candidates)))
+        self.misses += len(wanted)
         size = sum(map(len, wanted)) + KEY_OVERHEAD_BYTES * len(wanted)
         if not any(found) and 2 * (self.hot_bytes + size) <= self.cache_bytes:  # All keys are new.
             self._charge(size)
@@ -214,6 +220,10 @@ class WriteBackCache:
         for key in wanted:
             record = records.get(key)
             self._add_to_hot_cache(key, ABSENT if record is None else decode_cell(record, self.rows))
+
+    def missing_records(self, keys: Sequence[bytes]) -> list[bytes]:
+        """Load `keys` if that is quick. Otherwise return the engine keys that must be fetched for them."""
+        return self.rows.reader.attempt(lambda: self.prefetch(keys, 1))
 
     def store(self, key: bytes, cell: Cell) -> Cell:
         """Write a key's (value, log index, expiry time) record, and return the previous one."""
@@ -311,7 +321,7 @@ class WriteBackCache:
 
     def scan_engine(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the flushed records in a range of engine keys."""
-        return self.engine.scan(start, end)
+        return self.rows.reader.scan(self.engine, start, end)
 
     def _unflushed_cell(self, key: bytes) -> Cell | None:
         return self.dirty.get(key) or self.flushing.get(key)
@@ -355,6 +365,8 @@ class WriteBackCache:
         empty the cache instead.
         """
         row_bytes = self.rows.flushing_bytes
+        self.rows.reader.forget(filter(self._is_being_flushed, self.rows.reader.hold_counts))
+        self.pinned.clear()
         self.rows.end_flush()
         size = self.flushing_bytes
         if 2 * (self.hot_bytes + size) > self.cache_bytes:
@@ -370,10 +382,17 @@ class WriteBackCache:
         self.flushing_created = CreatedKeys()
         self._charge(size + row_bytes)
 
+    def _is_being_flushed(self, engine_key: bytes) -> bool:
+        if engine_key.startswith(self.family):
+            return engine_key[len(self.family) + layout.HASH_BYTES :] in self.flushing
+        return int.from_bytes(engine_key[len(self.rows.family) :], "big") in self.rows.flushing
+
     def restart(self, engine: Engine) -> None:
         """Drop all cached and unflushed keys, and read from `engine`, which has no keys, from now on."""
         self.engine = engine
         self.rows.restart(engine)
+        self.pinned.clear()
+        self.rows.reader.forget(self.rows.reader.hold_counts)
         self.hot, self.cold, self.dirty, self.flushing = {}, {}, {}, {}
         self.hot_bytes = self.cold_bytes = self.dirty_bytes = self.flushing_bytes = 0
         self.created_keys, self.flushing_created = CreatedKeys(), CreatedKeys()

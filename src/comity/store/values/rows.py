@@ -16,6 +16,7 @@ from comity.formats.versions import FIRST
 from comity.store.cache_pool import CachePool
 from comity.store.engines import Engine, EngineView, layout
 from comity.store.engines.memory import MemoryEngine
+from comity.store.engines.reader import RecordReader
 from comity.store.values.journal import Journal
 from comity.store.values.node import Node
 
@@ -78,6 +79,7 @@ class Rows:
         "misses",
         "on_progress",
         "pool",
+        "reader",
         "sealed",
         "steps_left",
         "view_count",
@@ -85,6 +87,8 @@ class Rows:
 
     def __init__(self, engine: Engine, prefix: bytes, cache_bytes: int) -> None:
         self.engine = engine
+        self.reader = RecordReader()
+        """Reads the uncached rows, and the group's uncached keys too."""
         self.cache_bytes = cache_bytes
         self.pool: CachePool | None = None
         self.family = layout.family_prefix(prefix, layout.FAMILY_ROWS)
@@ -170,7 +174,8 @@ class Rows:
             node = self.cold.get(number)
             if node is None:
                 self.misses += 1
-                node = unpack_node(_decode_row(self.engine, self.family, number), number >> ROW_BITS)
+                record = self.reader.get(self.engine, layout.row_key(self.family, number))
+                node = unpack_node(_decode_row(record, number), number >> ROW_BITS)
             if 2 * self.hot_bytes > self.cache_bytes and not self.keepers:
                 self.rotate()
             if self.pool is not None:
@@ -308,7 +313,8 @@ class RowsView(Rows):
             or self.cold.get(number)
         )
         if node is None:
-            keys, values, counts = stored = _decode_row(self._stored, self.family, number)
+            record = self._stored.get(layout.row_key(self.family, number))
+            keys, values, counts = stored = _decode_row(record, number)
             if counts is None:  # Most leaves are needed only once, and only writes need their size.
                 return Node(keys, values, None, SHARED_EPOCH, 0)
             node = self.dirty[number] = unpack_node(stored, number >> ROW_BITS)
@@ -319,8 +325,7 @@ class RowsView(Rows):
         self._source.view_count -= 1
 
 
-def _decode_row(engine: Engine | EngineView, family: bytes, number: int) -> Packed:
-    data = engine.get(layout.row_key(family, number))
+def _decode_row(data: bytes | None, number: int) -> Packed:
     assert data is not None, f"row {number} is missing"
     stored: Packed = decode(data)
     return stored

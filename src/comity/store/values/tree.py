@@ -20,6 +20,8 @@ from itertools import accumulate, chain, compress, zip_longest
 from operator import add
 from typing import Any, TypeVar
 
+from comity.store.engines.layout import ROW_NUMBER_BYTES, row_key
+from comity.store.errors import Uncached
 from comity.store.values.balance import (
     MAX_LEAF_BYTES,
     Path,
@@ -38,6 +40,7 @@ Context = TypeVar("Context")
 Filter = Callable[[int, list[bytes], list[Any]], Sequence[int]]
 """Given the position, the keys and the values of a leaf, returns for each entry whether to keep it."""
 
+READ_AHEAD_ROWS = 32
 MIN_BATCH_ENTRIES = 8
 """Fewer entries than this are handled one by one."""
 MAX_BATCH_SPREAD = 16
@@ -486,7 +489,14 @@ class Tree:
         stop -= start - below
         while stop > 0:
             count = node.counts[place]
-            yield from self._spans(self.nodes.rows.load(node.values[place]), below, min(stop, count))
+            try:
+                child = self.nodes.rows.load(node.values[place])
+            except Uncached as miss:  # Have the next children of the range fetched together with this one.
+                more = bisect_left(list(accumulate(node.counts[place : place + READ_AHEAD_ROWS])), stop)
+                family = miss.records[0][:-ROW_NUMBER_BYTES]
+                miss.records += [row_key(family, row) for row in node.values[place + 1 : place + 1 + more]]
+                raise
+            yield from self._spans(child, below, min(stop, count))
             stop -= count
             place, below = place + 1, 0
 

@@ -8,9 +8,11 @@ that promise no atomicity across keys.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import accumulate, starmap
 from typing import Any
 
 from comity.formats import resp
@@ -21,6 +23,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
+from comity.node.groups.keyed.cold_keys import ColdKeys
 from comity.node.groups.keyed.direct import DirectOperations
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
 from comity.node.groups.keyed.listings import Listings
@@ -28,6 +31,7 @@ from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, Rep
 from comity.node.groups.local import KeyedReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED
 from comity.node.runtime.spans import SpanContext, parse_traceparent
 from comity.replica import (
@@ -146,6 +150,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.key_listings = Listings(self)
         self.reclaimer = ExpiryReclaimer(self)
         self.direct = DirectOperations(self)
+        self.cold = ColdKeys(context, machine.cache)
 
     # -- commands
 
@@ -226,6 +231,8 @@ class KeyedReplica(KeyedReplicaBase):
         whole value.
         """
         size = padded_length(args)
+        if self.cold.missing(keys):
+            return size  # `_on_keys_loaded` corrects this.
         for key in keys:
             size += self.key_size(key)
         # Large keys are processed one after another. Only MGET keeps a large reply for each.
@@ -243,6 +250,28 @@ class KeyedReplica(KeyedReplicaBase):
             self.key_listings.begin(request)
             return
         connection.add_outstanding(LOG, self.number, request.count)
+        if self.context.has_slow_disk:
+            self.cold.prepare(request, self._on_keys_loaded)
+        else:
+            self._accept(request)
+
+    def _on_keys_loaded(self, request: ClientRequest, fetch: Fetch) -> None:
+        """Apply the size limits of `check_command` again, now that the sizes of the keys are known."""
+        sizes = list(accumulate(starmap(self._estimate_bytes, request.validated)))
+        count = max(1, bisect_right(sizes, self.max_batch_output_bytes))
+        if count < request.count and request.finish is None and not request.connection.is_internal:
+            self.clients.requeue_commands(request.connection, request.commands[count:])
+            request.commands, request.count = request.commands[:count], count
+            del request.validated[count:]
+        request.output_bytes = sizes[request.count - 1]
+        if request.count == 1 and (error := self._unsupported_error(*request.validated[0], request)):
+            fetch.release()
+            self.clients.deliver([request], [error])
+        else:
+            self._accept(request, fetch)
+
+    def _accept(self, request: ClientRequest, fetch: Fetch | None = None) -> None:
+        connection = request.connection
         if self.access_tracker is not None and request.finish is None:
             self.access_tracker.record_local(used_keys(request.commands))
         request.size = sum([sum(map(len, args)) for args in request.commands])
@@ -251,6 +280,7 @@ class KeyedReplica(KeyedReplicaBase):
         owner = KeyedRequest(
             self.context.next_request_id(), request, quorums, [b""] * request.count, request.count
         )
+        owner.fetch = fetch
         self.pending_requests[owner.number] = owner
         if self._may_begin(request):
             self._start_request(owner)
@@ -260,7 +290,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.dirty_groups[self.key] = None
 
     def accepts_all(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
-        return self.direct.accepts(info, commands)
+        return not self.context.has_slow_disk and self.direct.accepts(info, commands)
 
     def has_room_for(self, count: int) -> bool:
         return (
@@ -380,6 +410,10 @@ class KeyedReplica(KeyedReplicaBase):
         else:
             return False
         return True
+
+    def delays_message(self, peer: int, message: object, size: int, handle: Callable[[], object]) -> bool:
+        keys_in = self.protocol.keys_in
+        return keys_in is not None and self.cold.delays(peer, keys_in(message), size, handle)
 
     def on_link_up(self, peer: int) -> None:
         """Tell a reconnected peer, which may have missed it, that the keyspace uses TTLs."""
@@ -525,6 +559,8 @@ class KeyedReplica(KeyedReplicaBase):
         """Release a finished request's resources and deliver its replies."""
         run = owner.client_request
         del self.pending_requests[owner.number]
+        if owner.fetch is not None:
+            owner.fetch.release()
         self.waiting_bytes -= run.size
         self.buffered_reply_bytes -= owner.large_reply_bytes
         if owner.begun:
@@ -630,9 +666,12 @@ class KeyedReplica(KeyedReplicaBase):
         for owner in held.values():
             del self.pending_requests[owner.number]
             self.waiting_bytes -= owner.client_request.size
-        self.clients.requeue([owner.client_request for owner in held.values()])
+            if owner.fetch is not None:
+                owner.fetch.release()
+        self.clients.requeue([owner.client_request for owner in held.values()] + self.cold.take_requests())
 
     def fail_pending(self) -> None:
+        self.clients.deliver_error(self.cold.take_requests(), NO_QUORUM)
         for owner in list(self.pending_requests.values()):
             self._time_out(owner, self.context.now_ns)
         self.key_listings.fail_all()
@@ -658,7 +697,7 @@ class KeyedReplica(KeyedReplicaBase):
     @property
     def idle(self) -> bool:
         """Whether no client request or key listing is in progress."""
-        return not self.pending_requests and not self.key_listings.walks
+        return not (self.pending_requests or self.key_listings.walks or self.cold.requests)
 
     @property
     def view(self) -> View | None:

@@ -8,6 +8,7 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.connection import ClientRequest
+from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import PARTLY_EXECUTED
 from comity.node.runtime.spans import ActiveSpan
 
@@ -34,6 +35,8 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """
     in_flight: dict[int, KeyedSubRequest] = {}
     """The operations in flight, by request ID."""
+    fetch: Fetch | None = None
+    """Holds the records that were fetched for the batch from a slow disk."""
 
 
 class KeyedSubRequest(msgspec.Struct, eq=False):

@@ -26,6 +26,7 @@ from comity.protocols.byzantine.state_transfer import SELF
 from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
+from comity.store.machine.footprint import Footprint
 from comity.store.payloads.batches import Batch, decode_batch, decode_proposal
 from comity.store.persistence.snapshots import SnapshotChunkData
 from comity.units import SECOND_NS
@@ -171,6 +172,10 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         elif self._pending_checkpoint_read is not None and not self.committed_entries:
             self.jobs.flush_soon()
         return more
+
+    def footprint_of(self, entry: Committed) -> Footprint:
+        stamp_ms, batches, _, _ = decode_block_contents(entry.payload)
+        return self.machine.footprint(entry.index, stamp_ms, batches)
 
     def apply_entry(self, entry: Committed) -> None:
         """Apply a block."""

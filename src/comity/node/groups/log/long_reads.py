@@ -10,11 +10,23 @@ from functools import partial
 
 import msgspec
 
+from comity.node.clients.command_info import LOCAL
 from comity.node.clients.connection import NO_GROUP, ClientRequest
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.turn import LongTask
 from comity.store.machine.long_read import LongRead
+
+
+def deliver_first(clients: ClientManager, request: ClientRequest, replies: list[bytes]) -> None:
+    """Answer the first commands of a request, and remove them from it. At least one must remain."""
+    if replies:
+        answered, request.commands = request.commands[: len(replies)], request.commands[len(replies) :]
+        request.count -= len(replies)
+        clients.deliver([msgspec.structs.replace(request, commands=answered, count=len(replies))], replies)
+        info = clients.command_index.by_name.get(request.commands[0][0].upper(), request.info)
+        if info.kind != LOCAL:  # The read path would take that for WATCH.
+            request.info = info
 
 
 def start_long_read(
@@ -28,11 +40,8 @@ def start_long_read(
     read = replica.machine.begin_long_read(args, connection.protocol)
     if later:
         clients.requeue_commands(connection, later)
-    if replies:
-        answered = request.commands[: len(replies)]
-        clients.deliver([msgspec.structs.replace(request, commands=answered, count=len(replies))], replies)
+    deliver_first(clients, request, replies)
     request.commands, request.count = [args], 1
-    request.info = clients.command_index.by_name.get(args[0].upper(), request.info)
     if connection.proxied_group != NO_GROUP and not connection.is_subrequest:
         context.timeout_extension.begin_wait(request)  # Or else the proxying node would give up.
     task = LongTask(partial(read.run, lambda: connection.closed))

@@ -17,13 +17,16 @@ from comity.node.clients.connection import APPLIED, ClientRequest
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log.cold_reads import ColdReads
 from comity.node.groups.log.linger import BatchLinger
-from comity.node.groups.log.long_reads import start_long_read
+from comity.node.groups.log.long_reads import deliver_first, start_long_read
 from comity.node.groups.log.waves import Wave
+from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.storage.health import DiskHealth
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, Outcome, ReadAt
 from comity.store.command_table import INTERNAL_READS_OF_ANY_KEY
+from comity.store.machine.long_read import can_read_view
 from comity.units import MILLISECOND_NS
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
@@ -69,6 +72,7 @@ class ReadPipeline:
         """The ReadIndex round in flight. There is at most one."""
         self.awaiting_apply: list[tuple[int, int, list[ClientRequest]]] = []
         """The reads that wait for the log to be applied, as (index, expiry cutoff in Unix ms, reads)."""
+        self.cold = ColdReads(log, self._resume)
         self.linger = BatchLinger()
         self.wave: Wave | None = None
         """The wave in which the ReadIndex rounds travel, if the group is a shard."""
@@ -127,6 +131,11 @@ class ReadPipeline:
             budget = READ_BYTES_PER_TURN - clients.read_bytes
             replies = machine.read(commands, requests[0].connection.protocol, None, budget, True)
             clients.read_bytes += machine.visited_bytes
+            if machine.stopped_at_long_read and machine.missed_records:
+                for request in requests:
+                    request.connection.add_outstanding(READ, group_id)
+                self._deliver_partly(requests, replies)
+                return
             if machine.stopped_at_long_read:
                 del commands[len(replies)]
                 long = requests[len(replies)]
@@ -254,11 +263,27 @@ class ReadPipeline:
         for alike in dict.fromkeys(map(_protocol_and_kind, runs)):
             self._execute_alike([run for run in runs if _protocol_and_kind(run) == alike])
 
-    def _execute_alike(self, runs: list[ClientRequest]) -> None:
-        """Execute and answer either reads that have the same RESP version, or WATCH commands."""
+    def _resume(self, run: ClientRequest, fetch: Fetch) -> None:
+        """Execute reads whose records have arrived. Their read index was applied before they first ran."""
+        log = self.replica
+        self.context.dirty_groups[log.key] = None
+        if not self._is_readable(0, 0):
+            self.awaiting_apply.append((0, 0, [run]))
+        elif log.has_locks and any(map(log.is_blocked, run.commands)):
+            self.clients.requeue([run])
+        else:
+            self._execute_alike([run], fetch)
+
+    def _execute_alike(self, runs: list[ClientRequest], fetch: Fetch | None = None) -> None:
+        """Execute and answer either reads that have the same RESP version, or WATCH commands. One request
+        may bring the `fetch` of its earlier attempts.
+        """
         machine, clients = self.replica.machine, self.clients
         if runs[0].info.kind == LOCAL:
             for run in runs:
+                if missed := machine.context.missing_records(run.commands[0][1:]):
+                    self.cold.wait(run, 0, missed, fetch)
+                    continue
                 versions = machine.versions(run.commands[0][1:])
                 clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
             return
@@ -266,21 +291,34 @@ class ReadPipeline:
         replies = machine.read(commands, runs[0].connection.protocol, None, READ_BYTES_PER_TURN, True)
         clients.read_bytes += machine.visited_bytes + sum(map(len, replies))
         if len(replies) < len(commands):
-            self._deliver_partly(runs, replies)
+            self._deliver_partly(runs, replies, fetch)
         else:
             clients.deliver(runs, replies)
 
-    def _deliver_partly(self, runs: list[ClientRequest], replies: list[bytes]) -> None:
+    def _deliver_partly(
+        self, runs: list[ClientRequest], replies: list[bytes], fetch: Fetch | None = None
+    ) -> None:
         """Deliver the replies that were produced before the per-turn size limit or a long read was reached.
-        Start that read, and requeue the remaining ones.
+        Start that read, and requeue the remaining ones. If a read needs a slow disk, only its request waits.
         """
         machine, position = self.replica.machine, 0
         long_position = len(replies) if machine.stopped_at_long_read else -1
+        missed = machine.missed_records if machine.stopped_at_long_read else []
         for run in runs:
+            if missed and position > long_position and self.clients.read_bytes < READ_BYTES_PER_TURN:
+                self._execute_alike([run])
+                continue
             read = replies[position : position + run.count]
             is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
-            if is_long and (not needs_all or _is_independent(run)):
+            if is_long and missed:
+                if read and not needs_all:
+                    deliver_first(self.clients, run, read)
+                    read, fetch = [], None
+                if not self.cold.is_exhausted(fetch):
+                    self.cold.wait(run, len(read), missed, fetch)
+                    continue
+            if is_long and (not needs_all or _is_independent(run)) and can_read_view(run.commands[len(read)]):
                 start_long_read(self.replica, self.clients, run, read)
                 continue
             if is_long:
@@ -309,7 +347,7 @@ class ReadPipeline:
 
     def requeue_unsent(self) -> None:
         """Requeue all unanswered reads, because their keys may have a new owner."""
-        runs = [run for _, _, runs in self.awaiting_apply for run in runs]
+        runs = self.cold.take_all() + [run for _, _, runs in self.awaiting_apply for run in runs]
         if self.round is not None:
             runs += self._abandon_round()
         runs += self.awaiting_round
@@ -321,7 +359,7 @@ class ReadPipeline:
         replaced the log's history.
         """
         at, self.awaiting_apply = self.awaiting_apply, []
-        self.awaiting_round = [run for _, _, runs in at for run in runs] + self.awaiting_round
+        self.awaiting_round[:0] = self.cold.take_all() + [run for _, _, runs in at for run in runs]
 
     # -- timers
 

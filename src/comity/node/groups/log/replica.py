@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any
 
+import msgspec
+
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import ClientRequest, Connection
@@ -21,6 +23,7 @@ from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.lazy_apply import LazyApply
+from comity.node.groups.log.read_ahead import ReadAhead
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.waves import Waves
@@ -50,8 +53,10 @@ from comity.replica.logged.core import LoggedCore
 from comity.replica.logged.replicator import EAGER_COMMIT_NS
 from comity.store.command_table import stores_nothing
 from comity.store.leaderless.scan import MAX_EXACT_COUNT
+from comity.store.machine.footprint import Footprint
 from comity.store.machine.lock_checks import is_blocked
 from comity.store.machine.state_machine import StateMachine
+from comity.store.payloads.batches import decode_batch, decode_proposal
 from comity.store.state.change_feed import UNWATCHED
 from comity.units import MILLISECOND_NS
 
@@ -100,6 +105,7 @@ class LogReplica(LogReplicaBase):
         self.traced_entries = self.entry_tracer.traced
         self.writes = WritePipeline(self, clients, self.entry_tracer, self.combines_batches)
         self.reads = ReadPipeline(self, clients, jobs.disk)
+        self.read_ahead = ReadAhead(self, self.footprint_of)
         self.clients = clients
         self.eviction = Eviction(self, self._submit_first)
         self.committed_entries: deque[Committed] = deque()
@@ -323,7 +329,7 @@ class LogReplica(LogReplicaBase):
     def apply(self, now_ns: int, limit: int) -> bool:
         """Apply about `limit` bytes of committed entries, and release the reads that waited for them.
 
-        Return whether more can be applied without waiting for a flush. A replica that no client uses yet
+        Return whether more can be applied without waiting for the disk. A replica that no client uses yet
         applies in the background, at a throttled rate. A follower that nothing waits for may postpone small
         entries, see `LazyApply`.
         """
@@ -376,7 +382,10 @@ class LogReplica(LogReplicaBase):
         machine, jobs, entries = self.machine, self.jobs, self.committed_entries
         self._deferred_turns = size = 0
         applied = machine.applied
+        reads_ahead, awaits_disk = entries and self.read_ahead.is_needed(), False
         while entries and not jobs.at_unflushed_limit:
+            if reads_ahead and (awaits_disk := not self.read_ahead.is_ready(entries)):
+                break
             entry = entries.popleft()
             length = len(entry.payload)
             self.committed_bytes -= length
@@ -385,6 +394,8 @@ class LogReplica(LogReplicaBase):
             if entry.kind == COMMAND:
                 changes = machine.changes
                 self.apply_entry(entry)
+                if reads_ahead:
+                    self.read_ahead.on_applied(entry.index)
                 if changes.enabled:
                     changes.publish(self.number)
                 length += machine.generated_bytes
@@ -411,7 +422,16 @@ class LogReplica(LogReplicaBase):
             self.context.locks_released = True
             self.context.timers.invalidate(TimerId.TRANSACTIONS)
             self.clients.parked.retry_all()
-        return not jobs.at_unflushed_limit if entries else False
+        return not (jobs.at_unflushed_limit or awaits_disk) if entries else False
+
+    def footprint_of(self, entry: Committed) -> Footprint:
+        """Return what an entry that contains batches will access."""
+        try:
+            proposal = decode_proposal(entry.payload)
+            batches = list(map(decode_batch, proposal.batches))
+        except msgspec.MsgspecError:
+            return Footprint()
+        return self.machine.footprint(entry.index, proposal.stamp_ms, batches)
 
     def log_command_failure(self) -> None:
         """Log the last unexpected exception in a command, unless it has been logged."""
@@ -449,6 +469,7 @@ class LogReplica(LogReplicaBase):
         reported as indeterminate, because it does not contain their replies.
         """
         self.installing_snapshot = False
+        self.read_ahead.clear()
         kept = () if replaces else (entry for entry in self.committed_entries if entry.index > index)
         self.committed_entries = deque(kept)
         self.committed_bytes = sum(len(entry.payload) for entry in self.committed_entries)
@@ -526,6 +547,8 @@ class LogReplica(LogReplicaBase):
             self._expire(limit_ns)
 
     def fail_pending(self) -> None:
+        self.read_ahead.clear()
+        self.clients.deliver_error(self.reads.cold.take_all(), NO_QUORUM)
         self._expire(self.context.now_ns)
 
     def _expire(self, limit_ns: int) -> None:

@@ -10,6 +10,7 @@ key still make progress. So do the scripts of one pipeline. A script that takes 
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -26,6 +27,7 @@ from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
 from comity.node.txn.execute.rotation import Rotations
+from comity.node.txn.lua.cold_keys import UNCACHED, declared_keys, fetch_records
 from comity.node.txn.lua.databases import NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA, NEEDS_OTHER_DATABASE
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.lua.runner import ScriptCall, ScriptRunner
@@ -218,7 +220,9 @@ class ReplicaExecutor(Stage):
         if any(is_starving(txn) for txn in txns):
             self._statuses.update(group.number, holds_writes=True)
         below = group.machine.context
-        below.prefetch(sorted([each for txn in txns for each in txn.footprint if isinstance(each, bytes)]))
+        if below.missing_records(declared_keys(txns)):
+            txns = [txn for txn in txns if not self._awaits_declared_keys(group, txn)]
+            self._schedule(group.number)
         overlay = self._new_overlay(group)
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
@@ -243,10 +247,13 @@ class ReplicaExecutor(Stage):
                 txn = following
             else:
                 continue
-            _execute_on_overlay(group, txn, overlay)
-            if overlay.abort_reason in (OUTGROWN, *DIVERSIONS):
+            if missed := below.rows.reader.attempt(partial(_execute_on_overlay, group, txn, overlay)):
+                overlay.abort_reason = UNCACHED
+            if overlay.abort_reason in (OUTGROWN, UNCACHED, *DIVERSIONS):
                 if txn.is_pipelined:
                     self.retries.fail(txn, HELD)
+                elif missed:
+                    fetch_records(group, txn, missed, self._restarter(group, txn))
                 elif overlay.abort_reason != OUTGROWN:
                     self._divert(group, txn, overlay.abort_reason)
                 else:
@@ -275,10 +282,14 @@ class ReplicaExecutor(Stage):
         for conflict_set in dict.fromkeys([each for each in by_key.values() if each.items]):
             self._propose(group, queue, overlay, conflict_set, may_merge)
 
-    def _divert(self, group: GroupHandle, txn: Transaction, reason: bytes) -> None:
-        """Run a transaction again on fetched keys, or here once this node has caught up with the metadata
-        group or with the transaction's own group, as `reason` demands.
-        """
+    def _awaits_declared_keys(self, group: LogReplicaBase, txn: Transaction) -> bool:
+        """Return whether a transaction's keys must come from a slow disk. If so, queue it again later."""
+        if missed := group.machine.context.missing_records(declared_keys([txn])):
+            fetch_records(group, txn, missed, self._restarter(group, txn))
+        return bool(missed)
+
+    def _restarter(self, group: GroupHandle, txn: Transaction) -> Callable[[], None]:
+        """Return a function that puts a transaction back at the head of its queue."""
         catalogue_version = self.context.catalogue_version
 
         def again() -> None:
@@ -287,6 +298,14 @@ class ReplicaExecutor(Stage):
             else:
                 self._queues.setdefault(group.number, SpeculationQueue()).incoming.appendleft(txn)
                 self._schedule(group.number)
+
+        return again
+
+    def _divert(self, group: GroupHandle, txn: Transaction, reason: bytes) -> None:
+        """Run a transaction again on fetched keys, or here once this node has caught up with the metadata
+        group or with the transaction's own group, as `reason` demands.
+        """
+        again = self._restarter(group, txn)
 
         def on_applied(replies: list[bytes]) -> None:
             if replies[0][:1] == b"-":

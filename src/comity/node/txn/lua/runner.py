@@ -27,8 +27,10 @@ from comity.node.dispatch.local import (
 )
 from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.peers import Peers
 from comity.node.txn.lua.cache import ScriptCache
+from comity.node.txn.lua.cold_keys import with_preparation
 from comity.node.txn.lua.databases import (
     DATABASE_COMMANDS,
     NEEDS_CATALOGUE,
@@ -301,6 +303,8 @@ class ScriptRunner(Commands):
             owns_key = None if only is not None else lambda key: table.route_key(key) is group
             max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
+            if long_script is not None and isinstance(group, LogReplicaBase):
+                run_command = with_preparation(group, long_script, run_command)
         gate = self.admission.access.gate
         if (gate.state.since or connection.follower) and (reason := gate.reason(connection)):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))

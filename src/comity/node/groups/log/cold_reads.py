@@ -1,0 +1,58 @@
+"""The reads of a replica that wait for records from a slow disk. Each then runs on the state of that time."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from comity.node.clients.connection import NO_GROUP, ClientRequest
+from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log import read_ahead
+from comity.node.runtime.disk_reads import Fetch
+from comity.store.machine.footprint import Footprint
+from comity.store.machine.rehearsal import missing_rows
+
+MAX_PIPELINED_COMMANDS = 128
+"""The number of commands of a pipeline whose records are fetched together."""
+
+Resume = Callable[[ClientRequest, Fetch], None]
+
+
+class ColdReads:
+    """Fetches records for requests, and passes each to `resume`, which may `wait` again."""
+
+    def __init__(self, replica: LogReplicaBase, resume: Resume) -> None:
+        self._replica, self._context, self._resume = replica, replica.context, resume
+        self.waiting: dict[Fetch, ClientRequest] = {}
+
+    @staticmethod
+    def is_exhausted(fetch: Fetch | None) -> bool:
+        """Return whether a command has started again so often that it should wait for the disk instead."""
+        return fetch is not None and fetch.rounds >= read_ahead.MAX_ROUNDS
+
+    def wait(self, request: ClientRequest, position: int, missed: list[bytes], fetch: Fetch | None) -> None:
+        """Fetch what the command at `position` has missed, and what it and the next ones will need."""
+        state, commands = self._replica.machine.context, request.commands
+        fetch = self._context.disk_reads.fetch(state, fetch)
+        if len(commands) > 1 or len(commands[0]) > 2:
+            footprint = Footprint()
+            footprint.add_commands(state, commands[position : position + MAX_PIPELINED_COMMANDS])
+            missed = missed + (state.missing_records(footprint.keys) or missing_rows(state, footprint) or [])
+        self.waiting[fetch] = request
+        if request.connection.proxied_group != NO_GROUP:
+            self._context.timeout_extension.begin_wait(fetch)  # Or else the proxying node would give up.
+        fetch.start(missed, partial(self._on_fetched, fetch))
+
+    def _on_fetched(self, fetch: Fetch) -> None:
+        self._context.timeout_extension.end_wait(fetch)
+        self._resume(self.waiting.pop(fetch), fetch)
+        if fetch not in self.waiting:
+            fetch.release()
+
+    def take_all(self) -> list[ClientRequest]:
+        """Cancel all fetches, and return their requests."""
+        waiting, self.waiting = self.waiting, {}
+        for fetch in waiting:
+            self._context.timeout_extension.end_wait(fetch)
+            fetch.release()
+        return list(waiting.values())
