@@ -14,7 +14,7 @@ from comity.store.limits import StoreLimits
 
 
 class SlowEngine(MemoryEngine):
-    """Counts the lookups for which the event loop waits."""
+    """Counts the lookups for which the event loop waits. A Bloom filter answers those of missing keys."""
 
     is_slow = is_on_thread = is_damaged = False
     loop_reads = waited_ns = 0
@@ -22,10 +22,11 @@ class SlowEngine(MemoryEngine):
     def get(self, key: bytes) -> bytes | None:
         if self.is_damaged:
             raise EngineError("bad block", "data", "repair it", corrupt=True)
-        if self.is_slow and not self.is_on_thread:
+        record = super().get(key)
+        if record is not None and self.is_slow and not self.is_on_thread:
             self.loop_reads += 1
             self.waited_ns += MILLISECOND_NS
-        return super().get(key)
+        return record
 
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.get(key) for key in keys]

@@ -78,7 +78,7 @@ def test_cold_commands_do_not_read_on_the_loop(case: str) -> None:
     cluster.make_cold()
     cluster.pause_loop_reads()
     assert cluster.complete(*commands) == expected
-    assert cluster.loop_reads <= 1
+    assert cluster.loop_reads <= (case == "gossip")  # It looks up one record of its own.
     for host in cluster.hosts.values():
         for replica in host.router.replicas.values():
             reader = (replica.machine.cache if replica.keyed else replica.machine.context).rows.reader

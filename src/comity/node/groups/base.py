@@ -212,6 +212,10 @@ class GroupHandle:
         """Return whether a replica on this node has a key."""
         return False
 
+    def is_cold(self, key: bytes) -> bool:
+        """Return whether looking up a key would wait for a slow disk."""
+        return False
+
     def key_size(self, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not know it."""
         return 0

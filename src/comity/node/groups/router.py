@@ -206,7 +206,8 @@ class KeyRouter:
 
     def key_size(self, database: int, key: bytes) -> int:
         """Return the approximate size of a key in bytes, or 0 if this node does not store the key."""
-        return self.tables[database].route_key(key).key_size(key)
+        group = self.tables[database].route_key(key)
+        return 0 if group.is_cold(key) else group.key_size(key)  # A sample is not worth a wait.
 
     def groups(self) -> Sequence[GroupHandle]:
         """Return all groups that own keys, in all databases."""

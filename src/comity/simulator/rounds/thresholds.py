@@ -113,6 +113,9 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
     "StoreLimits.cache_bytes": (300, 1000),
     "NodeLimits.flush_bytes": (200, 1000),
+    "node.groups.log.read_ahead.MAX_ROUNDS": (1, 2, 10),
+    "node.runtime.disk_reads.READER_THREADS": (1, 32),
+    "node.txn.lua.cold_keys.MAX_RESTARTS": (1, 100),
 }
 """The thresholds that every seed with slow hardware shrinks."""
 

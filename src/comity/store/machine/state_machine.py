@@ -295,7 +295,8 @@ class StateMachine:
         """Return what a log entry that is not applied yet will access, including the keys that it expires."""
         context, footprint = self._context, Footprint(index, max(stamp_ms, self.stamp_ms))
         footprint.add_batches(context, batches)
-        limit = self._reclaimed_per_entry
+        per_entry = self._reclaimed_per_entry + RECLAIMED_PER_NEW_TTL * len(footprint.commands)
+        limit = self._reclaim_quota(stamp_ms) + per_entry * (index - self.applied) - self._reclaimed_per_entry
         footprint.add_deletions(context, context.expiry.stored_keys_due(footprint.now_ms, limit))
         footprint.keys += context.field_expiry.stored_keys_due(footprint.now_ms, limit)
         return footprint

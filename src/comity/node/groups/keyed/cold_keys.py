@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
+from typing import NamedTuple
 
 from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
@@ -18,6 +19,13 @@ MAX_WAITING_BYTES = 8 << 20
 """Further messages are dropped while this much waits. Their senders retry."""
 
 
+class _Message(NamedTuple):
+    fetch: Fetch
+    keys: Sequence[bytes]
+    size: int
+    handle: Callable[[], object]
+
+
 class ColdKeys:
     """The work that waits for the records of one replica."""
 
@@ -26,8 +34,8 @@ class ColdKeys:
         reader = cache.rows.reader
         reader.speed, reader.on_wait = context.disk_speed, partial(context.timeout_extension.on_progress, 0)
         self.requests: dict[Fetch, ClientRequest] = {}
-        self._messages: dict[int, deque[tuple[Fetch, int, Callable[[], object]]]] = {}
-        """For each peer, in order of arrival: the fetch, the size and the handler of each message."""
+        self._messages: dict[int, deque[_Message]] = {}
+        """The waiting messages of each peer, in order of arrival."""
         self._message_bytes = 0
 
     def missing(self, keys: Sequence[bytes]) -> list[bytes]:
@@ -63,15 +71,19 @@ class ColdKeys:
         if self._message_bytes < MAX_WAITING_BYTES:
             self._message_bytes += size
             fetch = self._context.disk_reads.fetch(self._cache)
-            self._messages.setdefault(peer, deque()).append((fetch, size, handle))
+            self._messages.setdefault(peer, deque()).append(_Message(fetch, keys, size, handle))
             if missing:
                 fetch.start(missing, partial(self._handle_ready, peer))
         return True
 
     def _handle_ready(self, peer: int) -> None:
         messages = self._messages[peer]
-        while messages and messages[0][0].then is None:
-            fetch, size, handle = messages.popleft()
+        while messages and messages[0].fetch.then is None:
+            fetch, keys, size, handle = messages[0]
+            if missing := self.missing(keys):  # They were evicted or flushed in the meantime.
+                fetch.start(missing, partial(self._handle_ready, peer))
+                return
+            messages.popleft()
             self._message_bytes -= size
             handle()
             fetch.release()

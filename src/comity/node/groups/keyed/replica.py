@@ -238,6 +238,9 @@ class KeyedReplica(KeyedReplicaBase):
         # Large keys are processed one after another. Only MGET keeps a large reply for each.
         return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
 
+    def is_cold(self, key: bytes) -> bool:
+        return bool(self.cold.missing([key]))
+
     def key_size(self, key: bytes) -> int:
         """Return the size of the key's stored record on this replica, or 0 if there is none."""
         return len(self.machine.get(CLIENT + key) or b"")

@@ -18,7 +18,7 @@ from comity.units import MILLISECOND_NS
 MAX_ROUNDS = 10
 """Work that still lacks records after this many fetches continues on a thread, instead of starting again."""
 MAX_ENTRIES = 64
-MAX_KEYS = 1024
+MAX_KEYS = 2048
 """While an entry waits, those behind it are prepared too, up to these limits."""
 CHECK_INTERVAL_NS = 100 * MILLISECOND_NS
 """While the disk is fast, one entry is prepared in each such interval, in case it has become slow."""
@@ -32,6 +32,12 @@ class Preparation:
         self._replica, self.footprint, self._on_fetched = replica, footprint, on_fetched
         self._fetch = replica.context.disk_reads.fetch(replica.machine.context)
         self._is_waiting = self._is_rehearsed = False
+        self.is_early = footprint.index > replica.machine.applied + 1
+        """Whether other entries come first, which may change what the commands need."""
+
+    def revise(self, footprint: Footprint) -> None:
+        """Start again on a later state, keeping what has been fetched."""
+        self.footprint, self._is_rehearsed, self._fetch.rounds, self.is_early = footprint, False, 0, False
 
     def advance(self) -> bool:
         """Return True if the commands can run now. Otherwise fetch what they lack."""
@@ -43,6 +49,8 @@ class Preparation:
         if not (missing or self._is_rehearsed) and context.has_slow_disk:
             missing = missing_rows(state, self.footprint) if fetch.rounds < MAX_ROUNDS else None
             self._is_rehearsed = not missing
+        if self.is_early:  # It leaves long rehearsals for later, and shared records to the other entries.
+            missing = [key for key in missing or () if key not in state.rows.reader.reading]
         if missing is None:
             rehearsal = LongRehearsal(state, self.footprint, lambda: fetch.hold.is_released)
             context.offload(ReadTask(rehearsal.run), partial(self._on_rehearsed, rehearsal))
@@ -88,7 +96,12 @@ class ReadAhead:
     def is_ready(self, entries: deque[Committed]) -> bool:
         """Return whether the first entry can be applied now. If not, the group gets a turn once it may."""
         first, preparations = entries[0], self._preparations
-        if first.kind != COMMAND or (preparations.get(first.index) or self._prepare(first)).advance():
+        if first.kind != COMMAND:
+            return True
+        preparation = preparations.get(first.index) or self._prepare(first)
+        if preparation.is_early:
+            preparation.revise(self._footprint_of(first))
+        if preparation.advance():
             return True
         keys = 0
         for entry in islice(entries, 1, MAX_ENTRIES):

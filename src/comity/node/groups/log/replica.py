@@ -267,6 +267,9 @@ class LogReplica(LogReplicaBase):
     def has_key(self, key: bytes) -> bool:
         return self.machine.context.cell(key) is not None
 
+    def is_cold(self, key: bytes) -> bool:
+        return self.context.has_slow_disk and bool(self.machine.context.missing_records([key]))
+
     def key_size(self, key: bytes) -> int:
         """Return the size of a key as MEMORY USAGE reports it, or 0 if the key does not exist."""
         (reply,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)

@@ -417,7 +417,9 @@ class ReplicaExecutor(Stage):
             read_sets.of_batch(overlay, conflict_set),
             partial(self._on_committed, group, conflict_set, self.context.now_ns),
         )
-        if any(conflict_set.effects.values()) or not read_only.can_validate(group, overlay, reads):
+        # Keys that have left the cache since they were read are fetched again for a log entry.
+        is_cold = self.context.has_slow_disk and group.machine.context.missing_records([*overlay.reads])
+        if any(conflict_set.effects.values()) or is_cold or not read_only.can_validate(group, overlay, reads):
             self.committer.propose(group, overlay, conflict_set, reads, may_merge, done)
         else:
             finish = partial(self.committer.finish, group, conflict_set)
