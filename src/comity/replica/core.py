@@ -14,6 +14,7 @@ In each turn (event-loop iteration), the host (the node that runs the core):
 from __future__ import annotations
 
 import abc
+import typing
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -98,6 +99,19 @@ class Recovered(msgspec.Struct, frozen=True, kw_only=True):
     members: bytes = b""
 
 
+UNSHARED_BYTES = 1 << 60
+"""The `SharedBuffer.share_bytes` until the host sets one."""
+
+
+class SharedBuffer(typing.Protocol):
+    """Data of one group that counts toward a limit of the node. The host sets `share_bytes`, and the owner
+    drops what exceeds it as soon as that is safe.
+    """
+
+    size_bytes: int
+    share_bytes: int
+
+
 class BaseCore(abc.ABC):
     """What the host needs of every core, whether it has a log (`Core`) or not (`KeyedCore`).
 
@@ -126,6 +140,10 @@ class BaseCore(abc.ABC):
         """
         taken, self.effects = self.effects, Effects()
         return taken
+
+    def shared_buffers(self) -> Sequence[SharedBuffer]:
+        """Return the logs that this core keeps in memory for replicas that are behind."""
+        return ()
 
     @property
     def busy(self) -> bool:

@@ -144,6 +144,9 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 self._own_member(),
             )  # A joining node must be able to advertise its addresses.
         charters, signing_key = charters_in(Path(self.charters), self.node) if self.charters else ((), b"")
+        bounds = self.budget.default_bounds()
+        explicit = [self.raft.get(name, 0) for name in ("keep_log_bytes", "max_log_bytes")]
+        bounds["retained_log_bytes"] = max(bounds["retained_log_bytes"], *explicit)
         try:
             return HostConfig(
                 node=self.node,
@@ -154,7 +157,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
                 wanted=tuple(
                     keyspace_spec(name, table, self.protocol) for name, table in self.keyspace.items()
                 ),
-                bounds=msgspec.convert(self.budget.default_bounds() | self.bounds, NodeLimits),
+                bounds=msgspec.convert(bounds | self.bounds, NodeLimits),
                 version=version,
                 admin=self.admin,
                 users=self._users(),

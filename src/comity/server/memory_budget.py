@@ -28,6 +28,7 @@ DIVISOR_BY_BOUND = {
     "unwritten_bytes": 16,
     "log_bytes": 8,
     "segment_bytes": 16,
+    "retained_log_bytes": 16,
     "forwarded_bytes": 8,
     "backup_bytes": 8,
     "input_bytes": 4,

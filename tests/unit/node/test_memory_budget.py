@@ -92,3 +92,14 @@ def test_unique_scripts_are_evicted_before_those_that_are_called_by_name():
     assert first.pipeline(*[f"EVAL return({number}) 0" for number in range(200)]) == list(range(200))
     assert all(len(host.scripts.cache.programs) < 40 for host in cluster.hosts.values())
     assert first(f"EVALSHA {sha} 0") == second(f"EVALSHA {sha} 0") == -1
+
+
+def test_logs_of_all_shards_have_one_limit_and_a_busy_one_gets_more():
+    host, client = node_with_keyspaces(retained_log_bytes=100_000)
+    for shards, least_bytes in ((1, 40_000), (8, 3000)):
+        for step in range(200):
+            client(f"SET s{step % shards}:k {step:01000}")
+        host.jobs.sync_soon()
+        client.cluster.run(100)
+        sizes = [replica.core.log.size_bytes for replica in host.router.replicas.values()]
+        assert least_bytes < max(sizes) <= sum(sizes) <= 100_000

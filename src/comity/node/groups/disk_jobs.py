@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 from comity.node.groups.idle_detector import IdleDetector
 from comity.node.groups.local import LogReplicaBase, Replica
+from comity.node.groups.memory_shares import share_expiry_indexes, share_logs
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.node.runtime.turn import Job
@@ -476,6 +477,8 @@ class StorageJobs:
 
     def _on_synced(self) -> None:
         """Let each replica compact its log, now that the flushed state is durable."""
+        share_logs(self.replicas.values(), self.context.bounds)
+        share_expiry_indexes(self.replicas.values(), self.context.bounds)
         for group in self.replicas.values():
             group.compact(self.context.now_ns)
 

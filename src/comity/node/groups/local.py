@@ -29,6 +29,7 @@ from comity.replica import (
     SnapshotWrite,
     View,
 )
+from comity.replica.core import SharedBuffer
 from comity.store.leaderless.keyed_store import KeyedStore
 from comity.store.leaderless.scan import MAX_EXACT_COUNT
 from comity.store.machine.access_tracker import AccessTracker
@@ -124,6 +125,11 @@ class LocalReplica(ActiveGroup):
     @abc.abstractmethod
     def compaction_index(self) -> int:
         """Return the index up to which this replica no longer needs its WAL records."""
+
+    @property
+    def expiry_index(self) -> SharedBuffer | None:
+        """The index of expiry times, if the replica keeps it in memory."""
+        return None
 
     def checkpoint(self) -> Sequence[Record]:
         """Return the records with which a new WAL segment must begin."""

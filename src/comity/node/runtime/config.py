@@ -96,6 +96,8 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     snapshot_chunk_bytes: int = 256 << 10
     # Applied entries buffered for the backup, above which it needs a new snapshot.
     backup_bytes: int = 256 << 20
+    # Applied log entries that all groups together keep in memory for replicas that are behind.
+    retained_log_bytes: int = 1 << 30
     script_cache_bytes: int = 64 << 20
     key_tracking_bytes: int = 1 << 30
     """The limit on the accesses that all groups remember for LRU and LFU eviction, and separately on the

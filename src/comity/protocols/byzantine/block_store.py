@@ -28,6 +28,7 @@ from comity.protocols.byzantine.messages import (
     read_block,
 )
 from comity.replica import NodeId, Record, UnusableRecord
+from comity.replica.core import UNSHARED_BYTES
 
 SIGNATURE_BYTES = 70
 """The approximate encoded size of one signature in a certificate, with its node ID."""
@@ -87,7 +88,7 @@ class BlockStore:
         """The height of the last decided block."""
         self.charter = first
         """The charter for the next height."""
-        self.size_bytes = 0
+        self.size_bytes, self.share_bytes = 0, UNSHARED_BYTES
         """The approximate total size of `decisions`."""
         self.double_votes: dict[NodeId, DoubleVote] = {}
         """One proof of equivocation for each replica caught voting twice."""
@@ -226,6 +227,7 @@ class BlockStore:
 
         The last decision always stays, because this replica may be the only one that has its certificate.
         """
+        keep_bytes = min(keep_bytes, self.share_bytes)
         while self.base.height < min(height, self.last_height - 1) and self.size_bytes > keep_bytes:
             decision = self.decisions.popleft()
             self.size_bytes -= decision.size

@@ -38,6 +38,7 @@ from comity.replica import (
     SnapshotChunk,
     SnapshotRead,
 )
+from comity.replica.core import SharedBuffer
 
 RESEND_PERIOD_INTERVALS = 8
 """A stalled replica resends its votes after 1, 2 and 4 retry intervals, and then at multiples of this number.
@@ -302,6 +303,9 @@ class ByzantineCore(Core):
     def persisted(self, now_ns: int, records: int) -> None:
         """Count our own votes that have become durable."""
         self.consensus.persisted(records)
+
+    def shared_buffers(self) -> Sequence[SharedBuffer]:
+        return [self.block_store]
 
     def compact(self, now_ns: int, index: int) -> None:
         """Drop old blocks up to `index`, keeping a tail for lagging replicas.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from comity.protocols.gossip.broadcast import CausalBroadcast
@@ -41,6 +41,7 @@ from comity.replica import (
     Unknown,
     View,
 )
+from comity.replica.core import SharedBuffer
 from comity.replica.registers import RegisterCore
 from comity.units import MILLISECOND_NS
 
@@ -86,6 +87,9 @@ class GossipCore(RegisterCore):
         """When a new replica gives up waiting for a peer with state, and starts empty."""
 
     # -- lifecycle
+
+    def shared_buffers(self) -> Sequence[SharedBuffer]:
+        return list(self.logs.by_origin.values())
 
     def start(self, now_ns: int) -> None:
         """Adopt the initial view, resume any interrupted state transfer, and schedule a pull from

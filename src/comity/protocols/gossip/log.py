@@ -13,6 +13,7 @@ from comity.protocols.gossip.records import Bookkeeping, Logged, decode_logged, 
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.vectors import Counts
 from comity.replica import NEVER, NodeId
+from comity.replica.core import UNSHARED_BYTES
 from comity.replica.registers import DurabilityTracker
 
 
@@ -32,7 +33,7 @@ class LogEntry:
 class DeltaLog:
     """The latest batches of one origin, oldest first and without gaps."""
 
-    __slots__ = ("entries", "floor", "size_bytes")
+    __slots__ = ("entries", "floor", "share_bytes", "size_bytes")
 
     def __init__(self, floor: int) -> None:
         self.floor = floor
@@ -40,7 +41,7 @@ class DeltaLog:
         full state transfer.
         """
         self.entries: deque[LogEntry] = deque()
-        self.size_bytes = 0
+        self.size_bytes, self.share_bytes = 0, UNSHARED_BYTES
 
     @property
     def last(self) -> int:
@@ -109,7 +110,7 @@ class DeltaLogs:
         self.states.retain(batch)
         self.disk.put(delta_key(origin, batch.last), encode(Logged(metadata.position, batch)))
         metadata.vector[origin] = batch.last
-        while log.size_bytes > max_bytes and len(log.entries) > 1:
+        while log.size_bytes > min(max_bytes, log.share_bytes) and len(log.entries) > 1:
             self.forget_oldest(log)
 
     def forget_oldest(self, log: DeltaLog) -> None:

@@ -6,7 +6,7 @@ import abc
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
-from comity.replica.core import Core, CoreContext, Recovered
+from comity.replica.core import Core, CoreContext, Recovered, SharedBuffer
 from comity.replica.effects import NodeId, Record, SnapshotChunk, SnapshotRead
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.durable import DurableLog
@@ -89,6 +89,9 @@ class LoggedCore(Core):
         `most_bytes`.
         """
         return entry_records(self.log, most_bytes)
+
+    def shared_buffers(self) -> Sequence[SharedBuffer]:
+        return [self.log]
 
     def compact(self, now_ns: int, index: int) -> None:
         """Drop entries up to `index`, unless a snapshot is being installed.

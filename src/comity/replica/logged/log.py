@@ -9,6 +9,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from operator import attrgetter
 
+from comity.replica.core import UNSHARED_BYTES
 from comity.replica.logged.messages import Entry
 
 _term_of = attrgetter("term")
@@ -28,9 +29,10 @@ class Log:
     In an empty log, `last` and `last_term` equal `base` and `base_term`.
     """
 
-    __slots__ = ("base", "base_term", "entries", "last", "last_term", "size_bytes")
+    __slots__ = ("base", "base_term", "entries", "last", "last_term", "share_bytes", "size_bytes")
 
     def __init__(self, base: int = 0, base_term: int = 0) -> None:
+        self.share_bytes = UNSHARED_BYTES
         self.reset(base, base_term)
 
     def reset(self, base: int, base_term: int) -> None:
@@ -113,13 +115,16 @@ class Log:
         """Return the highest index, at most `index`, up to which the log may be compacted.
 
         At least `keep_bytes` of entries are kept. Entries after index `held`, which followers still need, are
-        dropped only while the log exceeds `most_bytes`.
+        dropped only while the log exceeds `most_bytes`. `share_bytes` limits both sizes.
         """
+        most_bytes = min(most_bytes, self.share_bytes)
         floor = self.base
         size_bytes = self.size_bytes
         for entry in self.entries[: index - self.base]:
             left = size_bytes - size_of(entry)
-            if left < keep_bytes or (floor >= held and size_bytes <= most_bytes):
+            if (left < keep_bytes and size_bytes <= self.share_bytes) or (
+                floor >= held and size_bytes <= most_bytes
+            ):
                 break
             size_bytes = left
             floor += 1

@@ -215,7 +215,7 @@ class Replicator:
         """Send or resend the current snapshot chunk, or ask the host to read the next one."""
         transfer = peer.transfer
         assert transfer is not None
-        pressing = 2 * self.log.size_bytes > self.options.max_log_bytes
+        pressing = 2 * self.log.size_bytes > min(self.options.max_log_bytes, self.log.share_bytes)
         if (chunk := transfer.chunk) is not None:
             transfer.sent_ns = now_ns
             members = chunk.members or self.members

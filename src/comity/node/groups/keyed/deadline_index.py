@@ -27,7 +27,7 @@ class DeadlineIndex:
     def __init__(self, cells: KeyedStore, deadline_of: Callable[[bytes], int]) -> None:
         self.store = cells
         self.deadline_of = deadline_of
-        self.limit_bytes = MAX_INDEX_BYTES
+        self.limit_bytes = self.share_bytes = MAX_INDEX_BYTES
         self.size_bytes = 0
         self._heap: list[tuple[int, bytes]] = []
         self._deadlines: dict[bytes, int] = {}
@@ -72,7 +72,7 @@ class DeadlineIndex:
         """
         if self._deadlines.get(key, NEVER) <= deadline_ms:
             return
-        if self.size_bytes >= self.limit_bytes and not force:
+        if self.size_bytes >= min(self.limit_bytes, self.share_bytes) and not force:
             self._earliest_omitted_ms = min(self._earliest_omitted_ms, deadline_ms)
             return
         self._deadlines[key] = deadline_ms
@@ -107,7 +107,7 @@ class DeadlineIndex:
             if self._earliest_omitted_ms > before_ms:
                 return
             self.rescan()
-        if self.size_bytes >= self.limit_bytes and self.has_due(before_ms):
+        if self.size_bytes >= min(self.limit_bytes, self.share_bytes) and self.has_due(before_ms):
             return
         size, last = 0, -1
         for count, (place, name, cell) in enumerate(self.store.peek_walk(self._scan_position or 0)):

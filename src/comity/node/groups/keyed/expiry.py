@@ -21,6 +21,7 @@ from xxhash import xxh3_64_intdigest
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.groups.keyed.deadline_index import DeadlineIndex
 from comity.node.groups.keyed.interface import KeyedReplica
+from comity.node.groups.memory_shares import share_expiry_indexes
 from comity.node.runtime import messages
 from comity.replica import NEVER, Answered, KeyOperation, Outcome, ReplicaError
 from comity.replica.upkeep import StabilityCore, TrimmingCore
@@ -195,6 +196,8 @@ class ExpiryReclaimer:
         """
         index, context = self.index, self.context
         before_ms, busy = self._majority_time_ms(), False
+        if index.scanning and index.size_bytes:
+            share_expiry_indexes(self.group.jobs.replicas.values(), context.bounds)
         index.scan(before_ms, self._extra_keys)
         # Where nodes hold only some of the keys, the coordinator of a write may never index it.
         if index.earliest_deadline_ms != NEVER or 0 < self.group.guarantees.replication_factor < len(

@@ -51,6 +51,7 @@ from comity.replica import (
     Refused,
     View,
 )
+from comity.replica.core import SharedBuffer
 from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.leaderless import scan
@@ -686,6 +687,10 @@ class KeyedReplica(KeyedReplicaBase):
         are no longer needed. The core has no log to compact.
         """
         self.machine.synced()
+
+    @property
+    def expiry_index(self) -> SharedBuffer | None:
+        return self.reclaimer.index
 
     def compaction_index(self) -> int:
         return self.machine.durable

@@ -137,7 +137,8 @@ class SignedRequests:
             return []
         signed_reply = self.reply_cache[digest] = SignedReply(digest, height, replies, self.context.node)
         self.reply_cache_bytes += _size(signed_reply)
-        while self.reply_cache_bytes > REPLY_CACHE_BYTES and len(self.reply_cache) > 1:
+        max_bytes = min(REPLY_CACHE_BYTES, self.context.bounds.output_bytes // 3)
+        while self.reply_cache_bytes > max_bytes and len(self.reply_cache) > 1:
             _, oldest = self.reply_cache.popitem(last=False)
             self.reply_cache_bytes -= _size(oldest)
             self._signed_replies.pop(oldest.request, None)
