@@ -159,6 +159,11 @@ class DriverHooks:
     repair: RepairHooks | None = None
     """Lets the node repair its data from its peers. Without it, the node only supplies theirs."""
 
+    def free_disk_bytes(self) -> int:
+        """Return the free space on the data disk, which counts as unlimited if it is unknown."""
+        resources = self.resources()
+        return resources.disk_free_bytes if resources.disk_bytes else 1 << 62
+
 
 class Components:
     """All components of one node, constructed in dependency order and wired together."""
@@ -179,7 +184,7 @@ class Components:
         self.wal = wal
         self.protocols = protocols
         upcalls = _Upcalls(self)
-        self._build_storage_and_peers(engine, upcalls)
+        self._build_storage_and_peers(engine, upcalls, hooks)
         self._build_clients(upcalls)
         self._build_groups(engine, limits, seed, hooks)
         self._build_executors(upcalls)
@@ -193,14 +198,22 @@ class Components:
         """The first four constructor arguments of most executors and command handlers."""
         return self.context, self.clients, self.router, self.admission
 
-    def _build_storage_and_peers(self, engine: Engine, upcalls: _Upcalls) -> None:
+    def _build_storage_and_peers(self, engine: Engine, upcalls: _Upcalls, hooks: DriverHooks) -> None:
         context, config = self.context, self.config
         metadata = next(keyspace for keyspace in config.keyspaces if keyspace.name == DEFAULT)
         self.router = router = KeyRouter(context, self.protocols[metadata.replication])
         self.scheduler = GroupScheduler(context, router)
         self.waves = Waves(context)
         self.disk = DiskHealth(context, self.wal, router.transfer_leaderships)
-        self.jobs = StorageJobs(context, self.disk, self.wal, engine, router.replicas, upcalls.on_flush_begin)
+        self.jobs = StorageJobs(
+            context,
+            self.disk,
+            self.wal,
+            engine,
+            router.replicas,
+            upcalls.on_flush_begin,
+            hooks.free_disk_bytes,
+        )
         self.reclaimer = SpaceReclaimer(self.jobs, upcalls.is_receiving_migration)
         self.metadata_group = MetadataGroup(
             context, router, config.users, upcalls.refresh_catalogue, self.protocols

@@ -11,7 +11,8 @@ each turn (event-loop iteration). Each list of effects has its own rule:
 - `apply`: committed entries, in index order and once each per process start. Only entries that an installed
   snapshot covers are skipped.
 - `reply`: outcomes of `propose`, `read`, `administer` and `KeyedCore.execute`.
-- `snapshot`: snapshot chunks to read for a peer, or to install from one.
+- `snapshot`: snapshot chunks to read for a peer, or to install from one. If the host has enabled the backlog,
+  also its reads and writes, which run in order.
 
 This follows etcd's `Ready`, and lets a leader replicate in parallel with its own disk write (Ongaro's thesis
 10.2.1).
@@ -20,6 +21,7 @@ This follows etcd's `Ready`, and lets a leader replicate in parallel with its ow
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -147,14 +149,18 @@ class SnapshotRead(msgspec.Struct, frozen=True):
     """A request that the host read a snapshot chunk for `peer` and pass it to `Core.snapshot_chunk`.
 
     `snapshot` is the snapshot's index, or 0 for the current durable state; the chunk reports the actual
-    index. `cursor` is an opaque position in the snapshot, b"" at its start. `pressing` marks the read as
-    urgent, because the entries that follow the snapshot may soon be compacted.
+    index. `cursor` is an opaque position in the snapshot, b"" at its start. `pressing` has no effect.
+
+    The host may read up to `count` consecutive chunks. It then passes each with a request for its own cursor,
+    in which `continues` is set unless it is the last.
     """
 
     peer: NodeId
     snapshot: int
     cursor: bytes
     pressing: bool = False
+    count: int = 1
+    continues: bool = False
 
 
 class SnapshotChunk(msgspec.Struct, frozen=True, array_like=True):
@@ -188,6 +194,25 @@ class SnapshotWrite(msgspec.Struct, frozen=True):
     replaces: bool = False
 
 
+class BacklogWrite(msgspec.Struct, frozen=True):
+    """A request that the host store (base, entries) blocks, and delete those with a base in `deleted`."""
+
+    added: Sequence[tuple[int, object]]
+    deleted: range = range(0)
+
+
+class BacklogRead(msgspec.Struct, frozen=True):
+    """A request that the host read consecutive blocks of the backlog for `peer`."""
+
+    peer: NodeId
+    bases: Sequence[int]
+    base_term: int
+    """The term of the entry before the first block."""
+
+
+StorageRequest = SnapshotRead | SnapshotWrite | BacklogRead | BacklogWrite
+
+
 class Effects:
     """The outputs of a replica's state machine during one event-loop iteration, like etcd's `Ready`."""
 
@@ -199,7 +224,7 @@ class Effects:
         self.send_durable: list[Send] = []
         self.apply: list[Committed] = []
         self.reply: list[Reply] = []
-        self.snapshot: list[SnapshotRead | SnapshotWrite] = []
+        self.snapshot: list[StorageRequest] = []
 
     @property
     def call(self) -> list[Call]:

@@ -15,7 +15,8 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from comity.node.groups.idle_detector import IdleDetector
+from msgspec.structs import replace
+
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.memory_shares import share_expiry_indexes, share_logs
 from comity.node.runtime.context import NodeContext
@@ -26,6 +27,7 @@ from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER, SnapshotChunk, SnapshotRead, SnapshotWrite
 from comity.store.engines import Engine
 from comity.store.errors import EngineError, SnapshotError
+from comity.units import SECOND_NS
 
 RETRY_NS = 1_000_000_000
 """The delay before the first retry of a failed job. It doubles up to `RETRY_MAX_NS`."""
@@ -48,11 +50,10 @@ LARGE_FLUSH_BYTES, FLUSH_SLOTS = 1 << 20, 5
 into `FLUSH_SLOTS` wall-clock slots, and each node flushes in the slot that its ID selects. The other replicas
 can form a quorum meanwhile.
 """
-PAUSE_FACTOR, MAX_PAUSE_NS = 20, 200_000_000
-"""After a low-priority snapshot chunk, pause for this multiple of the time that it took to read, up to the
-maximum. Sending, staging and merging the chunk cost several times as much as reading it. An idle node does
-not pause.
-"""
+MAX_JOINED_JOBS = 16
+"""How many received chunks one job may store. Each job waits for a turn, which is long on a busy node."""
+READ_BURST_NS = 100_000_000
+"""For how long snapshot reads may save up their rate."""
 
 
 @dataclass(slots=True, frozen=True)
@@ -64,6 +65,20 @@ class _QueuedJob:
     kind: str
     run: Callable[[], None]
     then: Callable[[], None]
+    parts: int = 1
+
+    def followed_by(self, other: _QueuedJob) -> _QueuedJob:
+        """Return one job that does the work of both. Running this one again must be harmless."""
+
+        def run() -> None:
+            self.run()
+            other.run()
+
+        def then() -> None:
+            self.then()
+            other.then()
+
+        return _QueuedJob(self.kind, run, then, self.parts + other.parts)
 
 
 @dataclass(eq=False)
@@ -77,18 +92,16 @@ class StorageJobs:
     replicas: Mapping[int, Replica]
     on_flush_begin: Callable[[], None]
     """Called when a flush has copied the dirty keys and is queued."""
+    free_disk_bytes: Callable[[], int] = lambda: NEVER
     disk_full: bool = False
     """Whether the engine cannot write because the disk is full."""
     needs_tick: bool = False
     """Whether the event loop must call `tick` after the groups have run."""
     _last_job_id: int = 0
     _queued_jobs: deque[_QueuedJob] = field(default_factory=deque)
-    _low_priority_reads: deque[_QueuedJob] = field(default_factory=deque)
-    """The low-priority snapshot reads, for replicas that do not vote yet. There is at most one per
-    replica.
-    """
-    _next_low_priority_ns: int = 0
-    """The earliest time for the next low-priority snapshot read."""
+    _paced_reads: deque[tuple[_QueuedJob, int]] = field(default_factory=deque)
+    """The snapshot reads that wait for `NodeLimits.transfer_rate_bytes`, with their sizes."""
+    _next_paced_read_ns: int = 0
     _running: tuple[int, _QueuedJob] | None = None
     """The ID of the running job, and the job."""
     _retryable_error: EngineError | None = None
@@ -130,7 +143,6 @@ class StorageJobs:
     """Whether the final sync of a graceful shutdown is done."""
 
     def __post_init__(self) -> None:
-        self._idle_detector = IdleDetector(self.context, self.replicas)
         self.context.timers.register_computed(TimerId.STORAGE_JOBS, self.tick, self.deadline_ns)
 
     def _reschedule(self) -> None:
@@ -347,11 +359,11 @@ class StorageJobs:
         return self._dirty_bytes()
 
     def tick(self) -> None:
-        """Start a flush, a sync or a low-priority snapshot read that is due, and report a stalled engine to
+        """Start a flush, a sync or a paced snapshot read that is due, and report a stalled engine to
         `DiskHealth`.
         """
         self._start_due_jobs()
-        self.needs_tick = bool(self._write_error or self._low_priority_reads)
+        self.needs_tick = bool(self._write_error)
         bounds = self.context.bounds
         if self._flush_due_ns == NEVER:
             self._check_at_bytes = 0  # The next write starts the flush interval.
@@ -366,8 +378,7 @@ class StorageJobs:
     def _start_due_jobs(self) -> None:
         bounds = self.context.bounds
         late = self.context.now_ns >= self._flush_due_ns
-        if self._low_priority_reads and self.context.now_ns >= self._next_low_priority_ns:
-            self._start_low_priority()
+        self._queue_paced_read()
         if self._flushing:
             if (
                 self._applied_bytes - self._measured_at_bytes
@@ -421,11 +432,11 @@ class StorageJobs:
         return sum(group.machine.dirty_bytes() for group in self.replicas.values())
 
     def deadline_ns(self) -> int:
-        """Return the time at which a flush, a retry or a low-priority snapshot read is due."""
+        """Return the time at which a flush, a retry or a paced snapshot read is due."""
         if self._queued_jobs and self._running is None:
             return self._retry_at_ns
         due_ns = NEVER if self._flushing else self._flush_due_ns
-        return min(due_ns, self._next_low_priority_ns) if self._low_priority_reads else due_ns
+        return min(due_ns, self._next_paced_read_ns) if self._paced_reads else due_ns
 
     def _flush(self, sync: bool) -> None:
         """Queue a job that writes the dirty keys of all replicas, except those that are installing a
@@ -510,51 +521,47 @@ class StorageJobs:
             self._stage_chunk(group, request)
 
     def _read_chunk(self, group: LogReplicaBase, request: SnapshotRead) -> None:
-        """Queue a job that reads a snapshot chunk for a replica that is too far behind to catch up from the
-        log.
-        """
-        found: list[SnapshotChunk | None] = [None]
-        machine = group.machine
+        """Queue a job that reads snapshot chunks for a replica that cannot catch up from the log."""
+        found: list[tuple[int, bytes, SnapshotChunk | None]] = []
+        machine, chunk_bytes = group.machine, self.context.bounds.snapshot_chunk_bytes
 
         def run() -> None:
-            data = machine.snapshot_chunk(
-                request.cursor, request.snapshot, self.context.bounds.snapshot_chunk_bytes
-            )
-            if data is not None:
-                found[0] = SnapshotChunk(
-                    index=data.index,
-                    term=data.term,
-                    members=data.members,
-                    cursor=request.cursor,
-                    next_cursor=data.next_cursor,
-                    data=data.data,
+            found.clear()
+            index, cursor = request.snapshot, request.cursor
+            for _ in range(request.count):
+                data = machine.snapshot_chunk(cursor, index, chunk_bytes)
+                if data is None:
+                    found.append((index, cursor, None))
+                    return
+                chunk = SnapshotChunk(
+                    data.index, data.term, data.members, cursor, data.next_cursor, data.data
                 )
+                found.append((index, cursor, chunk))
+                index, cursor = data.index, data.next_cursor
+                if not cursor:
+                    return
 
         def then() -> None:
-            group.core.snapshot_chunk(self.context.now_ns, request, None if group.is_damaged else found[0])
+            for number, (index, cursor, chunk) in enumerate(found, 1):
+                read = replace(request, snapshot=index, cursor=cursor, continues=number < len(found))
+                group.core.snapshot_chunk(self.context.now_ns, read, None if group.is_damaged else chunk)
             self.context.dirty_groups[group.key] = None
 
-        urgent = request.pressing or not request.cursor or group.core.members.votes(request.peer)
-        (self._queued_jobs if urgent else self._low_priority_reads).append(
-            _QueuedJob("snapshot-read", run, then)
-        )
-        self.needs_tick = True
+        self.add_snapshot_read(run, then, request.count * chunk_bytes)
+
+    def add_snapshot_read(self, run: Callable[[], None], then: Callable[[], None], size: int) -> None:
+        """Queue a job that reads about `size` bytes for a peer, within `NodeLimits.transfer_rate_bytes`."""
+        self._paced_reads.append((_QueuedJob("snapshot-read", run, then), size))
+        self._queue_paced_read()
         self._reschedule()
 
-    def _start_low_priority(self) -> None:
-        """Queue the next low-priority snapshot read. The pause after it is proportional to the time that it
-        takes, and so grows with the node's load.
-        """
-        work, began_ns = self._low_priority_reads.popleft(), self.context.now_ns
-        self._next_low_priority_ns = NEVER
-
-        def then() -> None:
-            now_ns = self.context.now_ns
-            pause_ns = min(PAUSE_FACTOR * (now_ns - began_ns), MAX_PAUSE_NS)
-            self._next_low_priority_ns = now_ns if self._idle_detector.is_idle() else now_ns + pause_ns
-            work.then()
-
-        self.add(work.kind, work.run, then)
+    def _queue_paced_read(self) -> None:
+        now_ns = self.context.now_ns
+        while self._paced_reads and now_ns >= self._next_paced_read_ns:
+            work, size = self._paced_reads.popleft()
+            share_ns = size * SECOND_NS // self.context.bounds.transfer_rate_bytes
+            self._next_paced_read_ns = max(self._next_paced_read_ns, now_ns - READ_BURST_NS) + share_ns
+            self._queued_jobs.append(work)
 
     def _stage_chunk(self, group: LogReplicaBase, request: SnapshotWrite) -> None:
         """Queue a job that writes a received snapshot chunk to the staging area and, after the last chunk,
@@ -593,7 +600,12 @@ class StorageJobs:
                 group.core.snapshot_staged(self.context.now_ns)
             self.context.dirty_groups[group.key] = None
 
-        self.add("snapshot-install" if last else "snapshot-stage", run, then)
+        work = _QueuedJob("snapshot-install" if last else "snapshot-stage", run, then)
+        queued = self._queued_jobs
+        if not last and queued and queued[-1].kind == work.kind and queued[-1].parts < MAX_JOINED_JOBS:
+            work = queued.pop().followed_by(work)
+        queued.append(work)
+        self._reschedule()
 
 
 def _nothing() -> None:

@@ -25,11 +25,10 @@ from comity.replica import (
     Outcome,
     Protocol,
     Record,
-    SnapshotRead,
-    SnapshotWrite,
     View,
 )
 from comity.replica.core import SharedBuffer
+from comity.replica.effects import StorageRequest
 from comity.store.leaderless.keyed_store import KeyedStore
 from comity.store.leaderless.scan import MAX_EXACT_COUNT
 from comity.store.machine.access_tracker import AccessTracker
@@ -112,9 +111,14 @@ class LocalReplica(ActiveGroup):
     def apply_postponed(self) -> None:
         """Apply the committed entries that `apply` has postponed because nothing waited for them."""
 
-    def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
+    def snapshot(self, request: StorageRequest) -> None:
         """Read or stage a chunk of a snapshot on behalf of the core."""
         raise AssertionError(f"keyspace {self.name} has no snapshots")
+
+    @property
+    def backlog_bytes(self) -> int:
+        """The size of the compacted entries that are kept on disk for replicas that catch up."""
+        return 0
 
     # -- compaction of the WAL
 

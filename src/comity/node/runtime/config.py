@@ -94,6 +94,10 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     # Applied data that the storage engine has not flushed, above which applying pauses.
     unflushed_bytes: int = 128 << 20
     snapshot_chunk_bytes: int = 256 << 10
+    transfer_rate_bytes: int = 128 << 20
+    """The bytes of snapshots per second that a node sends to replicas that catch up or are repaired."""
+    backlog_bytes: int = 16 << 30
+    """The limit on the log entries that a node keeps on disk for replicas that catch up."""
     # Applied entries buffered for the backup, above which it needs a new snapshot.
     backup_bytes: int = 256 << 20
     # Applied log entries that all groups together keep in memory for replicas that are behind.

@@ -62,6 +62,10 @@ class Commits:
         if self.incoming.installing or not self.disk.hard_state_durable():
             return
         index = self.committable_index()
+        # Under continuous writes a joining node holds every committed entry only if the tail waits for it.
+        for peer in self.followers.peers:
+            if peer.pace.is_kept:
+                index = min(index, peer.match)
         if index > self.log.commit:
             self.commit_to(index)
 
@@ -75,7 +79,7 @@ class Commits:
         self.acknowledgement_due = False
         if predecessor := self.chain.position.predecessor:
             reply = AppendReply(self.chain.epoch, self.own_match(), self.log.commit)
-            self.disk.send(predecessor, reply)
+            self.disk.acknowledge(predecessor, reply, is_durable=True)
 
     def learn_commit(self, index: int) -> None:
         """Adopt a peer's commit index, capped at the end of our log, and commit as far as possible."""

@@ -134,6 +134,8 @@ class ChainCore(LoggedCore):
             leases.send_heartbeat(now_ns)
             if not leases.fenced(now_ns):
                 self.followers.retransmit(now_ns, self.commits.own_match())
+                if self.chain.view.joining:  # The tail may have stopped waiting for a joining node.
+                    self.followers.has_pending_sends = True
         if now_ns >= self.reads.retry_ns:
             self.reads.on_timer(now_ns)
             self.followers.has_pending_sends = True

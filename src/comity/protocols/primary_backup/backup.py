@@ -125,7 +125,7 @@ class Backup:
 
     def acknowledge(self, primary: NodeId, reply: AppendReply) -> None:
         """Send `reply` once the entries that it acknowledges are durable."""
-        self.disk.send_durable(primary, reply)
+        self.disk.acknowledge(primary, reply)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Adopt the primary's commit index, renew its lease, and acknowledge the round."""

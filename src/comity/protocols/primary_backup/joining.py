@@ -6,7 +6,7 @@ from comity.protocols.primary_backup.loss import LossTracker
 from comity.protocols.primary_backup.options import PrimaryBackupOptions
 from comity.protocols.primary_backup.view_state import ViewState
 from comity.replica import NodeId
-from comity.replica.logged import REPLICATE, Progress, Replicator
+from comity.replica.logged import Progress, Replicator
 
 
 class Joining:
@@ -40,17 +40,18 @@ class Joining:
 
     def may_require_for_commits(self, peer: Progress) -> bool:
         """Return True if a joining node lags so little that commits can start to wait for it."""
-        return peer.state is REPLICATE and self.log.last - peer.match <= self.options.join_lag_entries
+        return peer.is_near(self.log.last - self.options.join_lag_entries)
 
     def is_caught_up(self, peer: Progress) -> bool:
         """Return True if `peer` holds every committed entry.
 
         Async commits never wait for it, so in that mode it needs only the entries committed as of the last
-        heartbeat, and a lag within the loss limit.
+        heartbeat or to keep pace, and a lag within the loss limit.
         """
         if self.options.sync:
             return peer.match >= self.log.commit
-        return peer.match >= self.commit_at_last_heartbeat and not self.losses.exceeds_limit(peer.match)
+        is_near = peer.match >= self.commit_at_last_heartbeat or peer.pace.is_kept
+        return is_near and not self.losses.exceeds_limit(peer.match)
 
     def advance(self, now_ns: int) -> None:
         """Move the joining nodes toward membership.

@@ -15,7 +15,7 @@ from comity.replica import (
     Reply,
     RequestId,
 )
-from comity.replica.logged import REPLICATE, Progress, Replicator
+from comity.replica.logged import Progress, Replicator
 
 
 class ConfChanges:
@@ -67,8 +67,8 @@ class ConfChanges:
         return self.configurations.members.votes(node) or (alive and self.is_caught_up(peer))
 
     def is_caught_up(self, peer: Progress) -> bool:
-        """Return True if `peer` is replicating and lags by at most `promote_lag` entries."""
-        return peer.state is REPLICATE and peer.match + self.options.promote_lag >= self.followers.log.last
+        """Return True if `peer` lags by at most `promote_lag` entries, or keeps pace with the writes."""
+        return peer.is_near(self.followers.log.last - self.options.promote_lag)
 
     def caught_up(self) -> tuple[NodeId, ...]:
         """Return the other voters, and the learners that satisfy `is_caught_up`, whether alive or not."""

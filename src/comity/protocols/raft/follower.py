@@ -15,7 +15,7 @@ from comity.protocols.raft.messages import (
     ReadIndexReply,
 )
 from comity.protocols.raft.quiescence import Quiescence
-from comity.replica import NodeId, Send
+from comity.replica import NodeId
 from comity.replica.logged import ReadIndexClient
 
 
@@ -68,7 +68,7 @@ class RaftFollower:
 
     def acknowledge(self, leader: NodeId, reply: AppendReply) -> None:
         """Send `reply` once the entries that it acknowledges are durable."""
-        self.disk.effects.send_durable.append(Send(leader, reply))
+        self.disk.acknowledge(leader, reply)
 
     def on_heartbeat(self, now_ns: int, sender: NodeId, message: Heartbeat) -> None:
         """Adopt the commit index, and acknowledge the heartbeat round."""

@@ -96,23 +96,22 @@ class LoggedCore(Core):
     def compact(self, now_ns: int, index: int) -> None:
         """Drop entries up to `index`, unless a snapshot is being installed.
 
-        At least `keep_log_bytes` are kept, and up to `max_log_bytes` if live followers still need them.
+        At least `keep_log_bytes` are kept, and what live followers still need, see `Replicator.compact`.
         """
         if not self.incoming.installing:
-            options = self.options
-            held = self.followers.min_retained_index(now_ns)
-            self.log.shorten(index, held, options.keep_log_bytes, options.max_log_bytes)
+            self.followers.compact(now_ns, index, self.options.keep_log_bytes)
 
     def compact_unneeded(self, now_ns: int, index: int) -> None:
         """Like `compact`, but ignore `keep_log_bytes`: keep only the entries that a live follower lacks."""
         if not self.incoming.installing:
-            self.log.shorten(index, self.followers.min_retained_index(now_ns), 0, self.options.max_log_bytes)
+            self.followers.compact(now_ns, index, 0)
 
     def compact_all(self, index: int) -> None:
         """Drop every entry up to `index`, unless a snapshot is being installed. Followers that lack one will
         get a snapshot.
         """
         if not self.incoming.installing:
+            self.followers.backlog.clear()
             self.log.shorten(index, index, 0, 0)
 
     def compaction_index(self) -> int:

@@ -15,7 +15,7 @@ class DurabilityTracker:
     The hard state (a term and vote, or a view) must be durable before any message is sent under it.
     """
 
-    __slots__ = ("effects", "hard_state_written", "history", "synced", "written")
+    __slots__ = ("delays_acks", "effects", "hard_state_written", "held_ack", "history", "synced", "written")
 
     def __init__(self, effects: Effects, history: DebugTrail) -> None:
         self.effects = effects
@@ -29,6 +29,24 @@ class DurabilityTracker:
         """The number of written records that are durable. Never exceeds `written`."""
         self.hard_state_written = 0
         """The value that `synced` must reach for the latest hard state to be durable."""
+        self.delays_acks = False
+        """Whether the host has so much to apply that the sender must wait."""
+        self.held_ack: Send | None = None
+
+    def release_ack(self) -> None:
+        """Stop delaying acknowledgements, and send the latest."""
+        if self.held_ack is not None:
+            self.effects.send_durable.append(self.held_ack)
+        self.delays_acks, self.held_ack = False, None
+
+    def acknowledge(self, peer: NodeId, reply: Any, is_durable: bool = False) -> None:
+        """Send an acknowledgement of entries once they are durable, and the host has room for more."""
+        if self.delays_acks:
+            self.held_ack = Send(peer, reply)
+        elif is_durable:
+            self.send(peer, reply)
+        else:
+            self.effects.send_durable.append(Send(peer, reply))
 
     def write(self, record: Record) -> None:
         """Queue a record for the WAL."""

@@ -13,6 +13,7 @@ from collections import deque
 
 from comity.replica.effects import NodeId
 from comity.replica.logged.flow_control import CatchUpWindow
+from comity.replica.logged.pace import Pace
 from comity.replica.logged.snapshots import Transfer
 
 
@@ -47,6 +48,8 @@ class Progress:
         "match",
         "next",
         "node",
+        "overruns",
+        "pace",
         "paused",
         "probe_bytes",
         "received",
@@ -83,6 +86,9 @@ class Progress:
         self.catch_up_window = CatchUpWindow()
         self.transfer: Transfer | None = None
         """The snapshot transfer to the follower. Only set in SNAPSHOT."""
+        self.pace = Pace()
+        self.overruns = 0
+        """How often entries that the follower needed were dropped while it was catching up."""
         self.round = 0
         """The latest heartbeat round that the follower acknowledged."""
         self.commit_sent = 0
@@ -142,6 +148,10 @@ class Progress:
         """Lower `match` to `index` for a follower that lost acknowledged entries, so that they are resent."""
         self.match = min(self.match, index)
         self.has_lost_entries = True
+
+    def is_near(self, index: int) -> bool:
+        """Return True if the follower is replicating, and has `index` or keeps pace with the writes."""
+        return self.state is REPLICATE and (self.match >= index or self.pace.is_kept)
 
     def lag(self, last: int) -> int:
         """Return how many of the entries up to `last` the follower lacks.

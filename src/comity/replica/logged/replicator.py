@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
-from comity.replica.effects import NodeId, SnapshotChunk, SnapshotRead
+from comity.replica.effects import BacklogRead, NodeId, SnapshotChunk, SnapshotRead
+from comity.replica.logged.backlog import Backlog
 from comity.replica.logged.durable import DurableLog
 from comity.replica.logged.messages import Append, InstallSnapshot, SnapshotReply
 from comity.replica.logged.options import LogOptions
@@ -13,6 +14,9 @@ from comity.replica.logged.progress import PROBE, REPLICATE, SNAPSHOT, Progress
 
 EAGER_COMMIT_NS = 1_000_000_000
 """How long a follower is sent each new commit index at once, after it last forwarded a client request."""
+
+BACKLOG_SILENCE_NS = 60_000_000_000
+"""How long the backlog is kept for a follower that has fallen silent while catching up."""
 
 BuiltAppend = tuple[Append, int, int]
 """An Append, the index of its last entry, and the bytes of its entries."""
@@ -36,6 +40,7 @@ class Replicator:
     ) -> None:
         self.node = node
         self.log = log
+        self.backlog = Backlog(log)
         self.disk = log.disk
         self.options = options
         self.append, self.install = append, install
@@ -65,6 +70,7 @@ class Replicator:
     def clear(self) -> None:
         """Stop replicating and forget all followers."""
         self.progress, self.peers, self.has_pending_sends = {}, (), False
+        self.backlog.clear()
 
     # -- entries
 
@@ -82,7 +88,8 @@ class Replicator:
                 while peer.next <= last and peer.state is REPLICATE:
                     if peer.inflight and not self.may_pipeline(peer):
                         break
-                    self.send_append(now_ns, peer, last, built)
+                    if not self.send_append(now_ns, peer, last, built):
+                        break
 
     def may_pipeline(self, peer: Progress) -> bool:
         """Return True if flow control allows another Append to a follower that has some in flight.
@@ -95,14 +102,13 @@ class Replicator:
             and peer.inflight_bytes < self.options.max_inflight_bytes
         )
 
-    def send_append(self, now_ns: int, peer: Progress, last: int, built: dict[int, BuiltAppend]) -> None:
-        """Send one Append, or start a snapshot if the next entry has been compacted."""
+    def send_append(self, now_ns: int, peer: Progress, last: int, built: dict[int, BuiltAppend]) -> bool:
+        """Send one Append and return True, unless its entries must first be read or need a snapshot."""
         first, log = peer.next, self.log
         ready = built.get(first)
         if ready is None:
             if first <= log.base:
-                self.begin_snapshot(now_ns, peer)
-                return
+                return self.send_compacted(now_ns, peer)
             max_bytes = self.options.max_append_bytes
             if first <= log.commit:
                 missing = log.size_bytes * (last + 1 - first) // (last - log.base)
@@ -113,6 +119,7 @@ class Replicator:
         self.disk.send(peer.node, ready[0])
         peer.on_append_sent(ready[1], ready[2], now_ns)
         peer.commit_sent = log.commit
+        return True
 
     def on_ack(self, now_ns: int, peer: Progress, match: int) -> bool:
         """Handle a follower's acknowledgement up to `match`. Return True if its match index advanced."""
@@ -142,7 +149,7 @@ class Replicator:
         If the log has meanwhile been compacted past that snapshot, start another one.
         """
         transfer = peer.transfer
-        if peer.match >= self.log.base if transfer is not None else peer.match + 1 >= peer.next:
+        if peer.match >= self.backlog.base if transfer is not None else peer.match + 1 >= peer.next:
             peer.become_replicate()
             self.has_pending_sends = True
         elif transfer is not None and 0 < transfer.index <= peer.match:
@@ -179,7 +186,10 @@ class Replicator:
         Silent followers are skipped. Call on each heartbeat.
         """
         options = self.options
+        if self.backlog.size_bytes:
+            self.release_backlog(now_ns)
         for peer in self.peers:
+            peer.pace.sample(now_ns, peer.match, last)
             if now_ns - peer.last_contact_ns >= self.silence_timeout_ns:
                 continue
             if peer.transfer is not None:
@@ -203,6 +213,71 @@ class Replicator:
         if (peer := self.progress.get(node)) is not None:
             peer.eager_commit_until_ns = now_ns + EAGER_COMMIT_NS
 
+    # -- the backlog
+
+    def compact(self, now_ns: int, index: int, keep_bytes: int) -> None:
+        """Compact the log up to at most `index`, and move the entries that followers need to the backlog.
+
+        The log keeps `keep_bytes`, and up to `max_log_bytes` for live followers that need no backlog yet.
+        """
+        log, backlog, most_bytes = self.log, self.backlog, self.options.max_log_bytes
+        served = self.served_followers(now_ns)
+        far_behind = [peer for peer in served if self.is_far_behind(peer)]
+        held = self.min_retained_index(now_ns)
+        if backlog.max_bytes > most_bytes:
+            held = min((peer.match for peer in served if peer not in far_behind), default=log.commit)
+        needed = min((peer.retain_after for peer in served), default=log.commit)
+        backlog.keep(needed, log.compactable(index, held, keep_bytes, most_bytes))
+        log.shorten(index, held, keep_bytes, most_bytes)
+        for peer in served:
+            if peer.retain_after < backlog.base:
+                peer.overruns += peer in far_behind
+            elif not self.is_far_behind(peer):
+                peer.overruns = 0
+
+    def is_far_behind(self, peer: Progress) -> bool:
+        """Return True if a follower is being sent a snapshot or the backlog."""
+        return peer.transfer is not None or self.log.last - peer.lag(self.log.last) < self.log.base
+
+    def served_followers(self, now_ns: int) -> list[Progress]:
+        """Return the followers for which entries are kept: the live ones that can continue from them."""
+        return [
+            peer
+            for peer in self.peers
+            if (peer.transfer is None or peer.transfer.index)
+            and max(peer.retain_after, peer.next - 1) >= self.backlog.base
+            and now_ns - peer.last_contact_ns
+            < (BACKLOG_SILENCE_NS if self.is_far_behind(peer) else self.silence_timeout_ns)
+        ]
+
+    def release_backlog(self, now_ns: int) -> None:
+        """Delete the backlog once no follower needs it. Until then, `compact` deletes it in large parts."""
+        readers = [peer.node for peer in self.served_followers(now_ns) if self.is_far_behind(peer)]
+        self.backlog.retain_pages(readers)
+        if not readers:
+            self.backlog.clear()
+            self.has_pending_sends = True
+
+    def send_compacted(self, now_ns: int, peer: Progress) -> bool:
+        """Send one Append from the backlog and return True, or else start to read it or a snapshot."""
+        first, commit = peer.next, self.log.commit
+        if first <= self.backlog.base:
+            self.begin_snapshot(now_ns, peer)
+            return False
+        if (page := self.backlog.page(peer.node, first)) is None:
+            return False
+        max_bytes = min(self.options.max_append_bytes, self.backlog.block_bytes)
+        entries, size_bytes = page.slice(first, page.last, max_bytes)
+        self.disk.send(peer.node, self.append(self.term, first - 1, page.term(first - 1), commit, entries))
+        peer.on_append_sent(first - 1 + len(entries), size_bytes, now_ns)
+        peer.commit_sent = commit
+        return True
+
+    def on_backlog_read(self, request: BacklogRead, blocks: Sequence[bytes | None]) -> None:
+        """Continue with the blocks that the host has read."""
+        self.backlog.on_read(request, blocks)
+        self.has_pending_sends |= bool(self.peers)
+
     # -- snapshots
 
     def begin_snapshot(self, now_ns: int, peer: Progress) -> None:
@@ -212,16 +287,14 @@ class Replicator:
         self.send_chunk(now_ns, peer)
 
     def send_chunk(self, now_ns: int, peer: Progress) -> None:
-        """Send or resend the current snapshot chunk, or ask the host to read the next one."""
+        """Send the snapshot chunks that the window allows, and ask the host to read further ones."""
         transfer = peer.transfer
         assert transfer is not None
-        pressing = 2 * self.log.size_bytes > min(self.options.max_log_bytes, self.log.share_bytes)
-        if (chunk := transfer.chunk) is not None:
-            transfer.sent_ns = now_ns
+        while (chunk := transfer.next_chunk(now_ns)) is not None:
             members = chunk.members or self.members
             place = (self.term, chunk.index, chunk.term, members)
             self.disk.send(peer.node, self.install(*place, chunk.cursor, chunk.next_cursor, chunk.data))
-        elif (request := transfer.next_read(now_ns, peer.node, pressing)) is not None:
+        if (request := transfer.next_read(peer.node)) is not None:
             self.disk.effects.snapshot.append(request)
 
     def snapshot_chunk(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
@@ -230,14 +303,14 @@ class Replicator:
         """
         peer = self.progress.get(request.peer)
         if peer is not None and (transfer := peer.transfer) is not None:
-            news = transfer.on_chunk_read(now_ns, request, chunk, self.log.base)
-            if news or transfer.chunk is None:
-                self.send_chunk(now_ns, peer)
+            transfer.on_chunk_read(now_ns, request, chunk, self.backlog.base)
+            self.send_chunk(now_ns, peer)
 
     def on_snapshot_reply(self, now_ns: int, peer: Progress, message: SnapshotReply) -> None:
         """Continue a snapshot transfer from the cursor that the follower requests."""
         peer.last_contact_ns = now_ns
-        if peer.transfer is not None and peer.transfer.on_reply(message.index, message.cursor):
+        if peer.transfer is not None:
+            peer.transfer.on_reply(now_ns, message.index, message.cursor)
             self.send_chunk(now_ns, peer)
 
     # -- introspection

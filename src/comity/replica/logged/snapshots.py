@@ -1,101 +1,141 @@
 """Chunked snapshot transfer: the sending and the receiving side.
 
-One chunk is in flight at a time, and is resent on timeout. Each reply names the cursor that the receiver
-wants next, so an interrupted transfer resumes where it stopped.
+A window of chunks is in flight. The receiver takes them in order, and each reply names the cursor that it
+wants next. After a timeout the sender goes back to that cursor, so an interrupted transfer resumes there.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 
 import msgspec
 
 from comity.replica.effects import NodeId, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.replica.logged.chunk_window import MAX_WINDOW_CHUNKS, ChunkWindow
 from comity.replica.logged.durability import DurabilityTracker
 from comity.replica.logged.messages import InstallSnapshot, SnapshotReply
 
 MAX_BACKOFF_FACTOR = 8
 """The largest factor by which the retransmission timeout of a chunk grows."""
-MAX_STAGING_CHUNKS = 64
-"""The limit on received chunks that wait for the disk. At the limit, no further chunk is requested."""
+MAX_STAGING_CHUNKS = 16
+"""While this many received chunks wait for the disk, no further one is requested. Those in flight are still
+accepted.
+"""
+MAX_READ_CHUNKS = 8
+"""The most chunks that are read ahead of the window."""
 
 REJECTED_PAUSE_NS = 10_000_000_000
 """How long chunks are ignored after the host rejected one, since the next would probably fail too."""
 
 
+class OutgoingChunk(msgspec.Struct):
+    """A chunk that has been read and is not acknowledged."""
+
+    chunk: SnapshotChunk
+    sent_ns: int = 0
+    sends: int = 0
+
+
 class Transfer:
-    """The sender's state of a snapshot transfer to one follower.
-
-    `index` is the snapshot's index, or 0 until its first chunk is read. `chunk` is the unacknowledged chunk.
-    `reading` is set while the host reads the chunk at `cursor`. `paused` delays the next read after the host
-    had no snapshot. The next retry is due `retry_ns` after `sent_ns`.
-    """
-
-    __slots__ = ("chunk", "cursor", "index", "min_retry_ns", "paused", "reading", "retry_ns", "sent_ns")
+    """The sender's state of a snapshot transfer to one follower."""
 
     def __init__(self, retry_ns: int) -> None:
         self.min_retry_ns = retry_ns
-        self.sent_ns = 0
+        self.progress_ns = 0
+        """The time from which the next retry is counted."""
         self.begin()
 
     def begin(self) -> None:
         """Restart from the first chunk of the latest snapshot."""
+        self.window = ChunkWindow()
         self.index = 0
-        self.chunk: SnapshotChunk | None = None
-        self.cursor = b""
-        self.reading = False
+        """The snapshot's index, or 0 until its first chunk is read."""
         self.paused = False
+        """Whether the next read is delayed, because the host had no snapshot."""
+        self._seek(b"")
+
+    def _seek(self, cursor: bytes) -> None:
+        self.cursor: bytes | None = cursor
+        """The cursor of the next chunk to read, or None after the last."""
+        self.chunks: deque[OutgoingChunk] = deque()
+        self.inflight = 0
+        """How many of `chunks`, from the first, count as sent."""
+        self.reading = False
         self.retry_ns = self.min_retry_ns
+        self._passed: deque[bytes] = deque(maxlen=MAX_WINDOW_CHUNKS)
+        """The cursors of the chunks acknowledged last. A request for one of them was overtaken."""
+        if not cursor:
+            self.acknowledged_bytes = 0
 
-    def next_read(self, now_ns: int, peer: NodeId, pressing: bool) -> SnapshotRead | None:
-        """Return the next read request for the host, or None if paused or a chunk is already under way.
-
-        `pressing` marks the read as urgent, because the entries after the snapshot may soon be compacted.
-        """
-        if self.chunk is not None or self.reading or self.paused:
+    def next_read(self, peer: NodeId) -> SnapshotRead | None:
+        """Return the next read request for the host, if there is room for more chunks."""
+        window = self.window.chunks
+        room = window + min(window - 1, MAX_READ_CHUNKS) - len(self.chunks)
+        if self.cursor is None or self.reading or self.paused or room <= 0:
             return None
         self.reading = True
-        self.sent_ns = now_ns
-        return SnapshotRead(peer, self.index, self.cursor, pressing)
+        return SnapshotRead(peer, self.index, self.cursor, count=min(room, MAX_READ_CHUNKS))
 
     def on_chunk_read(
         self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None, base: int
-    ) -> bool:
-        """Handle the result of a chunk read. Return True if there is now a chunk to send.
+    ) -> None:
+        """Handle the result of a chunk read.
 
-        The transfer restarts if the snapshot is gone or older than `base`, the log's last compacted index. If
-        the node has no usable snapshot at all, it restarts after a pause.
+        The transfer restarts if the snapshot is gone or older than `base`, after which the entries are
+        available. If the node has no usable snapshot at all, it restarts after a pause.
         """
         if not self.reading or (request.snapshot, request.cursor) != (self.index, self.cursor):
-            return False
-        self.reading = False
+            return
+        self.reading = request.continues
         if chunk is None or chunk.index < base or self.index not in {0, chunk.index}:
             none_yet = self.index == 0
             self.begin()
             self.paused = none_yet
-            self.sent_ns = now_ns
-            return False
-        self.index = chunk.index
-        self.chunk = chunk
-        return True
+            self.progress_ns = now_ns
+        else:
+            self.index, self.cursor = chunk.index, chunk.next_cursor or None
+            self.chunks.append(OutgoingChunk(chunk))
 
-    def on_reply(self, index: int, cursor: bytes) -> bool:
-        """Handle the receiver's reply. Return True if it requests a different chunk from the one in
-        flight.
-        """
-        if self.chunk is None or index != self.index or cursor == self.chunk.cursor:
-            return False
-        self.cursor = cursor
-        self.chunk = None
-        self.retry_ns = self.min_retry_ns
-        return True
+    def next_chunk(self, now_ns: int) -> SnapshotChunk | None:
+        """Return the next chunk that the window allows, which now counts as sent."""
+        if self.inflight >= min(len(self.chunks), self.window.chunks):
+            return None
+        if not self.inflight:
+            self.progress_ns = now_ns
+        outgoing = self.chunks[self.inflight]
+        self.inflight += 1
+        outgoing.sent_ns = now_ns
+        outgoing.sends += 1
+        return outgoing.chunk
+
+    def on_reply(self, now_ns: int, index: int, cursor: bytes) -> None:
+        """Handle the receiver's request for the chunk at `cursor`, which acknowledges all earlier ones."""
+        chunks = self.chunks
+        if not chunks or index != self.index or cursor == chunks[0].chunk.cursor:
+            return
+        following = [each.chunk.next_cursor for each in chunks]
+        if cursor and cursor in following:
+            for _ in range(following.index(cursor) + 1):
+                done = chunks.popleft()
+                self.inflight = max(0, self.inflight - 1)
+                self.acknowledged_bytes += len(done.chunk.data)
+                self._passed.append(done.chunk.cursor)
+            if done.sends:
+                self.window.on_ack(now_ns - done.sent_ns, done.sends > 1)
+            self.progress_ns, self.retry_ns = now_ns, self.min_retry_ns
+        elif not cursor or cursor not in self._passed:
+            self._seek(cursor)
 
     def overdue(self, now_ns: int) -> bool:
-        """Return True, and back off, if it is time to resend the chunk or retry the read."""
-        if now_ns - self.sent_ns < self.retry_ns or self.reading:
+        """Return True, and back off, if it is time to resend the chunks or retry the read."""
+        if now_ns - self.progress_ns < self.retry_ns + 2 * self.window.rtt_ns:
             return False
-        if self.chunk is not None:
+        if self.inflight:
             self.retry_ns = min(2 * self.retry_ns, MAX_BACKOFF_FACTOR * self.min_retry_ns)
+            self.inflight = 0
+            self._passed.clear()
+            self.window.on_timeout()
         self.paused = False
         return True
 
@@ -114,6 +154,7 @@ class PartialSnapshot(msgspec.Struct):
     members: bytes
     """The encoded membership at `index`."""
     cursor: bytes = b""
+    received_bytes: int = 0
 
 
 class IncomingSnapshot:
@@ -134,7 +175,8 @@ class IncomingSnapshot:
 
     def ready(self, now_ns: int) -> bool:
         """Return True if another chunk can be accepted."""
-        return self.chunks_being_staged < MAX_STAGING_CHUNKS and now_ns >= self.pause_until_ns
+        has_room = self.chunks_being_staged < MAX_STAGING_CHUNKS + MAX_WINDOW_CHUNKS
+        return has_room and now_ns >= self.pause_until_ns
 
     def stage(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
         """Pass a chunk to the host for storage if it is the expected one, and ask the sender for the next.
@@ -150,13 +192,14 @@ class IncomingSnapshot:
         if message.cursor == arriving.cursor:
             self.partial = arriving
             arriving.cursor = message.next_cursor
+            arriving.received_bytes += len(message.data)
             self.chunks_being_staged += 1
             if not message.next_cursor:
                 self.installing = message.index
                 self.install(arriving, message.chunk())
                 return
             self.disk.effects.snapshot.append(SnapshotWrite(message.chunk()))
-        if self.ready(now_ns):
+        if self.chunks_being_staged < MAX_STAGING_CHUNKS:
             self.disk.send(sender, self.reply(message.term, message.index, arriving.cursor))
 
     def install(self, arriving: PartialSnapshot, last: SnapshotChunk) -> None:
@@ -170,7 +213,7 @@ class IncomingSnapshot:
         full = self.chunks_being_staged == MAX_STAGING_CHUNKS
         self.chunks_being_staged -= 1
         arriving = self.partial
-        if full and sender and arriving is not None and arriving.sender_term == term:
+        if full and sender and arriving is not None and arriving.sender_term == term and not self.installing:
             self.disk.send(sender, self.reply(term, arriving.index, arriving.cursor))
 
     def on_rejected(self, now_ns: int) -> None:

@@ -24,10 +24,11 @@ _WHOLE = "{index_type=kBinarySearch;partition_filters=false}"
 _PARTITIONED = "{index_type=kTwoLevelIndexSearch;partition_filters=true}"
 
 
-def bulk_read_options() -> ReadOptions:
+def bulk_read_options(read_ahead_bytes: int = 0) -> ReadOptions:
     """Return the options for reading blocks that are needed once, and should not evict others."""
     options = ReadOptions()
     options.fill_cache(False)  # type: ignore[call-arg]
+    options.set_readahead_size(read_ahead_bytes)
     return options
 
 

@@ -12,7 +12,8 @@ order    ...                                      -> msgpack, see ordered_index.
 deletions .. | slot u8                            -> msgpack, see state/deletions.py
 feed     ... | [log index u64]                    -> a header, or an entry's events, see feed/log.py
 search   ... | [index number u64]                 -> a version, or an index, see state/index_set.py
-Generation 0 holds the meta record of the group, generations 1 and up its data: one is current, a
+backlog  ... | owner u8 | log index u64           -> msgpack, see persistence/backlog.py
+Generation 0 holds the meta record and the backlog, generations 1 and up the data: one is current, a
 second one may be arriving as a snapshot, others are leftovers to be cleared.
 """
 
@@ -53,6 +54,8 @@ FAMILY_FEED = 10
 """The header and the records of the change feed."""
 FAMILY_SEARCH = 11
 """The definitions and the roots of the search indexes."""
+FAMILY_BACKLOG = 12
+"""Compacted log entries that a follower still needs."""
 
 GENERATION_META = 0
 GENERATION_FIRST = 1
@@ -118,6 +121,12 @@ def _after_group(group: int) -> bytes:
 def meta_key(group: int) -> bytes:
     """Return the engine key of a group's meta record."""
     return _prefix(group, GENERATION_META) + bytes((FAMILY_META,))
+
+
+def backlog_range(group: int) -> tuple[bytes, bytes]:
+    """Return the key range [start, end) of a group's backlog."""
+    start = family_prefix(_prefix(group, GENERATION_META), FAMILY_BACKLOG)
+    return start, prefix_end(start)
 
 
 def family_prefix(prefix: bytes, family: int) -> bytes:

@@ -52,6 +52,9 @@ MEMORY_TABLE_FLUSH_BYTES = 48 << 20
 that does not fit, and again after a write that is this large by itself.
 """
 
+READ_AHEAD_BYTES, SHORT_READ_AHEAD_BYTES = 256 << 10, 64 << 10
+"""How much a scan reads from an SST file at once: that of a view, and others, which are often short."""
+
 OPEN_TABLE_FILES = 512
 """The number of SST files kept open. Others are opened on demand."""
 
@@ -102,7 +105,7 @@ class RocksView:
 
     def __init__(self, engine: RocksEngine, database: Rdict) -> None:
         self._engine = engine
-        self._iterator: RdictIter | None = database.iter(bulk_read_options())
+        self._iterator: RdictIter | None = database.iter(bulk_read_options(READ_AHEAD_BYTES))
         self._snapshot: Snapshot | None = database.snapshot()
         self._scan: Scan | None = None
         self._is_slow = False
@@ -334,6 +337,7 @@ class RocksEngine:
     def scan(self, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Yield the (key, value) pairs with start <= key < end, in byte order, as of this call."""
         options = ReadOptions()
+        options.set_readahead_size(SHORT_READ_AHEAD_BYTES)
         options.set_iterate_upper_bound(end)  # Or the last step would cross all deleted keys after the range.
         return self.scan_iterator(self._require_database().iter(options), start, end)
 

@@ -615,7 +615,7 @@ def test_transfer_restarts_when_snapshot_is_no_longer_available() -> None:
     second = snapshot_read(core, cluster.now_ns)
     assert (second.snapshot, second.cursor) == (chunk.index, chunk.next_cursor)
     core.snapshot_chunk(cluster.now_ns, second, None)
-    assert snapshot_read(core, cluster.now_ns) == SnapshotRead(3, 0, b"", pressing=True)
+    assert snapshot_read(core, cluster.now_ns) == SnapshotRead(3, 0, b"")
     core.check()
 
 

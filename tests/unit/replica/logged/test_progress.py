@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from comity.replica import SnapshotChunk
 from comity.replica.logged import PROBE, SNAPSHOT, Progress
 from comity.replica.logged.flow_control import MAX_WINDOW_BYTES, MIN_WINDOW_BYTES, CatchUpWindow
 
@@ -68,7 +67,6 @@ def test_entries_covered_by_snapshot_transfer_are_not_retained() -> None:
     assert (peer.state, peer.retain_after) == (SNAPSHOT, 0)
     assert peer.transfer is not None
     peer.transfer.index = 40
-    peer.transfer.chunk = SnapshotChunk(40, 1, b"", b"", b"", b"")
     assert peer.retain_after == 40
     peer.on_ack(40)
     peer.become_replicate()

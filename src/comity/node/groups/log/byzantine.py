@@ -23,7 +23,8 @@ from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.charter import ORIGINAL_FORMAT
 from comity.protocols.byzantine.messages import BARRIER, BATCHES, ORDER, Block, Request, read_block
 from comity.protocols.byzantine.state_transfer import SELF
-from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.replica import NEVER, Committed, Protocol, SnapshotChunk, SnapshotRead
+from comity.replica.effects import StorageRequest
 from comity.store.machine.batch_dedup import FIRST_SESSION_ORIGIN
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.footprint import Footprint
@@ -204,11 +205,11 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
 
     # -- checkpoints
 
-    def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
+    def snapshot(self, request: StorageRequest) -> None:
         """Read or stage a snapshot chunk. The first read of a new checkpoint waits for a flush, and the core
         holds back decided blocks until then.
         """
-        if isinstance(request, SnapshotWrite):
+        if not isinstance(request, SnapshotRead):
             super().snapshot(request)
         elif request.peer == SELF and not request.cursor:
             self._pending_checkpoint_read = request

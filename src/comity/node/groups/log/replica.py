@@ -21,6 +21,7 @@ from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.log import catch_up
 from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.lazy_apply import LazyApply
 from comity.node.groups.log.read_ahead import ReadAhead
@@ -43,11 +44,10 @@ from comity.replica import (
     Outcome,
     Protocol,
     Record,
-    SnapshotRead,
-    SnapshotWrite,
     TransferLeadership,
     View,
 )
+from comity.replica.effects import BacklogRead, BacklogWrite, StorageRequest
 from comity.replica.logged import COMMAND, MEMBERS
 from comity.replica.logged.core import LoggedCore
 from comity.replica.logged.replicator import EAGER_COMMIT_NS
@@ -70,6 +70,8 @@ UNDECIDED_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between the leader's checks for undecided cross-shard transactions."""
 EXPIRY_INTERVAL_NS = 10 * MILLISECOND_NS
 """The least time between an idle leader's entries that expire keys, unless reads wait or it has a backlog."""
+MAX_THROTTLED_NS = 2000 * MILLISECOND_NS
+"""A replica that is still a standby after applying entries for this long applies them at full speed."""
 MAX_DEFERRED_TURNS = 2
 """The maximum number of consecutive turns in which applying is deferred."""
 MAX_REMEMBERED_TERMS = 256
@@ -116,6 +118,8 @@ class LogReplica(LogReplicaBase):
         self.lazy = LazyApply()
         self._may_apply_lazily = not getattr(getattr(core, "options", None), "eager_commit", True)
         """Whether the keyspace allows followers without waiting clients to lag."""
+        self._delays_acks = False
+        self._lagging_since_ns = NEVER
         self._throttled = False
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = self._expiry_timer_ns = 0
@@ -314,8 +318,26 @@ class LogReplica(LogReplicaBase):
         self.committed_entries += entries
         for entry in entries:
             self.committed_bytes += len(entry.payload)
+        if self.committed_bytes > LAG_THRESHOLD_BYTES:
+            self._pace_sender()
         if self.traced_entries:
             self.entry_tracer.on_committed(entries[-1].index)
+
+    def _pace_sender(self) -> None:
+        """Delay acknowledgements while too many entries wait to be applied."""
+        if not isinstance(self.core, LoggedCore):
+            return
+        if self.committed_bytes > catch_up.MAX_UNAPPLIED_CHUNKS * self.bounds.snapshot_chunk_bytes:
+            self._delays_acks = self.core.disk.delays_acks = True
+        elif self._delays_acks:
+            self._delays_acks = False
+            self.core.disk.release_ack()
+            self.context.dirty_groups[self.key] = None
+
+    def _may_throttle(self, now_ns: int) -> bool:
+        """Return whether a standby may apply slowly: not if that has failed to keep up with the writes."""
+        self._lagging_since_ns = min(self._lagging_since_ns, now_ns)
+        return now_ns - self._lagging_since_ns < MAX_THROTTLED_NS
 
     @property
     def is_lagging(self) -> bool:  # type: ignore[override]
@@ -340,7 +362,7 @@ class LogReplica(LogReplicaBase):
         entries = self.committed_entries
         if not (entries or self.reads.awaiting_apply) or self.installing_snapshot:
             return False
-        if self.is_standby and self.oldest_ns() == NEVER:
+        if self.is_standby and self.oldest_ns() == NEVER and self._may_throttle(now_ns):
             self._throttled = not self.context.catch_up_throttle.try_acquire(now_ns)
             if self._throttled:
                 return False
@@ -415,6 +437,8 @@ class LogReplica(LogReplicaBase):
             self.writes.proposer.on_entries_applied()
         if self.traced_entries:
             self.entry_tracer.on_applied(machine.applied)
+        if self._delays_acks:
+            self._pace_sender()
         if machine.command_exception_count:
             self.log_command_failure()
         if self.reads.awaiting_apply:
@@ -460,9 +484,16 @@ class LogReplica(LogReplicaBase):
         for answer in self.machine.apply(entry.index, entry.term, entry.payload):
             self.writes.on_batch_applied(answer.sequence, answer.replies)
 
-    def snapshot(self, request: SnapshotRead | SnapshotWrite) -> None:
-        """Queue a storage job that reads or stages a snapshot chunk."""
-        self.jobs.queue_snapshot_job(self, request)
+    def snapshot(self, request: StorageRequest) -> None:
+        """Queue a storage job for a snapshot chunk or for the backlog."""
+        if isinstance(request, BacklogRead | BacklogWrite):
+            catch_up.queue_backlog_job(self.jobs, self, request)
+        else:
+            self.jobs.queue_snapshot_job(self, request)
+
+    @property
+    def backlog_bytes(self) -> int:
+        return self.core.followers.backlog.size_bytes if isinstance(self.core, LoggedCore) else 0
 
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
@@ -476,6 +507,7 @@ class LogReplica(LogReplicaBase):
         kept = () if replaces else (entry for entry in self.committed_entries if entry.index > index)
         self.committed_entries = deque(kept)
         self.committed_bytes = sum(len(entry.payload) for entry in self.committed_entries)
+        self._pace_sender()
         self.core.snapshot_installed(now_ns, index)
         last = self.machine.last_sequence(self.context.node, self.context.incarnation)
         self.writes.on_snapshot_installed(last, replaces)
@@ -621,6 +653,8 @@ class LogReplica(LogReplicaBase):
         """Let the core compact its log up to the index that is durable in the storage engine."""
         self.machine.synced()
         if self.machine.durable > self.core.compaction_index():
+            if isinstance(self.core, LoggedCore):
+                catch_up.limit_backlog(self.jobs, self.core)
             self.core.compact(now_ns, self.machine.durable)
             self.context.dirty_groups[self.key] = None
 

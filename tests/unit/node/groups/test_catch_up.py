@@ -1,0 +1,128 @@
+"""A distant replica catches up while clients write many times as much as the log holds."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+import pytest
+from tests.support.distant_cluster import DistantCluster
+
+from comity.node import NodeLimits
+from comity.node.groups.disk_jobs import StorageJobs
+from comity.node.groups.log.replica import LogReplica
+from comity.replica.logged import LoggedCore
+from comity.store.engines import layout
+
+DATA_BYTES, MAX_LOG_BYTES = 600_000, 8000
+
+
+class CatchUp:
+    """Node 3 returns from far away, and needs a snapshot of keyspace `k`."""
+
+    def __init__(self, mode: str = "raft", **limits: int) -> None:
+        bounds = NodeLimits(snapshot_chunk_bytes=1100, log_bytes=32_000, segment_bytes=16_000, **limits)
+        self.cluster = cluster = DistantCluster(bounds=bounds)
+        self.rng = random.Random(1)
+        cluster.elect()
+        create = (
+            f"KEYSPACE CREATE k REPLICATION {mode} OPTION keep_log_bytes 1000 OPTION max_append_bytes "
+            f"2000 OPTION max_inflight_bytes 32000 OPTION max_log_bytes {MAX_LOG_BYTES}"
+        )
+        assert cluster.call(1, tuple(create.split()), within_ms=5000) == b"+OK\r\n"
+        cluster.run(1000)
+        cluster.kill(3)
+        cluster.run(8000)
+        self.client = cluster.connect(1)
+        for number in range(DATA_BYTES // 5000):
+            self.write(*range(5 * number, 5 * number + 5), size=1000)
+        cluster.distant = {3}
+        cluster.start(3)
+
+    def write(self, *keys: int, size: int = 400) -> None:
+        self.cluster.send(1, self.client, *[("SET", f"k:{key}", self.rng.randbytes(size)) for key in keys])
+        self.cluster.run(20)
+        assert b"-" not in self.cluster.received(1, self.client)
+
+    def write_until(self, condition: Callable[[], object], seconds: int) -> None:
+        for _ in range(50 * seconds):
+            self.write(self.rng.randrange(50))
+            if condition():
+                return
+        raise AssertionError(f"not within {seconds} s")
+
+    def replica(self, node: int) -> LogReplica | None:
+        replicas = self.cluster.hosts[node].router.replicas.values()
+        return next((g for g in replicas if g.keyspace_name == "k" and isinstance(g, LogReplica)), None)
+
+    def replicas(self) -> list[LogReplica]:
+        return [each for node in self.cluster.hosts if (each := self.replica(node))]
+
+    def has_caught_up(self) -> bool:
+        near, far = self.replica(1), self.replica(3)
+        return bool(
+            near and far and near.machine.applied - far.machine.applied < 30 and far.core.members.votes(3)
+        )
+
+    def stored_backlog_bytes(self) -> int:
+        span = layout.backlog_range(self.replicas()[0].number)
+        return sum(len(data) for engine in self.cluster.engines.values() for _, data in engine.scan(*span))
+
+    def assert_converges(self) -> None:
+        self.cluster.run(2000)
+        first, *others = [each.digest() for each in self.replicas()]
+        assert others == [first, first]
+        assert not self.stored_backlog_bytes()
+
+
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup", "primary-backup OPTION mode async"])
+def test_distant_replica_catches_up_from_a_backlog_on_disk(mode: str) -> None:
+    run = CatchUp(mode)
+    run.write_until(lambda: run.stored_backlog_bytes() > 6 * MAX_LOG_BYTES, 15)
+    for each in run.replicas():
+        assert isinstance(each.core, LoggedCore)
+        assert each.core.log.size_bytes < 2 * MAX_LOG_BYTES
+    run.write_until(run.has_caught_up, 10)  # One chunk per round trip would take 120 s.
+    run.assert_converges()
+
+
+def test_transfer_resumes_after_a_partition() -> None:
+    run = CatchUp()
+    run.write_until(lambda: run.stored_backlog_bytes() > 50_000, 10)
+    run.cluster.cut = {(1, 3), (2, 3), (3, 1), (3, 2)}
+    run.write_until(lambda: run.stored_backlog_bytes() > 130_000, 5)
+    run.cluster.cut = set()
+    run.write_until(run.has_caught_up, 10)
+    run.assert_converges()
+
+
+def test_transfer_keeps_to_the_configured_rate() -> None:
+    run = CatchUp(transfer_rate_bytes=DATA_BYTES // 10)
+    began_ns = run.cluster.now_ns
+    run.write_until(run.has_caught_up, 18)
+    assert run.cluster.now_ns - began_ns > 10e9
+
+
+def test_restart_deletes_the_backlog() -> None:
+    run = CatchUp()
+    run.write_until(lambda: run.stored_backlog_bytes() > 30_000, 10)
+    for node in (1, 2):
+        run.cluster.kill(node)
+    assert run.stored_backlog_bytes()
+    for node in (1, 2):
+        run.cluster.start(node)
+    run.cluster.run(12_000)
+    run.assert_converges()
+
+
+def test_follower_that_cannot_apply_stops_the_backlog(monkeypatch: pytest.MonkeyPatch) -> None:
+    run = CatchUp()
+    run.write_until(lambda: run.stored_backlog_bytes() > 50_000, 10)
+    with monkeypatch.context() as patch:
+        patch.setattr(StorageJobs, "at_unflushed_limit", property(lambda jobs: jobs.context.node == 3))
+        run.write_until(lambda: run.stored_backlog_bytes() > 200_000, 20)
+        far = run.replica(3)
+        assert far is not None
+        assert 30_000 < far.committed_bytes < 90_000
+    run.write_until(run.has_caught_up, 10)
+    run.assert_converges()
