@@ -160,6 +160,13 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
         for each in seen
         if each.status is not None and not each.status["ready"]
     ]
+    notes += [
+        f"node {node} {verb} on {name}: {text}"
+        for each in seen
+        for name, group in each.keyspaces.items()
+        for field, verb in (("catching_up", "is catching up"), ("stuck", "cannot catch up"))
+        for node, text in group.get(field, {}).items()
+    ]
     notes += [reason for each in seen for reason in (each.status or {}).get("lacking", ())]
     notes += [
         f"node {each.node}: the external backend of {name!r} is failing: {group['trouble']}"

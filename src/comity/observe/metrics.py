@@ -175,6 +175,8 @@ class _Collector:
                 "applied",
             ),
             "comity_durable": ("The applied index that is durable in the storage engine.", "durable"),
+            "comity_backlog_bytes": ("Log entries kept on disk for replicas that catch up.", "backlog_bytes"),
+            "comity_stuck_replicas": ("Followers that cannot finish catching up.", "stuck_replicas"),
             "comity_waiting_commands": ("Commands queued for batching.", "waiting_commands"),
         }
         statuses = {name: group.status() for name, group in self._named_replicas()}

@@ -110,6 +110,16 @@ def unavailable_groups(cluster: AlertInput) -> Findings:
     }
 
 
+def stuck_replicas(cluster: AlertInput) -> Findings:
+    """Find nodes with a replica that cannot finish catching up."""
+    return {
+        f"node {node}": f"cannot catch up on {cluster.names.get(group.number, group.number)}: {reason}"
+        for status in cluster.statuses.values()
+        for group in status.groups
+        for node, reason in group.stuck.items()
+    }
+
+
 def slow_disk(cluster: AlertInput) -> Findings:
     """Find nodes on which at least three, and more than 1%, of the recent WAL fsyncs took over 100 ms."""
     found = {}
@@ -337,6 +347,15 @@ RULES = (
         "max by (keyspace) (comity_served) == 0 or (count by (keyspace) (comity_database) "
         "unless on (keyspace) comity_served and on () up{job='comity'} == 0)",
         unavailable_groups,
+    ),
+    Rule(
+        "catch-up-stuck",
+        "A replica cannot finish catching up, so its keyspace has one copy fewer.",
+        "`comity status` gives the reason. Check that node's link, disk and log. On the sender, free disk "
+        "space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. Otherwise reduce the writes.",
+        "comity_stuck_replicas > 0",
+        stuck_replicas,
+        30,
     ),
     Rule(
         "slow-disk",

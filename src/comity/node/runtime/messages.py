@@ -520,6 +520,10 @@ class GroupStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     keys: int | None = msgspec.field(name="keys", default=None)
     """The number of keys, or None if it is unknown."""
     keys_estimated: bool = msgspec.field(name="keys_estimated", default=False)
+    catching_up: dict[str, str] = msgspec.field(name="catching_up", default={})
+    """By node ID, the progress of each replica to which this one sends a snapshot or its backlog."""
+    stuck: dict[str, str] = msgspec.field(name="stuck", default={})
+    """By node ID, why such a replica cannot finish."""
 
 
 class SlowCommand(msgspec.Struct, frozen=True):

@@ -394,6 +394,8 @@ def _group_status(group: Replica, keys: int | None, is_exact: bool) -> GroupStat
         ahead_ms=group.clock_lead_ms(),
         keys=keys,
         keys_estimated=keys is not None and not is_exact,
+        catching_up=status.get("catching_up", {}),
+        stuck=status.get("stuck", {}),
     )
 
 

@@ -91,6 +91,10 @@ class LocalStatus:
             if reason:
                 return f"keyspace {group.keyspace_name} {reason}"
         if not self.reconciler.metadata.ready:
+            if applied := self.router.default.machine.applied:
+                return (
+                    f"catching up: at log entry {applied:,}, and the list of keyspaces is not confirmed yet"
+                )
             return "starting: this node has not loaded the list of keyspaces yet"
         return (
             ""

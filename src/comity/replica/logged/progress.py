@@ -48,7 +48,6 @@ class Progress:
         "match",
         "next",
         "node",
-        "overruns",
         "pace",
         "paused",
         "probe_bytes",
@@ -57,6 +56,7 @@ class Progress:
         "sent_ns",
         "state",
         "transfer",
+        "was_outrun",
     )
 
     def __init__(self, node: NodeId, next_index: int, now_ns: int) -> None:
@@ -87,8 +87,8 @@ class Progress:
         self.transfer: Transfer | None = None
         """The snapshot transfer to the follower. Only set in SNAPSHOT."""
         self.pace = Pace()
-        self.overruns = 0
-        """How often entries that the follower needed were dropped while it was catching up."""
+        self.was_outrun = False
+        """Whether the follower is catching up, and entries that it needed had to be dropped meanwhile."""
         self.round = 0
         """The latest heartbeat round that the follower acknowledged."""
         self.commit_sent = 0
@@ -160,8 +160,12 @@ class Progress:
         then, count only from where the probe starts: the entries that this leader has added, or more after a
         rejection.
         """
-        known = self.match if self.match or self.state is REPLICATE else self.next - 1
-        return max(0, last - known)
+        return max(0, last - self.presumed_match)
+
+    @property
+    def presumed_match(self) -> int:
+        """`match`, or until the first acknowledgement the index after which the probe starts."""
+        return self.match if self.match or self.state is REPLICATE else self.next - 1
 
     def overdue(self, now_ns: int, retry_ns: int) -> bool:
         """Return True if the Appends in flight have timed out. `retry_ns` is the timeout of a small one."""

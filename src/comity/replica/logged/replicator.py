@@ -190,6 +190,7 @@ class Replicator:
             self.release_backlog(now_ns)
         for peer in self.peers:
             peer.pace.sample(now_ns, peer.match, last)
+            peer.was_outrun = peer.was_outrun and self.is_far_behind(peer)
             if now_ns - peer.last_contact_ns >= self.silence_timeout_ns:
                 continue
             if peer.transfer is not None:
@@ -230,14 +231,12 @@ class Replicator:
         backlog.keep(needed, log.compactable(index, held, keep_bytes, most_bytes))
         log.shorten(index, held, keep_bytes, most_bytes)
         for peer in served:
-            if peer.retain_after < backlog.base:
-                peer.overruns += peer in far_behind
-            elif not self.is_far_behind(peer):
-                peer.overruns = 0
+            if peer.retain_after < backlog.base and peer in far_behind:
+                peer.was_outrun = True
 
     def is_far_behind(self, peer: Progress) -> bool:
         """Return True if a follower is being sent a snapshot or the backlog."""
-        return peer.transfer is not None or self.log.last - peer.lag(self.log.last) < self.log.base
+        return peer.transfer is not None or peer.presumed_match < self.log.base
 
     def served_followers(self, now_ns: int) -> list[Progress]:
         """Return the followers for which entries are kept: the live ones that can continue from them."""
@@ -245,7 +244,7 @@ class Replicator:
             peer
             for peer in self.peers
             if (peer.transfer is None or peer.transfer.index)
-            and max(peer.retain_after, peer.next - 1) >= self.backlog.base
+            and max(peer.retain_after, peer.presumed_match) >= self.backlog.base
             and now_ns - peer.last_contact_ns
             < (BACKLOG_SILENCE_NS if self.is_far_behind(peer) else self.silence_timeout_ns)
         ]

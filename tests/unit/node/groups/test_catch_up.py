@@ -7,10 +7,13 @@ from collections.abc import Callable
 
 import pytest
 from tests.support.distant_cluster import DistantCluster
+from tests.support.settled_cluster import settled_cluster
 
+from comity.cli.status import _health_notes
 from comity.node import NodeLimits
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.log.replica import LogReplica
+from comity.ops.node_status import NodeStatus
 from comity.replica.logged import LoggedCore
 from comity.store.engines import layout
 
@@ -24,13 +27,14 @@ class CatchUp:
         bounds = NodeLimits(snapshot_chunk_bytes=1100, log_bytes=32_000, segment_bytes=16_000, **limits)
         self.cluster = cluster = DistantCluster(bounds=bounds)
         self.rng = random.Random(1)
-        cluster.elect()
+        settled_cluster(cluster)
         create = (
             f"KEYSPACE CREATE k REPLICATION {mode} OPTION keep_log_bytes 1000 OPTION max_append_bytes "
             f"2000 OPTION max_inflight_bytes 32000 OPTION max_log_bytes {MAX_LOG_BYTES}"
         )
         assert cluster.call(1, tuple(create.split()), within_ms=5000) == b"+OK\r\n"
         cluster.run(1000)
+        self.number = self.replicas()[0].number
         cluster.kill(3)
         cluster.run(8000)
         self.client = cluster.connect(1)
@@ -65,7 +69,7 @@ class CatchUp:
         )
 
     def stored_backlog_bytes(self) -> int:
-        span = layout.backlog_range(self.replicas()[0].number)
+        span = layout.backlog_range(self.number)
         return sum(len(data) for engine in self.cluster.engines.values() for _, data in engine.scan(*span))
 
     def assert_converges(self) -> None:
@@ -126,3 +130,22 @@ def test_follower_that_cannot_apply_stops_the_backlog(monkeypatch: pytest.Monkey
         assert 30_000 < far.committed_bytes < 90_000
     run.write_until(run.has_caught_up, 10)
     run.assert_converges()
+
+
+def test_status_shows_the_progress_and_an_alert_says_when_the_backlog_is_too_small() -> None:
+    run = CatchUp(backlog_bytes=40_000)
+    hosts = run.cluster.hosts
+
+    def notes() -> str:
+        assert run.stored_backlog_bytes() <= 40_000
+        return "\n".join(_health_notes([NodeStatus(node, "", host.status()) for node, host in hosts.items()]))
+
+    run.write_until(lambda: "node 3 is catching up on k: 0.1 MiB of a snapshot of about 0.6" in notes(), 5)
+    assert "cannot" not in notes()
+    assert (far := run.replica(3)) is not None
+    assert far.health() == "is catching up: 0.1 MiB of a snapshot received"
+    run.write_until(lambda: "node 3 cannot catch up on k: its backlog outgrew the limit" in notes(), 5)
+    run.write_until(lambda: "catch-up-stuck" in str(run.cluster.notes[-5:]), 45)
+    run.cluster.run(6000)
+    run.assert_converges()
+    assert "catch" not in notes()

@@ -693,7 +693,7 @@ class LogReplica(LogReplicaBase):
             return "differs from the other replicas, and awaits its repair"
         if not self.core.leader:
             return "has no leader known to this node"
-        return "is installing a snapshot" if self.installing_snapshot else ""
+        return "is installing a snapshot" if self.installing_snapshot else catch_up.receiver_health(self)
 
     @property
     def view(self) -> View | None:
@@ -717,6 +717,7 @@ class LogReplica(LogReplicaBase):
             "waiting_commands": self.writes.queue.waiting_commands,
             "waiting_reads": len(self.reads.awaiting_round),
             "installing": self.installing_snapshot,
+            **catch_up.sender_status(self),
         }
 
     def check(self) -> None:

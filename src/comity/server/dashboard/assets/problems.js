@@ -44,6 +44,12 @@ export function findProblems({ cluster, error }) {
     const [rule, ...subject] = name.split(" ");
     if (!LOCAL_ALERTS.has(rule)) add("bad", rule, `${shardName(subject.join(" "))}: ${text} (active for ${formatDuration((cluster.at_ms - since) / 1000)}).`);
   }
+  for (const group of cluster.nodes.flatMap(({ sight }) => sight?.groups ?? [])) {
+    for (const [node, progress] of Object.entries(group.catching_up ?? {})) {
+      const keyspace = cluster.keyspaces.find(({ shards }) => shards.some(({ number }) => number === group.number));
+      results.push({ kind: "warn", text: `Node ${node} is catching up on ${keyspace?.name ?? group.number}: ${progress}.` });
+    }
+  }
   for (const { name, trouble } of cluster.keyspaces)
     if (trouble) results.push({ kind: "warn", text: `Keyspace ${name}: ${trouble}` });
   return results;
