@@ -14,7 +14,7 @@ from comity.node.runtime.turn import Envelope
 STEP_MS = 10
 
 
-class DistantCluster(Cluster):
+class DelayedCluster(Cluster):
     """Delays the frames from and to the nodes in `distant`, in order."""
 
     distant: Container[int] = ()

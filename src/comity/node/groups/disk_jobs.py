@@ -51,7 +51,7 @@ into `FLUSH_SLOTS` wall-clock slots, and each node flushes in the slot that its 
 can form a quorum meanwhile.
 """
 MAX_JOINED_JOBS = 16
-"""How many received chunks one job may store. Each job waits for a turn, which is long on a busy node."""
+"""How many jobs for snapshot chunks may run as one. Each waits for a turn, which is long on a busy node."""
 READ_BURST_NS = 100_000_000
 """For how long snapshot reads may save up their rate."""
 
@@ -561,7 +561,14 @@ class StorageJobs:
             work, size = self._paced_reads.popleft()
             share_ns = size * SECOND_NS // self.context.bounds.transfer_rate_bytes
             self._next_paced_read_ns = max(self._next_paced_read_ns, now_ns - READ_BURST_NS) + share_ns
-            self._queued_jobs.append(work)
+            self._queue_joined(work)
+
+    def _queue_joined(self, work: _QueuedJob) -> None:
+        """Queue a job for snapshot chunks, as a part of the last job if that is of the same kind."""
+        queued = self._queued_jobs
+        if queued and queued[-1].kind == work.kind and queued[-1].parts < MAX_JOINED_JOBS:
+            work = queued.pop().followed_by(work)
+        queued.append(work)
 
     def _stage_chunk(self, group: LogReplicaBase, request: SnapshotWrite) -> None:
         """Queue a job that writes a received snapshot chunk to the staging area and, after the last chunk,
@@ -600,12 +607,11 @@ class StorageJobs:
                 group.core.snapshot_staged(self.context.now_ns)
             self.context.dirty_groups[group.key] = None
 
-        work = _QueuedJob("snapshot-install" if last else "snapshot-stage", run, then)
-        queued = self._queued_jobs
-        if not last and queued and queued[-1].kind == work.kind and queued[-1].parts < MAX_JOINED_JOBS:
-            work = queued.pop().followed_by(work)
-        queued.append(work)
-        self._reschedule()
+        if last:
+            self.add("snapshot-install", run, then)
+        else:
+            self._queue_joined(_QueuedJob("snapshot-stage", run, then))
+            self._reschedule()
 
 
 def _nothing() -> None:

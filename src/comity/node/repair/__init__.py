@@ -7,6 +7,7 @@ of the log's start. Recovery handles that case already.
 - `coordinator.py` decides when to repair, and takes turns with the other nodes.
 - `restorer.py` executes a `RepairOrder`, one group at a time.
 - `groups.py` lists the node's groups, and checks a snapshot against a group's WAL records.
+- `download.py` fetches a snapshot from another node.
 - `donor.py` supplies snapshots to other nodes.
 - `hooks.py` is what a repair needs from the I/O driver.
 """

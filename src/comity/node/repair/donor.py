@@ -18,10 +18,28 @@ from comity.node.runtime.repair_messages import (
     RepairOffer,
 )
 from comity.replica import NodeId
+from comity.replica.logged.chunk_window import MAX_WINDOW_CHUNKS
 from comity.store.engines import Engine, layout
 from comity.store.errors import EngineError, StoreError
 from comity.store.persistence.meta import decode_meta
 from comity.store.persistence.snapshots import SnapshotSender
+
+
+class _Upload(SnapshotSender):
+    """A snapshot that one peer is copying."""
+
+    following: ChunkRequest | None = None
+    """The request for the chunk after the one that was read last."""
+
+    def resolve(self, request: ChunkRequest) -> ChunkRequest | None:
+        """Return the request with its index and cursor, or None if its predecessor was lost or the last."""
+        if not request.follows:
+            return request
+        following = self.following
+        return following if following and following.cursor and following.number == request.number else None
+
+    def _finish_transfer(self, index: int) -> None:
+        """Leave the view open until `close`, because the chunks in flight may be lost."""
 
 
 @dataclass(eq=False)
@@ -36,9 +54,10 @@ class Donor:
     is_withheld: Callable[[int], bool]
     """Returns whether a group must not be supplied."""
     _unreadable: set[int] = field(default_factory=set)
-    _senders: dict[NodeId, tuple[int, SnapshotSender]] = field(default_factory=dict)
+    _senders: dict[NodeId, tuple[int, _Upload]] = field(default_factory=dict)
     """The group that each peer is copying, and its open snapshot. Only storage jobs use the snapshot."""
-    _reading_for: set[NodeId] = field(default_factory=set)
+    _queued: dict[NodeId, set[int]] = field(default_factory=dict)
+    """The numbers of each peer's requests that wait for a job."""
 
     def offer(self, peer: NodeId, groups: Iterable[int]) -> None:
         """Tell a peer which of the groups this node can supply."""
@@ -61,37 +80,43 @@ class Donor:
         return None if meta is None else Position(meta.term, meta.applied)
 
     def on_request(self, peer: NodeId, number: int, request: ChunkRequest) -> None:
-        """Queue a job that reads a chunk, unless one is queued for this peer."""
-        if peer in self._reading_for:
+        """Queue a job that reads a chunk, unless one is queued for this request."""
+        queued = self._queued.setdefault(peer, set())
+        is_open = self._senders.get(peer, (-1,))[0] == number
+        if request.number in queued or len(queued) > MAX_WINDOW_CHUNKS or (request.follows and not is_open):
             return
         if self.engine is None or self._position(number) is None:
             self._respond(peer, number, request, None)
             return
-        if not request.cursor or self._senders.get(peer, (-1,))[0] != number:
+        if not (is_open and (request.cursor or request.follows)):
             self.release(peer)
-            self._senders[peer] = (number, SnapshotSender(self.engine, number, max_views=1))
+            self._senders[peer] = (number, _Upload(self.engine, number, max_views=1))
             self.jobs.sync()  # The offer named the applied index, which may not be in the engine yet.
-        sender, found = self._senders[peer][1], list[Chunk]()
-        self._reading_for.add(peer)
+        sender, found = self._senders[peer][1], list[Chunk | None]()
+        chunk_bytes = self.context.bounds.snapshot_chunk_bytes
+        queued.add(request.number)
 
         def run() -> None:
+            if (wanted := sender.resolve(request)) is None:
+                return
+            found.append(None)
             try:
-                data = sender.chunk(
-                    request.cursor, request.index, self.context.bounds.snapshot_chunk_bytes, 0
-                )
+                data = sender.chunk(wanted.cursor, wanted.index, chunk_bytes, 0)
             except StoreError as error:
                 # This node keeps running. With a peer under repair, the quorum may need it.
                 if not isinstance(error, EngineError) or error.corrupt:
                     self._unreadable.add(number)
                 return
             if data is not None:
-                found.append(Chunk(data.index, data.term, data.members, data.next_cursor, data.data))
+                found[0] = Chunk(data.index, data.term, data.members, data.next_cursor, data.data)
+                sender.following = ChunkRequest(request.number + 1, data.index, data.next_cursor)
 
         def then() -> None:
-            self._reading_for.discard(peer)
-            self._respond(peer, number, request, found[0] if found else None)
+            queued.discard(request.number)
+            if found:
+                self._respond(peer, number, request, found[0])
 
-        self.jobs.add("snapshot-read", run, then)
+        self.jobs.add_snapshot_read(run, then, chunk_bytes)
 
     def _respond(self, peer: NodeId, number: int, request: ChunkRequest, chunk: Chunk | None) -> None:
         replica = self.jobs.replicas.get(number)
@@ -101,7 +126,7 @@ class Donor:
     def release(self, peer: NodeId) -> None:
         """Close the snapshot that a peer was copying, if there is one."""
         if (opened := self._senders.pop(peer, None)) is not None:
-            self.jobs.add("snapshot-read", opened[1].close, lambda: None)
+            self.jobs.add_snapshot_read(opened[1].close, lambda: None, 0)
 
     @property
     def peers(self) -> list[NodeId]:

@@ -15,13 +15,11 @@ from typing import TypeVar
 from comity.keyspaces.catalogue import EMPTY, Catalogue, CatalogueDecoder
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.factory import ReplicaFactory
+from comity.node.repair.download import Download
 from comity.node.repair.groups import StoredGroup, catalogue_groups, configured_groups, fits, is_outdated
 from comity.node.repair.hooks import RepairHooks
-from comity.node.runtime import messages
 from comity.node.runtime.repair_messages import (
-    KIND_CHUNK_REQUEST,
     Chunk,
-    ChunkRequest,
     ChunkResponse,
     Position,
     RepairOffer,
@@ -35,8 +33,6 @@ from comity.store.persistence.meta import Meta, decode_meta, encode_meta
 from comity.store.persistence.snapshots import SnapshotReceiver
 from comity.units import MILLISECOND_NS
 
-RESEND_NS = 1000 * MILLISECOND_NS
-"""A request for a chunk is repeated after this time."""
 DONOR_TIMEOUT_NS = 3000 * MILLISECOND_NS
 """A peer that has not renewed its offer for this long no longer supplies the group."""
 MAX_FAILURES = 5
@@ -68,8 +64,7 @@ class Restorer:
     copied_bytes: int = 0
     _offers: dict[NodeId, tuple[int, dict[int, Position]]] = field(default_factory=dict)
     """The time and the content of each peer's last offer."""
-    _request_number: int = 0
-    _response: ChunkResponse | None = None
+    _download: Download | None = None
 
     def __post_init__(self) -> None:
         self.context = self.factory.context
@@ -85,8 +80,8 @@ class Restorer:
         self._offers[peer] = (self.context.now_ns, offer.positions)
 
     def on_response(self, response: ChunkResponse) -> None:
-        if response.number == self._request_number:
-            self._response = response
+        if self._download is not None:
+            self._download.on_response(response)
             self.resume()
 
     # -- the procedure
@@ -266,22 +261,26 @@ class Restorer:
         number, offered = group.number, self._offer_of(donor, group.number)
         assert offered is not None
         current = (yield from self._job(partial(_meta_in, target, number))).generation
-        receiver, index, cursor = SnapshotReceiver(target, number), offered.index, b""
+        receiver = SnapshotReceiver(target, number)
+        download = self._download = Download(self.context, donor, number, offered.index)
         while True:
-            response = yield from self._fetch(donor, number, index, cursor)
-            if response is None or (chunk := response.chunk) is None:
+            while not (taken := download.take()):
+                if self._offer_of(donor, number) is None:
+                    return False
+                yield
+            chunks = [(cursor, response.chunk) for cursor, response in taken if response.chunk is not None]
+            if len(chunks) < len(taken):
                 return False
-            if not cursor and not (yield from self._prepare_wal(group, chunk, response.view)):
+            cursor, first = chunks[0]
+            if not cursor and not (yield from self._prepare_wal(group, first, taken[0][1].view)):
                 return False
-            place = (chunk.index, chunk.term, chunk.members, cursor, chunk.next_cursor)
             try:
-                yield from self._job(partial(receiver.stage, *place, chunk.data, current))
+                yield from self._job(partial(_stage, receiver, chunks, current))
                 if not cursor and not number and not self._has_current_catalogue(receiver.staged_meta()):
                     return False
                 self.waiting = ""
-                self.copied_bytes += len(chunk.data)
-                index, cursor = chunk.index, chunk.next_cursor
-                if not cursor:
+                self.copied_bytes += sum(len(chunk.data) for _, chunk in chunks)
+                if not chunks[-1][1].next_cursor:
                     yield from self._job(partial(_install, target, number, receiver.completed_meta()))
                     return True
             except SnapshotError:
@@ -289,19 +288,6 @@ class Restorer:
 
     def _has_current_catalogue(self, meta: Meta) -> bool:
         return not is_outdated(self.factory, _catalogue_of(meta))
-
-    def _fetch(self, donor: NodeId, number: int, index: int, cursor: bytes) -> Steps[ChunkResponse | None]:
-        """Return the response to a request for a chunk, or None once the donor's offer has ended."""
-        context = self.context
-        self._request_number = int.from_bytes(context.random_bytes(7), "big")
-        self._response, resend_ns = None, 0
-        body = messages.encode(ChunkRequest(self._request_number, index, cursor))
-        while self._response is None and self._offer_of(donor, number) is not None:
-            if context.now_ns >= resend_ns:
-                context.send(donor, number, KIND_CHUNK_REQUEST, body)
-                resend_ns = context.now_ns + RESEND_NS
-            yield
-        return self._response
 
     def _prepare_wal(self, group: StoredGroup, chunk: Chunk, view: View | None) -> Steps[bool]:
         """Return whether the snapshot fits the group's WAL records. If it was written under a view that this
@@ -336,6 +322,11 @@ def _catalogue_of(meta: Meta) -> Catalogue:
 
 def _catalogue_in(engine: Engine) -> Catalogue:
     return _catalogue_of(_meta_in(engine, 0))
+
+
+def _stage(receiver: SnapshotReceiver, chunks: list[tuple[bytes, Chunk]], current: int) -> None:
+    for cursor, chunk in chunks:
+        receiver.stage(chunk.index, chunk.term, chunk.members, cursor, chunk.next_cursor, chunk.data, current)
 
 
 def _install(engine: Engine, number: int, meta: Meta) -> None:

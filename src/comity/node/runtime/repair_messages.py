@@ -67,13 +67,15 @@ class RepairOffer(msgspec.Struct, frozen=True, array_like=True):
     positions: dict[int, Position]
 
 
-class ChunkRequest(msgspec.Struct, frozen=True, array_like=True):
+class ChunkRequest(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """Asks for a chunk of a group's snapshot; see `SnapshotSender.chunk`."""
 
     number: int
     """The ID of the request. A repeated request has the same ID."""
     index: int
     cursor: bytes
+    follows: bool = False
+    """Whether it asks for the chunk after that of request `number - 1`, in place of `index` and `cursor`."""
 
 
 class Chunk(msgspec.Struct, frozen=True, array_like=True):

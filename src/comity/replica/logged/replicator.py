@@ -92,13 +92,9 @@ class Replicator:
                         break
 
     def may_pipeline(self, peer: Progress) -> bool:
-        """Return True if flow control allows another Append to a follower that has some in flight.
-
-        A follower that lacks committed entries is catching up, and gets one Append at a time.
-        """
+        """Return True if flow control allows another Append to a follower that has some in flight."""
         return (
-            peer.next > self.log.commit
-            and len(peer.inflight) < self.options.max_inflight_messages
+            len(peer.inflight) < self.options.max_inflight_messages
             and peer.inflight_bytes < self.options.max_inflight_bytes
         )
 

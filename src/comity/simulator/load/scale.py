@@ -29,6 +29,8 @@ SCALED = (
     "NodeLimits.forwarded_bytes",
     "NodeLimits.unflushed_bytes",
     "NodeLimits.snapshot_chunk_bytes",
+    "NodeLimits.transfer_rate_bytes",
+    "NodeLimits.backlog_bytes",
     "ReplicatedLimits.reclaimed_per_entry",
     "node.host.APPLY_BYTES_PER_TURN",
     "node.clients.manager.READ_BYTES_PER_TURN",

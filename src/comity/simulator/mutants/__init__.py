@@ -10,6 +10,7 @@ cross-shard transactions in `transactions`, and those that the generated workloa
 from comity.simulator.mutants import (
     atomicity,
     byzantine,
+    catch_up,
     chain,
     change_feed,
     clocks,
@@ -45,6 +46,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *lost_disk.MUTANTS,
     *scrub.MUTANTS,
     *repairs.MUTANTS,
+    *catch_up.MUTANTS,
     *values.MUTANTS,
     *disk_reads.MUTANTS,
     *moving.MUTANTS,

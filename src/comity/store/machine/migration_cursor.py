@@ -21,6 +21,9 @@ MAX_SCANNED = 4096
 MAX_STEP_BYTES = 1 << 20
 """The target size of the values in one step. The last value may exceed it."""
 
+MAX_SCAN_CREDIT = 32_768
+"""How many scanned keys count against later changed ones, which arrive in a burst at each flush."""
+
 MAX_QUEUED_FLUSHES = 3
 """The maximum number of flushes whose changed keys may wait to be scanned. Each keeps its values in
 memory.
@@ -48,6 +51,8 @@ class MigrationCursor:
         """Tombstones of the client sessions evicted during the migration."""
         self.scan_complete = False
         """Whether the initial scan of all keys is complete."""
+        self.excess_changes = 0
+        """How many more changed keys than scanned keys were returned."""
         self._position = 0
         self._queued_through_index = context.index
         """The log index up to which all changes have been queued."""
@@ -134,9 +139,10 @@ class MigrationCursor:
         if self.lost_reason:
             return []
         found = self._take_changed_keys(limit)
-        room = MAX_STEP_BYTES - _size_of(found)
+        changed, room = len(found), MAX_STEP_BYTES - _size_of(found)
         if not self.scan_complete and len(found) < limit and room > 0:
             found += self._continue_scan(limit - len(found), room)
+        self.excess_changes = max(-MAX_SCAN_CREDIT, self.excess_changes + changed - (len(found) - changed))
         return found
 
     @property

@@ -1,10 +1,12 @@
 """A node repairs its data when that is safe, and otherwise reports why it waits and changes nothing."""
 
 import dataclasses
+import random
 from types import SimpleNamespace
 
 import msgspec
 import pytest
+from tests.support.delayed_cluster import DelayedCluster
 from tests.support.scrubbing_cluster import ScrubbingCluster
 from tests.support.settled_cluster import settled_cluster
 from tests.support.waiting import run_until
@@ -198,3 +200,30 @@ def test_replica_adopts_only_a_view_that_it_has_missed():
     assert backup(records, new, make_term(3, 1)) == []
     state = recover(Recovered(records=records + backup(records, new, term), applied=9, applied_term=term))
     assert (state.reign, state.view) == (term, new)
+
+
+class DistantRepairingCluster(RepairingCluster, DelayedCluster):
+    def configured(self, config):
+        bounds = msgspec.structs.replace(config.bounds, snapshot_chunk_bytes=1100)
+        return msgspec.structs.replace(super().configured(config), bounds=bounds)
+
+
+@pytest.mark.parametrize("loses_frames", [False, True])
+def test_distant_repair_keeps_many_chunks_in_flight(loses_frames):
+    cluster, rng = settled_cluster(DistantRepairingCluster()), random.Random(1)
+    cluster.call(1, *[("SET", key, rng.randbytes(1000)) for key in range(400)])
+    cluster.run(100)
+    cluster.distant = {3}
+    cluster.repairs[3].order = RepairOrder(reason="differs", groups={0: ()})
+    cluster.restart(3)
+    for step in range(150):  # One chunk per round trip would take 80 s.
+        assert cluster.call(1, ("SET", "key", step), within_ms=3000) == b"+OK\r\n"
+        cluster.run(100)
+        own = cluster.hosts[3].repairs.status().own
+        if loses_frames and own and own.copied_bytes > 100_000:
+            cluster.in_transit.clear()
+            loses_frames = False
+    assert cluster.repairs[3].history.completed
+    assert not loses_frames
+    cluster.run(1000)
+    assert cluster.hosts[3].default.digest() == cluster.hosts[1].default.digest()

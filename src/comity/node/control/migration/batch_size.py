@@ -29,6 +29,8 @@ class BatchSize:
         self._maximum, self._target_ns = maximum, target_ns
         self._base_latency_ns = self._answered = 0
         self._samples_ns: list[int] = []
+        self.distance_ns = 0
+        """The part of the last base latency above the target. It is spent waiting, and burdens no client."""
 
     def on_answered(self, took_ns: int) -> None:
         """Adapt the size to the time that a batch took."""
@@ -39,6 +41,7 @@ class BatchSize:
             self._samples_ns.append(took_ns)
         if len(self._samples_ns) == BASE_SAMPLES:
             self._base_latency_ns, self._samples_ns = sorted(self._samples_ns)[BASE_SAMPLES // 2], []
+            self.distance_ns = max(0, self._base_latency_ns - self._target_ns)
         if took_ns > max(self._target_ns, 2 * self._base_latency_ns):
             self.keys = max(self._minimum, self.keys // 2)
         else:

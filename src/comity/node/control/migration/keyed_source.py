@@ -16,7 +16,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.options import majority_settles
-from comity.node.control.migration.log_source import KeyCopies, MigrationSource
+from comity.node.control.migration.log_source import OUTRUN_KEYS, KeyCopies, MigrationSource
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
@@ -52,6 +52,8 @@ class DirtyKeyFeed:
         """The last response, which is sent again if the request is retransmitted."""
         self.dirty_keys = group.machine.track_writes()
         self._scan_position: int | None = 0
+        self._excess_changes = 0
+        """How many more changed keys than scanned keys the replicas have listed."""
         self._scan_restarted = False
 
     def page(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
@@ -221,6 +223,10 @@ class KeyedSource(MigrationSource):
         self._scan_restarted = False
         self._request_pages()
 
+    @property
+    def is_outrun(self) -> bool:
+        return self._excess_changes > OUTRUN_KEYS
+
     # -- listing keys
 
     def _request_pages(self, *, from_all: bool = False) -> None:
@@ -272,6 +278,7 @@ class KeyedSource(MigrationSource):
             self._recently_scanned_keys.popitem(last=False)
         self._keys_to_read.update(dict.fromkeys(response.keys[: response.changed] + unseen))
         self._changed_key_count += response.changed + len(unseen)
+        self._excess_changes = max(0, self._excess_changes + 2 * response.changed - len(response.keys))
         if response.keys or self.freeze_version < NEVER:
             self.on_ready(0 if response.keys else MILLISECOND_NS)
         if response.token:

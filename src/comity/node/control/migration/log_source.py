@@ -17,6 +17,9 @@ from comity.store.commands.patches import PatchSender, is_large
 from comity.store.engines.layout import Cell
 from comity.store.machine.migration_cursor import MigrationCursor
 
+OUTRUN_KEYS = 2048
+"""A copy hurries once the changed keys are this far ahead of it."""
+
 KeyCopies = list[tuple[bytes, list[list[bytes]]]]
 """Keys, each with the commands that recreate its value in another group."""
 
@@ -79,6 +82,11 @@ class MigrationSource(abc.ABC):
     def unfreeze(self) -> None:
         """Cancel the freeze."""
         self.frozen = False
+
+    @property
+    def is_outrun(self) -> bool:
+        """Whether changed keys take so much of the copy that it must hurry in order to finish."""
+        return False
 
     @property
     def txns_decided(self) -> bool:
@@ -193,6 +201,10 @@ class LogSource(MigrationSource):
         """
         changed = self.cursor.collect_changes()
         return sys.maxsize if self._has_lost_track() else changed
+
+    @property
+    def is_outrun(self) -> bool:
+        return self.cursor.excess_changes > OUTRUN_KEYS
 
     @property
     def txns_decided(self) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container
 
-from comity.node.control.migration.batch_size import BatchSize
+from comity.node.control.migration.batch_size import TARGET_LATENCY_NS, BatchSize
 from comity.node.groups.idle_detector import IdleDetector
 from comity.node.groups.router import KeyRouter
 from comity.units import MILLISECOND_NS
@@ -14,6 +14,7 @@ IDLE_TARGET_LATENCY_NS = 100 * MILLISECOND_NS
 """The limits of a batch's size and latency on an idle node. The latency includes the wait for the batches
 ahead of it. The first client to arrive may have to wait for those in flight.
 """
+MAX_WINDOW_FACTOR = 4
 MAX_UNFLUSHED_FACTOR = 2
 """Full speed is suspended while the targets' unflushed rows exceed this multiple of `NodeLimits.flush_bytes`.
 Otherwise they would pile up in memory whenever the storage engine is slower than the copy.
@@ -38,6 +39,16 @@ class Pacing:
         """The number of keys in the next batch."""
         return (self._full_size if self.at_full_speed else self._gentle_size).keys
 
+    @property
+    def distance_ns(self) -> int:
+        """See `BatchSize.distance_ns`."""
+        return self._gentle_size.distance_ns or self._full_size.distance_ns
+
+    @property
+    def window_factor(self) -> int:
+        """The factor by which the data in flight is raised for distant targets."""
+        return min(1 + self.distance_ns // TARGET_LATENCY_NS, MAX_WINDOW_FACTOR)
+
     def on_answered(self, sent_ns: int, at_full_speed: bool) -> None:
         """Adapt the batch size of the speed at which an answered batch was sent."""
         now_ns, size = self._context.now_ns, self._full_size
@@ -49,9 +60,12 @@ class Pacing:
             if size.keys < before:
                 self._shrunk_ns = now_ns
 
-    def update(self, targets: Container[int]) -> None:
-        """Choose the speed for the next batch. `targets` are the groups that no client uses yet."""
-        self.at_full_speed = self._detector.is_idle(targets) and not self._is_flush_behind(targets)
+    def update(self, targets: Container[int], is_outrun: bool = False) -> None:
+        """Choose the speed for the next batch. `targets` are the groups that no client uses yet. A copy that
+        `is_outrun` by the writes would never finish gently.
+        """
+        hurries = self._detector.is_idle(targets) or is_outrun
+        self.at_full_speed = hurries and not self._is_flush_behind(targets)
 
     def _is_flush_behind(self, targets: Container[int]) -> bool:
         unflushed = [group.machine.dirty_bytes() for each, group in self._replicas.items() if each in targets]

@@ -238,8 +238,9 @@ class MigrationWorker:
             return False
         if self.verifies_copies:  # One batch at a time, so that no key is copied while it is being verified.
             return not self.inflight_commands
-        max_commands = 2 * self.pacing.batch_keys
-        return self.inflight_commands < max_commands and self.inflight_bytes < MAX_INFLIGHT_BYTES
+        factor = self.pacing.window_factor
+        max_commands = 2 * factor * self.pacing.batch_keys
+        return self.inflight_commands < max_commands and self.inflight_bytes < factor * MAX_INFLIGHT_BYTES
 
     def _copy(self) -> None:
         """Copy the next batch of keys, and mark the stage as finished when none is left.
@@ -493,7 +494,7 @@ class MigrationWorker:
         if sent.replies_left:
             return
         self.inflight_bytes -= sent.size
-        took_ns = self.context.now_ns - sent.sent_ns
+        took_ns = self.context.now_ns - sent.sent_ns - self.pacing.distance_ns
         if took_ns > THROTTLE_LATENCY_NS:
             self.paused_until_ns = self.context.now_ns + took_ns
         self.pacing.on_answered(sent.sent_ns, sent.at_full_speed)
@@ -621,7 +622,7 @@ class MigrationWorkers:
         """Step every worker that is due, and request a report if its state has changed."""
         for worker in self.workers.values():
             if worker.deadline_ns <= self.context.now_ns:
-                worker.pacing.update(self.targets.numbers)
+                worker.pacing.update(self.targets.numbers, worker.source.is_outrun)
                 worker.step()
                 state = worker.migration.since, worker.stage_done, worker.error + worker.fatal_error
                 if worker.last_reported_state != state:
