@@ -47,7 +47,7 @@ class ParkedClients:
         _, since_ns, last_ns, answered = self._waiting.get(connection.number, (connection, now_ns, now_ns, 0))
         if now_ns - last_ns > MAX_GAP_NS or answered != connection.answered_commands:
             since_ns = now_ns  # The earlier wait was for another command.
-        if now_ns - since_ns >= self.context.request_timeout_ns:
+        if since_ns <= self.context.deadlines.late_ns():
             del self._waiting[connection.number]
             connection.deferred = False
             args = connection.queue.popleft()

@@ -10,7 +10,7 @@ from functools import partial
 import msgspec
 
 from comity.formats import resp
-from comity.formats.versions import WITH_PARTIAL_RELAYS
+from comity.formats.versions import WITH_PARTIAL_RELAYS, WITH_RELAY_PROGRESS
 from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import REROUTED, ClientRequest, Connection
@@ -21,9 +21,10 @@ from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.internal_requests import are_valid_group_commands, submit
 from comity.node.runtime import messages
-from comity.node.runtime.errors import MOVED, REPLICA_BEHIND
+from comity.node.runtime.errors import MOVED, REPLICA_BEHIND, TIMEOUT_PREFIXES
 from comity.node.runtime.spans import parse_traceparent
-from comity.replica import LINEARIZABLE
+from comity.node.runtime.timers import TimerId
+from comity.replica import LINEARIZABLE, NEVER
 from comity.store.commands.two_phase import REFUSED
 
 DUPLICATE_WINDOW_REQUESTS = 4096
@@ -32,6 +33,8 @@ PARTIAL_AFTER_BYTES = 1 << 20
 """Once the replies to a client's pipeline have this size, its further commands are left to a new request. The
 client's backpressure then applies to them.
 """
+NOTICES_PER_DEADLINE = 5
+"""How often, within a request deadline, senders are told that their requests advance."""
 
 REPLY_TOO_LARGE = (
     b"-INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
@@ -52,6 +55,32 @@ class ProxyServer(Commands):
     """A parser that the connections of all proxied requests share, because creating one is expensive. They
     never use it.
     """
+    _unanswered: dict[ProxiedRequest, int] = field(default_factory=dict)
+    """The arrival time of each request in progress."""
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.PROXIED_REQUESTS, self._report_progress)
+        self._notice_interval_ns = max(1, self.context.bounds.request_deadline_ns // NOTICES_PER_DEADLINE)
+        self._reported_ns = 0
+
+    def _report_progress(self) -> None:
+        """Tell the senders which of their requests have advanced since the last report."""
+        context = self.context
+        advancing: dict[tuple[int, int, int], list[int]] = {}
+        for relayed, arrived_ns in self._unanswered.items():
+            group, relay = self.router.replicas.get(relayed.group_id), relayed.relay
+            if group is not None and group.deadlines.started_ns(arrived_ns) > max(
+                arrived_ns, self._reported_ns
+            ):
+                advancing.setdefault((relayed.peer, group.number, relay.incarnation), []).append(
+                    relay.request
+                )
+        if context.format >= WITH_RELAY_PROGRESS:
+            for (peer, number, incarnation), requests in advancing.items():
+                notice = messages.RelaysAdvancing(incarnation, requests)
+                context.send(peer, number, messages.KIND_RELAYS_ADVANCING, messages.encode(notice))
+        self._reported_ns = context.now_ns
+        self._timer.set(context.now_ns + self._notice_interval_ns if self._unanswered else NEVER)
 
     def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
         """Execute a peer's proxied commands. The replies are sent back in one message when all are ready."""
@@ -63,6 +92,9 @@ class ProxyServer(Commands):
             self.router.apply_postponed()
         relayed = ProxiedRequest(peer, number, relay)
         connection = self._create_connection(relayed)
+        if relay.commands:
+            self._unanswered[relayed] = self.context.now_ns
+            self._timer.advance(self.context.now_ns + self._notice_interval_ns)
         group = self.router.replicas.get(number)
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.router.unsupported:
@@ -158,6 +190,8 @@ class ProxyServer(Commands):
         is_partial = may_stop and relayed.reply_bytes >= PARTIAL_AFTER_BYTES
         if missing := len(relay.commands) - len(relayed.replies):
             if not is_partial:
+                if output and not output[-1].startswith(TIMEOUT_PREFIXES):
+                    self.router.serving_handle(number).deadlines.on_progress(connection.connected_ns)
                 return
             if connection.outstanding:
                 connection.proxied_group = REROUTED  # The dispatcher rejects the commands behind them.
@@ -165,6 +199,7 @@ class ProxyServer(Commands):
             connection.queue.clear()
             relayed.replies += [MOVED] * missing
         self.buffered_bytes -= relayed.reply_bytes
+        self._unanswered.pop(relayed, None)
         connection.close_internal()
         if connection.trace is not None:
             self.context.tracer.end(connection.trace)

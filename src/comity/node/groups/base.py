@@ -23,6 +23,7 @@ from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.deadlines import Deadlines
 from comity.replica import NEVER, View
 
 STALE_EPOCH = -1
@@ -98,6 +99,7 @@ class GroupHandle:
         self.guarantees = _DEFAULT_GUARANTEES
         self.is_leaderless_shard = False
         """Whether this is a shard of a leaderless keyspace. Multi-key commands may span such shards."""
+        self.deadlines = Deadlines(context, context.deadlines)
         self.closed_reason = ""
         """The error message with which all commands are rejected, or "" while the group is open."""
         self.admission_epoch = STALE_EPOCH

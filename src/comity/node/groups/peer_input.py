@@ -58,7 +58,7 @@ class PeerInput:
                     handler(peer, number, body)
                     accepted = True
                 else:
-                    key = number | PROXY_KEY_BIT if kind == messages.KIND_RELAYED else number
+                    key = number | PROXY_KEY_BIT if kind in messages.PROXY_KINDS else number
                     group = self.router.by_schedule_key(key)
                     accepted = group is not None and group.on_message(peer, kind, body)
             except msgspec.DecodeError as error:

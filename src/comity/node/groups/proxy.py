@@ -21,7 +21,14 @@ from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import INDETERMINATE, MOVED, NO_QUORUM, OVERLOADED, REPLICA_BEHIND
+from comity.node.runtime.errors import (
+    INDETERMINATE,
+    MOVED,
+    NO_QUORUM,
+    OVERLOADED,
+    REPLICA_BEHIND,
+    TIMEOUT_PREFIXES,
+)
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
 
 WARM_UP_NS = 1_000_000_000
@@ -204,6 +211,9 @@ class GroupProxy(RemoteGroup):
         """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted
         are ignored, because request IDs repeat.
         """
+        if kind == messages.KIND_RELAYS_ADVANCING:
+            self.on_requests_advancing(messages.decode(messages.RelaysAdvancing, body))
+            return True
         if kind != messages.KIND_RELAYED:
             return False
         relayed = messages.decode(messages.Relayed, body)
@@ -227,6 +237,10 @@ class GroupProxy(RemoteGroup):
         if len(replies) != run.count:
             self.clients.deliver_error([run], INDETERMINATE)
             return True
+        if not replies[-1].startswith(TIMEOUT_PREFIXES):
+            self.deadlines.on_progress(run.arrived_ns)
+        elif self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns:
+            self.deadlines.on_timeout(affects_reads=run.mode == READ)
         if relayed.token:
             run.connection.session_tokens[self.number] = relayed.token
         if relayed.written:
@@ -278,13 +292,22 @@ class GroupProxy(RemoteGroup):
     def deadline_ns(self) -> int:
         if not self.requests:
             return NEVER
-        return self.oldest_ns() + self.context.request_timeout_ns + GRACE_NS
+        return self.deadlines.started_ns(self.oldest_ns()) + self.context.request_timeout_ns + GRACE_NS
 
     def on_timer(self, now_ns: int) -> None:
         """Time out the requests that are past their deadline."""
-        limit_ns = now_ns - self.context.request_timeout_ns - GRACE_NS
+        limit_ns = self.deadlines.late_ns(self.context.request_timeout_ns + GRACE_NS)
         while self.oldest_ns() <= limit_ns:
-            self._fail(next(iter(self.requests)))
+            request, inflight = next(iter(self.requests.items()))
+            self.deadlines.on_timeout(affects_reads=inflight.client_request.mode == READ)
+            self._fail(request)
+
+    def on_requests_advancing(self, notice: messages.RelaysAdvancing) -> None:
+        """Restart the deadlines of the requests that wait in a replica's queue, and of those behind them."""
+        if notice.incarnation == self.context.incarnation:
+            for request in notice.requests:
+                if inflight := self.requests.get(request):
+                    self.deadlines.on_progress(inflight.client_request.arrived_ns)
 
     def extend_script_deadlines(self, peer: int) -> None:
         for inflight in self.requests.values():

@@ -10,6 +10,7 @@ from comity.formats.versions import WITH_LARGE_REQUESTS
 from comity.node.runtime import messages
 from comity.node.runtime.backup_buffer import BackupBuffers
 from comity.node.runtime.config import HostConfig
+from comity.node.runtime.deadlines import Deadlines
 from comity.node.runtime.disk_reads import DiskReads
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.event_log import EventRecorder
@@ -61,6 +62,8 @@ class NodeContext:
         self.disk_speed = DiskSpeed()
         self.disk_reads = DiskReads(self.offload)
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
+        self.deadlines = Deadlines(self)
+        """The deadlines of the requests that do not wait in the queue of one group."""
         self._send_at_once: Callable[[Sequence[NodeId], Envelope], object] | None = None
         self.latency = LatencyMonitor(self.settings)
         self.encoding_limits = dict(ENCODING_LIMITS)

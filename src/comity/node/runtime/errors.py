@@ -40,6 +40,8 @@ REPLICA_DAMAGED = b"-CLUSTERDOWN this node's replica is damaged: nothing was don
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"
 TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b"-BUSY ")
 """The codes of the errors that depend on the state of the cluster, not on the command."""
+TIMEOUT_PREFIXES = (b"-CLUSTERDOWN", b"-INDETERMINATE", b"-TRYAGAIN")
+"""The codes of the errors with which a request can end at its deadline."""
 NOT_EXECUTED_PREFIXES = (*TRANSIENT_PREFIXES, b"-OOM", b"-NOPERM", b"-NOAUTH", b"-READONLY")
 """The codes of the errors with which a node rejects a command before it reaches the log."""
 FORMAT_TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")

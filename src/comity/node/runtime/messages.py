@@ -29,6 +29,10 @@ KIND_RELAY = 4
 """Client commands proxied to a node that has a replica of their group: a `Relay`."""
 KIND_RELAYED = 5
 """The replies to proxied commands: a `Relayed`."""
+KIND_RELAYS_ADVANCING = 170
+"""A `RelaysAdvancing` notice."""
+PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING})
+"""The kinds that are addressed to a group's proxy, and not to its replica."""
 KIND_REPORT = 3
 """A node's periodic report to the leader of the metadata group: a `NodeReport`."""
 KIND_ALIVE = 7
@@ -302,6 +306,13 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     """Whether the replies are so large that the last commands may have been left unexecuted. Their replies
     are then `MOVED`, and they can be sent again at once. Since cluster format 10.
     """
+
+
+class RelaysAdvancing(msgspec.Struct, frozen=True, array_like=True):
+    """The IDs of unanswered `Relay` requests that wait in a queue which advances. Since cluster format 11."""
+
+    incarnation: int
+    requests: list[int]
 
 
 class AccessReport(msgspec.Struct, frozen=True, array_like=True):

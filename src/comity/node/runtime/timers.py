@@ -33,6 +33,8 @@ class TimerId(IntEnum):
     IDLE_CLIENTS = auto()
     RATE_LIMITS = auto()
     PARKED_CLIENTS = auto()
+    PACING = auto()
+    PROXIED_REQUESTS = auto()
     LOGINS = auto()
     AUDIT = auto()
     AUDITED_LOGINS = auto()

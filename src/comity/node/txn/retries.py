@@ -147,7 +147,7 @@ class Retries:
         has read has changed. Pipelined scripts go back to their connection's queue instead.
         """
         self.fail_all([txn for txn in txns if txn.is_pipelined], HELD)
-        late_ns, again = self.context.now_ns - self.context.request_timeout_ns, []
+        late_ns, again = self.context.deadlines.late_ns(), []
         for txn in reversed([txn for txn in txns if not txn.is_pipelined]):
             txn.conflicts, txn.footprint = txn.conflicts + 1, frozenset()  # It may access undeclared keys.
             if txn.conflicts >= MIN_ATTEMPTS and txn.request.arrived_ns <= late_ns:
@@ -186,7 +186,7 @@ class Retries:
     def gives_up(self, txn: Transaction) -> bool:
         """Fail a transaction and return True if its deadline has passed or its client has left."""
         request, context = txn.request, self.context
-        if request.connection.closed or context.now_ns - request.arrived_ns > context.request_timeout_ns:
+        if request.connection.closed or request.arrived_ns < context.deadlines.late_ns():
             self.time_out(txn, is_prepared=False)
             return True
         return False

@@ -113,4 +113,5 @@ class DirectOperations:
         self.answered, self.replies = [], []
         if group.waiting_for_capacity:
             self.context.dirty_groups[group.key] = None
+        group.deadlines.on_progress(requests[0].arrived_ns)
         group.clients.deliver(requests, replies)

@@ -499,6 +499,7 @@ class KeyedReplica(KeyedReplicaBase):
         if part.trace is not None:
             self.context.tracer.end(part.trace)
         if isinstance(outcome, Answered):
+            self.deadlines.on_progress(owner.client_request.arrived_ns)
             if outcome.token:
                 self.extend_session(owner.client_request.connection, outcome.token)
             self._finish_operation(part, outcome.reply)
@@ -633,14 +634,16 @@ class KeyedReplica(KeyedReplicaBase):
         if self.key_listings.walks:
             deadline = min(deadline, self.key_listings.deadline_ns)
         if self.pending_requests:
-            deadline = min(deadline, self.oldest_ns() + self.bounds.request_deadline_ns)
+            deadline = min(
+                deadline, self.deadlines.started_ns(self.oldest_ns()) + self.bounds.request_deadline_ns
+            )
         return deadline
 
     def on_timer(self, now_ns: int) -> None:
         """Run the core's timer, and time out requests."""
         if self.core.deadline_ns <= now_ns:
             self.core.wake(now_ns)
-        limit = now_ns - self.bounds.request_deadline_ns
+        limit = self.deadlines.late_ns(self.bounds.request_deadline_ns)
         while self.oldest_ns() <= limit:
             self._time_out(next(iter(self.pending_requests.values())), now_ns)
 
@@ -655,6 +658,7 @@ class KeyedReplica(KeyedReplicaBase):
         in_flight, owner.in_flight, owner.queued_by_key = owner.in_flight, {}, {}
         self.queued_operations -= len(behind)
         for request, part in in_flight.items():
+            self.deadlines.on_timeout(affects_reads=not part.writes)
             del self.core_callbacks[request]
             outcome = self.core.abandon(now_ns, request)
             self._record_reply(

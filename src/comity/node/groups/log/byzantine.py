@@ -197,7 +197,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
     def on_timer(self, now_ns: int) -> None:
         """Also time out signed requests. The core's timer fires often enough while any are pending."""
         super().on_timer(now_ns)
-        self.signed_requests.expire(now_ns - self.bounds.request_deadline_ns)
+        self.signed_requests.expire(self.deadlines.late_ns(self.bounds.request_deadline_ns))
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Reject the message: only the protocol core communicates with the other replicas."""

@@ -66,6 +66,8 @@ addition to its data.
 """
 LAG_THRESHOLD_BYTES = 16 << 10
 """A replica with more bytes than this of committed but unapplied entries counts as lagging."""
+LATE_ENTRY_MS = 100
+"""An entry that is applied this long after its proposal restarts the deadlines of the requests behind it."""
 UNDECIDED_CHECK_NS = 100 * MILLISECOND_NS
 """The interval between the leader's checks for undecided cross-shard transactions."""
 EXPIRY_INTERVAL_NS = 10 * MILLISECOND_NS
@@ -300,6 +302,7 @@ class LogReplica(LogReplicaBase):
 
     def _leader_changed(self, leader: int) -> None:
         if leader:
+            self.deadlines.timed_out_ns = -NEVER
             self.context.log_event("keyspace has a leader", keyspace=self.name, leader=leader)
         elif self.leader:
             self.context.metrics.leaders_lost += 1
@@ -425,6 +428,8 @@ class LogReplica(LogReplicaBase):
                     changes.publish(self.number)
                 length += machine.generated_bytes
                 jobs.on_applied(length)
+                if self.context.wall_ms - machine.stamp_ms > LATE_ENTRY_MS:
+                    self._on_late_entry()
                 if not entries:
                     break
                 size += machine.visited_bytes + COMMAND_COST_BYTES * machine.last_entry_command_count
@@ -459,6 +464,15 @@ class LogReplica(LogReplicaBase):
         except msgspec.MsgspecError:
             return Footprint()
         return self.machine.footprint(entry.index, proposal.stamp_ms, batches)
+
+    def _on_late_entry(self) -> None:
+        """Count the entry that was just applied as progress for the requests behind it in the log."""
+        context = self.context
+        queued_ns = context.now_ns - (context.wall_ms - self.machine.stamp_ms) * MILLISECOND_NS
+        first = next(iter(self.writes.inflight_batches.values()), None)
+        if first is not None and queued_ns <= first.closed_ns:
+            queued_ns = min(queued_ns, self.writes.oldest_ns())
+        self.deadlines.on_progress(queued_ns)
 
     def log_command_failure(self) -> None:
         """Log the last unexpected exception in a command, unless it has been logged."""
@@ -539,10 +553,14 @@ class LogReplica(LogReplicaBase):
             deadline = min(deadline, self.context.catch_up_throttle.until_ns)
         if writes.inflight_batches or writes.queue.waiting_commands:
             timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
-            deadline = min(deadline, writes.oldest_ns() + timeout_ns, writes.deadline_ns())
+            deadline = min(
+                deadline, self.deadlines.started_ns(writes.oldest_ns()) + timeout_ns, writes.deadline_ns()
+            )
         if reads.round or reads.awaiting_round or reads.awaiting_apply:
             timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
-            deadline = min(deadline, reads.oldest_ns() + timeout_ns, reads.deadline_ns())
+            deadline = min(
+                deadline, self.deadlines.started_ns(reads.oldest_ns()) + timeout_ns, reads.deadline_ns()
+            )
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)
@@ -577,8 +595,9 @@ class LogReplica(LogReplicaBase):
                 self.context.timers.invalidate(TimerId.TRANSACTIONS)
         self.writes.proposer.gathering.on_timer(now_ns)
         self.reads.retry_round(now_ns)
-        limit_ns = now_ns - self.context.request_timeout_ns
+        limit_ns = self.deadlines.late_ns()
         if self.oldest_ns() <= limit_ns:
+            self.deadlines.on_timeout(affects_reads=not self.leader or self.reads.oldest_ns() <= limit_ns)
             self._expire(limit_ns)
 
     def fail_pending(self) -> None:

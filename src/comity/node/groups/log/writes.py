@@ -19,6 +19,7 @@ from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime import messages
+from comity.node.runtime.deadlines import SHORT_WAIT_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -317,6 +318,8 @@ class WritePipeline:
             if self.context.timeout_extension.ns and self.replica.leader != self.context.node:
                 self._postpone_resend()
         arrived_ns = runs[0].arrived_ns
+        if now_ns - arrived_ns >= SHORT_WAIT_NS:
+            self.replica.deadlines.on_progress(arrived_ns)
         if now_ns - arrived_ns >= self.clients.monitor.threshold_ns and pending.trace is None:
             self.clients.sampler.on_slow(runs[0])
             self._trace(pending)

@@ -411,7 +411,7 @@ class TxnCoordinator(Stage):
             self.recover(number)
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
-            self._time_out(now_ns - self.context.request_timeout_ns)
+            self._time_out(self.context.deadlines.late_ns())
         if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._unsent_outcomes:
             self._send(self._drain_outcomes())
         self.context.lock_contended = False

@@ -70,6 +70,8 @@ class ReplyOrder(Commands):
 
     def send_all(self, txns: Sequence[Transaction], replies: list[bytes]) -> None:
         """Answer outstanding transactions."""
+        if txns and replies[0][:1] != b"-":
+            self.context.deadlines.on_progress(txns[0].request.arrived_ns)
         for txn in txns:
             txn.release()
             if txn.request.info.runs_script and not txn.request.done:

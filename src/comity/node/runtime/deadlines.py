@@ -1,0 +1,82 @@
+"""The rule by which requests time out: a deadline starts again whenever work ahead of the request advances.
+
+Work is ahead of a request if it was queued no later. So a request can wait in a long queue that moves. But
+it times out if its shard has stopped, or if it was lost while later requests succeed.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from typing import Protocol
+
+from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
+
+SHORT_WAIT_NS = 50 * MILLISECOND_NS
+"""Work that took less than this is ignored, because it would postpone no deadline by more."""
+
+
+class Clock(Protocol):
+    """The part of `NodeContext` on which deadlines depend."""
+
+    now_ns: int
+
+    @property
+    def request_timeout_ns(self) -> int:
+        """The time for which a request may wait without progress."""
+
+
+class Deadlines:
+    """The deadlines of the requests to one group, or of a node's requests that may involve several groups.
+
+    Progress in a group also counts for its `parent`, the deadlines of the node.
+    """
+
+    def __init__(self, clock: Clock, parent: Deadlines | None = None) -> None:
+        self._clock = clock
+        self._parent = parent
+        self._queued_ns: list[int] = []
+        """When each piece of work that has recently advanced was queued, in ascending order."""
+        self._advanced_ns: list[int] = []
+        """When each of them advanced, also in ascending order."""
+        self.timed_out_ns = -NEVER
+        """When a request last timed out. The group resets this at any sign that it works again."""
+        self._read_timed_out_ns = -NEVER
+
+    def on_progress(self, queued_ns: int) -> None:
+        """Record that work which was queued at `queued_ns` has just completed, or is still moving."""
+        now_ns, queued, advanced = self._clock.now_ns, self._queued_ns, self._advanced_ns
+        if now_ns - queued_ns < SHORT_WAIT_NS:
+            return
+        if queued and queued[-1] <= queued_ns and now_ns - advanced[-1] < SHORT_WAIT_NS:
+            return
+        superseded = bisect_left(queued, queued_ns)
+        queued[superseded:], advanced[superseded:] = [queued_ns], [now_ns]
+        outdated = bisect_left(advanced, now_ns - 2 * self._clock.request_timeout_ns)
+        del queued[:outdated], advanced[:outdated]
+        if self._parent is not None:
+            self._parent.on_progress(queued_ns)
+
+    def started_ns(self, arrived_ns: int) -> int:
+        """Return the time from which the deadline counts for a request that arrived at `arrived_ns`."""
+        ahead = bisect_right(self._queued_ns, arrived_ns)
+        return max(arrived_ns, self._advanced_ns[ahead - 1]) if ahead else arrived_ns
+
+    def late_ns(self, timeout_ns: int = 0) -> int:
+        """Return the latest arrival time of a request that has now waited `timeout_ns` without progress. The
+        default is the node's request timeout.
+        """
+        limit_ns = self._clock.now_ns - (timeout_ns or self._clock.request_timeout_ns)
+        recent = bisect_right(self._advanced_ns, limit_ns)
+        return min(limit_ns, self._queued_ns[recent] - 1) if recent < len(self._queued_ns) else limit_ns
+
+    def on_timeout(self, affects_reads: bool) -> None:
+        """Record that a request has timed out."""
+        self.timed_out_ns = self._clock.now_ns
+        if affects_reads:
+            self._read_timed_out_ns = self.timed_out_ns
+
+    def is_stalled(self, for_reads: bool = False) -> bool:
+        """Return whether a request has just timed out, so that those behind it need not wait in turn."""
+        since_ns = min(self.timed_out_ns, self._read_timed_out_ns) if for_reads else self.timed_out_ns
+        return self._clock.now_ns - since_ns < self._clock.request_timeout_ns
