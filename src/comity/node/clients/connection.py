@@ -307,6 +307,20 @@ class Connection(msgspec.Struct, eq=False):
     """Whether the connection is known to satisfy `uses_no_features`, with at most one command outstanding,
     which `DirectDispatch` has submitted or whose reply is ready. Whatever may end that clears this flag.
     """
+    unparsed: bytes = b""
+    """Input that is parsed only when `queue` runs low. The connection is paused meanwhile."""
+    refill_commands: int = 0
+    """The length of `queue` at which it runs low."""
+    is_in_line: bool = False
+    """Whether the connection waits in one of the lines of `Pacing`."""
+    paced_commands: int = 0
+    """The number of outstanding commands that take room in an `AdmissionWindow`."""
+    has_waited: bool = False
+    """Whether the current pipeline has waited for a window, or behind a request that timed out. Its commands
+    then do not wait again for a group that is stalled.
+    """
+    unpaused_ns: int = 0
+    """When reading from the socket was last resumed."""
 
     def uses_no_features(self) -> bool:
         """Return whether this client has no buffered input, and no state that affects how its next command is
@@ -384,7 +398,7 @@ class Connection(msgspec.Struct, eq=False):
         self.is_plain = False
         if self.proxied_group == NO_GROUP:
             self.parser = RequestParser()
-        self.partial_bytes = 0
+        self.partial_bytes, self.unparsed = 0, b""
         self.discard_transaction()
 
     def call_on_close(self, callback: Callable[[Connection], None]) -> None:

@@ -28,6 +28,7 @@ from comity.node.clients.failures import FailureLog
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.output_room import LARGE_REPLY_BYTES, OutputRoom
+from comity.node.clients.pacing import Pacing
 from comity.node.clients.parked import ParkedClients
 from comity.node.clients.pause import Pause
 from comity.node.clients.plain_replies import deliver_one, deliver_plain
@@ -43,6 +44,7 @@ from comity.node.runtime.errors import (
     MOVED,
     NO_QUORUM,
     NOT_EXECUTED_PREFIXES,
+    TIMEOUT_PREFIXES,
 )
 from comity.node.runtime.metrics import Histogram
 from comity.node.runtime.turn import Turn
@@ -109,6 +111,7 @@ class ClientManager:
         """
         self.parked = ParkedClients(context, self._mark_resumable, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
+        self.pacing = Pacing(context, self._mark_resumable)
         self.output_room = OutputRoom(self._mark_resumable)
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
         self._read_budget_exhausted = False
@@ -173,6 +176,9 @@ class ClientManager:
             self._deferred.pop(number, None)
             self._large_buffers.pop(number, None)
             self.output_room.waiting.pop(number, None)
+            self.pacing.with_unparsed_input.discard(number)
+            if connection.is_in_line:
+                self.pacing.wake_heads()
 
     def indirect_writers(self) -> list[Connection]:
         """Return the clients with a command in progress that may write in several steps, such as a
@@ -269,7 +275,7 @@ class ClientManager:
 
     def resume_reading(self, connection: Connection) -> None:
         """Tell the I/O driver, in the next turn, to read from a paused connection again."""
-        connection.paused = False
+        connection.paused, connection.unpaused_ns = False, self.context.now_ns
         self._connections_to_unpause.append(connection.number)
 
     @property
@@ -359,7 +365,10 @@ class ClientManager:
     def _busy(self, connection: Connection) -> bool:
         """Return whether a client is waiting for a reply, subscribed or monitoring."""
         return bool(
-            connection.outstanding or connection.subscriptions or connection.number in self.monitor.monitors
+            connection.outstanding
+            or connection.is_in_line
+            or connection.subscriptions
+            or connection.number in self.monitor.monitors
         )
 
     def _end_rate_limit(self, number: int) -> None:
@@ -409,6 +418,10 @@ class ClientManager:
                 own_replies = finished
             connection = request.connection
             connection.outstanding -= request.count
+            if connection.paced_commands:
+                self.pacing.release(connection)
+            if failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in own_replies):
+                connection.has_waited = True
             if failed and connection.number > 0 and own_replies and own_replies[-1] in LOADING_REPLIES:
                 self._skip_queued_commands(connection, own_replies[-1])
             if failed and connection.maybe_executed:
@@ -644,6 +657,8 @@ class ClientManager:
         in `ParkedClients` instead of retrying immediately.
         """
         connection.outstanding -= len(commands)
+        if connection.paced_commands:
+            self.pacing.release(connection)
         connection.covered_reads, connection.is_plain = 0, False
         whole, connection.original_command = connection.original_command, None
         if not (connection.closed or connection.closing):
@@ -763,7 +778,9 @@ class ClientManager:
             if connection.closing and not connection.outstanding:
                 turn.close.append(connection.number)
         self._connections_to_flush.clear()
-        self.read_bytes = 0
+        self.read_bytes = self.pacing.spent_ns = 0
+        if self.pacing.waiting:
+            self.pacing.wake_heads()
         self._read_budget_exhausted = bool(self._deferred)
         if self._deferred:
             for connection in self._deferred.values():

@@ -253,6 +253,7 @@ class ClusterClock:
         current = (request.incarnation, request.steps) == (context.incarnation, self._clock_step_count)
         if not current or not 0 <= took_ns <= MAX_ROUND_TRIP_NS:
             return
+        context.round_trip_ns[peer] = took_ns
         middle_ms = (request.sent_ns + took_ns // 2) // MILLISECOND_NS
         confirmed = None if reply.confirmed_ms is None else reply.confirmed_ms - middle_ms
         error_ms = took_ns // 2 // MILLISECOND_NS

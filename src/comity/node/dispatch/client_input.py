@@ -6,6 +6,7 @@ from collections.abc import Container, Mapping
 from dataclasses import dataclass
 
 from comity.formats import resp
+from comity.formats.requests import SINGLE_BYTES
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.connection import MASTER, Connection
 from comity.node.clients.ids import client_id
@@ -15,11 +16,18 @@ from comity.node.dispatch.direct import DirectDispatch
 from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INTERNAL_ERROR, OVERLOADED
+from comity.units import MILLISECOND_NS
 
 TOO_MANY_CLIENTS = b"-ERR max number of clients reached\r\n"
 
 MAX_QUEUE_BYTES = 1 << 20
 """Reading from a connection pauses when this many bytes are queued behind its unanswered commands."""
+
+MIN_REFILL_COMMANDS = 32
+"""A queue of up to this many commands always takes more input."""
+
+PIPELINE_GAP_NS = 100 * MILLISECOND_NS
+"""Large input that arrives this soon after a pause is taken to have waited in the socket."""
 
 TYPICAL_ARGUMENTS = 3
 """The arguments that each command of an open transaction is assumed to have."""
@@ -38,6 +46,7 @@ class ClientInput:
     """The numbers of the connections that a command such as BLPOP has blocked, for each executor."""
 
     def __post_init__(self) -> None:
+        self.pacing = self.clients.pacing
         self.direct = DirectDispatch(self.dispatcher.admission, self.dispatcher.router)
         self.context.settings.watch(self._update_limits)
 
@@ -50,7 +59,7 @@ class ClientInput:
     def dispatch(self, connection: Connection) -> None:
         """Execute a connection's queued commands until one must wait for earlier replies or the next turn.
 
-        A command's deadline starts when the command leaves the queue.
+        A command's deadline starts when the command leaves the queue; but see `Connection.has_waited`.
         """
         clients = self.clients
         connection.is_plain = False
@@ -84,6 +93,8 @@ class ClientInput:
             if clients.audit.audited_commands and not connection.is_subrequest:
                 clients.audit.record_commands(request)
             request.executor.submit(request)
+            if connection.paced_commands > connection.outstanding:
+                self.pacing.release(connection)
 
     def on_connect(
         self, number: int, address: str, certified: bytes = b"", clustered: bool = False, role: str = MASTER
@@ -137,7 +148,8 @@ class ClientInput:
         if connection is None or is_blocked or number in self.clients.pause.paused_connections:
             return False
         connection.half_closed = True
-        return bool(has_backlog or connection.outstanding or connection.queue) and not connection.closing
+        has_input = has_backlog or connection.queue or connection.unparsed
+        return bool(has_input or connection.outstanding) and not connection.closing
 
     def on_last_request(self, number: int) -> None:
         """Close a half-closed connection once the commands that it has delivered are answered."""
@@ -179,17 +191,75 @@ class ClientInput:
         if connection is None or connection.closing or connection.final_error is not None:
             return False
         connection.last_input_ns, connection.is_plain = self.context.now_ns, False
+        connection.received_bytes += len(data)
+        has_backlog, is_large = connection.queue or connection.unparsed, len(data) > SINGLE_BYTES
+        if connection.has_waited and not (has_backlog or connection.partial_bytes):
+            connection.has_waited = (
+                is_large and self.context.now_ns - connection.unpaused_ns < PIPELINE_GAP_NS
+            )
+        if has_backlog or is_large:
+            connection.unparsed += data
+            self._continue(connection)
+            if connection.unparsed:
+                self.pacing.with_unparsed_input.add(number)
+        else:
+            self._parse(connection, data, args)
+        crowded = has_backlog or is_large or connection.queue
+        if (
+            crowded or connection.outstanding > self.clients.bounds.connection_commands
+        ) and not self._can_read_more(connection):
+            connection.paused = True
+        return connection.paused
+
+    def _continue(self, connection: Connection) -> None:
+        """Go on with a connection's input, now or when its turn comes."""
+        if connection.is_in_line:
+            return
+        if not connection.unparsed and self.pacing.is_light(connection):
+            self._dispatch_or_defer(connection)
+        elif self.pacing.is_loop_busy():
+            self.pacing.wait_for_loop(connection)
+        else:
+            self._take_turn(connection)
+
+    def _take_turn(self, connection: Connection) -> None:
+        """Parse a share of a connection's input if its queue runs low, and dispatch what may start."""
+        pacing, read_clock_ns = self.pacing, self.context.timeout_extension.read_clock_ns
+        started_ns = read_clock_ns()
+        if self._needs_refill(connection):
+            data, size = connection.unparsed, len(connection.unparsed)
+            if pacing.waiting or pacing.with_unparsed_input:
+                size = max(pacing.parse_bytes(), connection.partial_bytes)
+            connection.unparsed = data[size:]
+            connection.refill_commands = self._parse(connection, data[:size], None) // 2
+            if not connection.unparsed:
+                pacing.with_unparsed_input.discard(connection.number)
+        else:
+            self._dispatch_or_defer(connection)
+        pacing.spent_ns += read_clock_ns() - started_ns
+        if not connection.is_in_line and self._needs_refill(connection):
+            pacing.wait_for_loop(connection)
+
+    def _needs_refill(self, connection: Connection) -> bool:
+        """Return whether to parse more of a connection's input."""
+        return bool(connection.unparsed) and (
+            len(connection.queue) <= max(MIN_REFILL_COMMANDS, connection.refill_commands)
+            or not (self.pacing.waiting or self.pacing.with_unparsed_input)
+        )
+
+    def _parse(self, connection: Connection, data: bytes, args: list[bytes] | None) -> int:
+        """Queue the commands in `data`, dispatch the queue, and return the number of new commands."""
         parser, queue = connection.parser, connection.queue
         before = connection.partial_bytes
         commands = [args] if args else parser.feed(data)
         partial = connection.partial_bytes = parser.pending_bytes
-        connection.received_bytes += len(data)
         if commands:
             if not queue:
                 connection.queue_bytes = 0
                 connection.serial_reads = False
             queue.extend(commands)
             connection.queue_bytes += before + len(data) - partial
+        if queue:
             self._dispatch_or_defer(connection)
         holds = partial or queue or connection.multi_bytes
         if parser.error is not None or (holds and connection.buffered_bytes > UNCOUNTED_INPUT_BYTES):
@@ -200,13 +270,14 @@ class ClientInput:
             and self.clients.rate_limiter.charge(connection, len(commands), len(data))
         ):
             connection.rate_limited = connection.paused = True
-        crowded = queue or connection.outstanding > self.clients.bounds.connection_commands
-        if crowded and not self._can_read_more(connection):
-            connection.paused = True
-        return connection.paused
+        return len(commands)
 
     def _can_read_more(self, connection: Connection) -> bool:
         """Return whether a connection's backlog is small enough to keep reading from it."""
+        if connection.unparsed or (
+            connection.partial_bytes > UNCOUNTED_INPUT_BYTES and self.pacing.holds_large_request(connection)
+        ):
+            return False
         queue = connection.queue
         return len(queue) + connection.outstanding <= self.clients.bounds.connection_commands and (
             not queue or connection.queue_bytes <= MAX_QUEUE_BYTES
@@ -216,6 +287,7 @@ class ClientInput:
         """Reject a connection whose request is malformed, or that exceeds the limit on buffered input."""
         if connection.parser.error is not None:
             connection.final_error = resp.error(f"ERR {connection.parser.error}")
+            connection.unparsed = b""
             self.context.metrics.protocol_errors += 1
             self.context.log_event(
                 "client closed: malformed request",
@@ -296,16 +368,26 @@ class ClientInput:
         while self.clients.resumable:
             resumable, self.clients.resumable = self.clients.resumable, {}
             for connection in resumable.values():
-                if connection.queue and connection.writable:
-                    self._dispatch_or_defer(connection)
-                if connection.final_error is not None and not connection.outstanding and not connection.queue:
-                    self._reject_and_close(connection)
-                if (
-                    connection.paused
-                    and connection.writable
-                    and not connection.rate_limited
-                    and len(connection.queue) + connection.outstanding
-                    < self.clients.bounds.connection_commands // 2 + 1
-                    and self._can_read_more(connection)
-                ):
-                    self.clients.resume_reading(connection)
+                if (connection.queue or connection.unparsed) and connection.writable:
+                    self._continue(connection)
+                self._close_or_read_more(connection)
+            if self.pacing.waiting:
+                for connection in self.pacing.call_next():
+                    if connection.writable and not connection.closed:
+                        self._take_turn(connection)
+                        self._close_or_read_more(connection)
+
+    def _close_or_read_more(self, connection: Connection) -> None:
+        """Close a connection that has ended, or resume reading from one whose backlog has shrunk."""
+        if connection.unparsed or connection.closed:
+            return
+        if connection.final_error is not None and not connection.outstanding and not connection.queue:
+            self._reject_and_close(connection)
+        if (
+            connection.paused
+            and connection.writable
+            and not connection.rate_limited
+            and len(connection.queue) + connection.outstanding <= self.clients.bounds.connection_commands // 2
+            and self._can_read_more(connection)
+        ):
+            self.clients.resume_reading(connection)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
+from itertools import islice
 from operator import itemgetter
 
 from comity.formats import resp
@@ -32,12 +33,13 @@ from comity.node.runtime.errors import (
     INDETERMINATE,
     MALFORMED_RELAY,
     MOVED,
+    NO_QUORUM,
     STOPPING,
     TRANSIENT_PREFIXES,
 )
 from comity.node.runtime.timers import TimerId
-from comity.replica import EVENTUAL
-from comity.store.command_table import unknown_command, wrong_arity
+from comity.replica import EVENTUAL, LINEARIZABLE
+from comity.store.command_table import keys_of, unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
 
 MIN_FAST_PATH_COMMANDS = 4
@@ -128,6 +130,8 @@ class Dispatcher:
                 error = databases.creation_rejection(connection.database) or HELD
                 if error is not HELD and connection.multi_commands is not None:
                     connection.discard_transaction()
+            elif connection.has_waited and self._needs_stalled_group(connection, info, args):
+                error, connection.multi_failed = NO_QUORUM, connection.multi_commands is not None
             elif connection.multi_commands is not None:
                 return self._dequeue_alone(connection, self.executors.multi, info)
             elif connection.subscriptions and connection.protocol == 2:
@@ -181,16 +185,22 @@ class Dispatcher:
                     self.context.lock_contended = True
                     self.context.timers.invalidate(TimerId.TRANSACTIONS)
                 if error is None:
+                    pacing, limit = self.clients.pacing, self.context.bounds.batch_commands
+                    is_paced = not pacing.is_light(connection) and group.is_paced(info.kind, level)
+                    if is_paced and not (limit := min(limit, pacing.allowance(connection, group.key))):
+                        return None
                     now_ns = self.context.now_ns
                     request = ClientRequest(connection, group, info, info.kind or LOG, level, [args], now_ns)
                     error = group.check_command(request, info, args) if group.validates_commands else None
                     if error is None:
                         if len(queue) > 1:
-                            self._extend_request(request, group)
+                            self._extend_request(request, group, limit)
                         else:
                             queue.clear()
                             info.calls += 1
                             request.size, connection.queue_bytes = connection.queue_bytes, 0
+                        if is_paced:
+                            pacing.on_admitted(request, group.key)
                         return request
             # An error must not overtake earlier replies. The command is checked again after them.
             if connection.outstanding:
@@ -210,6 +220,22 @@ class Dispatcher:
             elif error is DISK_STALLED and connection.address:
                 self.clients.close(connection)  # A Sentinel client looks for the leader when it reconnects.
         return None
+
+    def _needs_stalled_group(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether a command would wait for a group in which a request has just timed out."""
+        if self.admission.is_valid_client_once(info, args):
+            info, args = self.command_index.find(args[4]) or info, args[4:]
+        table, is_read = self.router.tables[connection.database], info.kind == READ
+        if info.kind == LOCAL or info.may_block or not table.exists:
+            return False
+        groups = [table.route_command(info, args)]
+        if groups[0] is self.router.multi_group_placeholder and info.first_key:
+            groups = table.route_keys(keys_of(info.command, args))
+        return any(
+            group.deadlines.is_stalled(is_read)
+            and not (is_read and group.has_log and (connection.level or group.level) != LINEARIZABLE)
+            for group in groups
+        )
 
     def can_pipeline(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bool:
         """Return whether a command for `group` may start while the connection has commands outstanding.
@@ -250,26 +276,33 @@ class Dispatcher:
 
     # -- batching
 
-    def _extend_request(self, request: ClientRequest, group: GroupHandle) -> None:
+    def _extend_request(self, request: ClientRequest, group: GroupHandle, limit: int) -> None:
         """Dequeue the request's first command, and add the following ones that can be executed with it.
 
         Reads between two writes go through the log with them. Reads after the last write stay queued as
         `covered_reads`: once that write is applied here, so is everything acknowledged before they arrived,
-        and they need no ReadIndex round. A request has at most `NodeLimits.batch_commands` commands, which
-        bounds the duration of an event-loop turn.
+        and they need no ReadIndex round. A request has at most `limit` commands.
         """
         connection, commands, info = request.connection, request.commands, request.info
-        queue, limit = connection.queue, self.context.bounds.batch_commands
+        queue = connection.queue
         if group.cached_rejections[ADDS] and (request.mode != READ or self.admission.disk.problems):
             limit = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
         alike = not (group.validates_commands or connection.needs_acl_check)
         sole_owner = self.router.tables[connection.database].sole_owner
         plain = sole_owner and alike and info.kind != LOCAL and not group.has_locks
-        if plain and MIN_FAST_PATH_COMMANDS <= total <= limit and _all_same_command(queue, info):
-            commands[:] = queue
-            queue.clear()
-            info.calls += total
+        # Many requests of a mixed pipeline are short, so only the start of a long queue is checked at first.
+        leading = queue if total <= limit else list(islice(queue, min(limit, MIN_FAST_PATH_COMMANDS)))
+        if total > limit and plain and _all_same_command(leading, info):
+            leading = list(islice(queue, limit))
+        if plain and len(leading) >= MIN_FAST_PATH_COMMANDS and _all_same_command(leading, info):
+            commands[:] = leading
+            if total <= limit:
+                queue.clear()
+            else:
+                for _ in commands:
+                    queue.popleft()
+            info.calls += len(commands)
             request.is_uniform = True
         else:
             queue.popleft()

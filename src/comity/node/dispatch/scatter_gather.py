@@ -314,7 +314,7 @@ class ScatterGather(GroupHandle):
             written=client.written,
         )
         connection.is_subrequest = connection.is_uncounted = True
-        connection.trace = client.trace
+        connection.trace, connection.has_waited = client.trace, client.has_waited
         connection.protocol, connection.database = client.protocol, client.database
         connection.permissions, connection.needs_acl_check = client.permissions, client.needs_acl_check
         connection.level = client.level

@@ -20,7 +20,7 @@ import msgspec
 
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log_replicated
-from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
@@ -170,6 +170,12 @@ class GroupHandle:
         """Return whether a command must wait because a transaction has locked one of its keys."""
         return False
 
+    def is_paced(self, kind: int, level: str) -> bool:
+        """Return whether pipelined commands of this kind and consistency level need room in the group's
+        `AdmissionWindow`. Reads of a log do not, because they take only time on the event loop.
+        """
+        return False
+
     def can_pipeline(self, connection: Connection, kind: int) -> bool:
         """Return whether a command of this kind may start before the connection's earlier ones finish."""
         return False
@@ -266,6 +272,9 @@ class ActiveGroup(GroupHandle):
         """Session tokens for the writes with which migrations copied keys into the group. Every read must
         observe those writes.
         """
+
+    def is_paced(self, kind: int, level: str) -> bool:
+        return self.has_log and kind != READ
 
     def configure(self, options: Mapping[str, object], replicas: int) -> None:
         """Recompute `guarantees` from the protocol's options and the number of replicas."""

@@ -240,7 +240,7 @@ class GroupProxy(RemoteGroup):
         if not replies[-1].startswith(TIMEOUT_PREFIXES):
             self.deadlines.on_progress(run.arrived_ns)
         elif self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns:
-            self.deadlines.on_timeout(affects_reads=run.mode == READ)
+            self.deadlines.on_timeout(affects_reads=run.info.kind == READ)
         if relayed.token:
             run.connection.session_tokens[self.number] = relayed.token
         if relayed.written:
@@ -298,9 +298,8 @@ class GroupProxy(RemoteGroup):
         """Time out the requests that are past their deadline."""
         limit_ns = self.deadlines.late_ns(self.context.request_timeout_ns + GRACE_NS)
         while self.oldest_ns() <= limit_ns:
-            request, inflight = next(iter(self.requests.items()))
-            self.deadlines.on_timeout(affects_reads=inflight.client_request.mode == READ)
-            self._fail(request)
+            self.deadlines.on_timeout(affects_reads=True)
+            self._fail(next(iter(self.requests)))
 
     def on_requests_advancing(self, notice: messages.RelaysAdvancing) -> None:
         """Restart the deadlines of the requests that wait in a replica's queue, and of those behind them."""

@@ -61,6 +61,8 @@ class NodeContext:
         """The peers to which this node's connection is up. `Peers` maintains it."""
         self.disk_speed = DiskSpeed()
         self.disk_reads = DiskReads(self.offload)
+        self.round_trip_ns: dict[NodeId, int] = {}
+        """The last measured round trip to each peer."""
         self.timeout_extension = TimeoutExtension(self.timers, lambda: self.now_ns, self._announce_extension)
         self.deadlines = Deadlines(self)
         """The deadlines of the requests that do not wait in the queue of one group."""

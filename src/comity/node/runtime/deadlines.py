@@ -48,6 +48,7 @@ class Deadlines:
         now_ns, queued, advanced = self._clock.now_ns, self._queued_ns, self._advanced_ns
         if now_ns - queued_ns < SHORT_WAIT_NS:
             return
+        self.timed_out_ns = -NEVER
         if queued and queued[-1] <= queued_ns and now_ns - advanced[-1] < SHORT_WAIT_NS:
             return
         superseded = bisect_left(queued, queued_ns)
@@ -71,7 +72,9 @@ class Deadlines:
         return min(limit_ns, self._queued_ns[recent] - 1) if recent < len(self._queued_ns) else limit_ns
 
     def on_timeout(self, affects_reads: bool) -> None:
-        """Record that a request has timed out."""
+        """Record that a request has timed out. That shows no stall if later requests still advance."""
+        if self._clock.now_ns - max(self._advanced_ns, default=-NEVER) < self._clock.request_timeout_ns // 2:
+            return
         self.timed_out_ns = self._clock.now_ns
         if affects_reads:
             self._read_timed_out_ns = self.timed_out_ns

@@ -745,6 +745,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(kind)
     for kind in (
         *(Forward, NotLeader, NodeReport, Relay, Relayed, NotAMember, Publication, Script, AuditHead),
+        RelaysAdvancing,
         *(ScriptStatus, ScriptKill),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

@@ -307,6 +307,10 @@ class KeyedReplica(KeyedReplicaBase):
         self.admission_epoch = STALE_EPOCH
         self.context.dirty_groups[self.key] = None
 
+    def is_paced(self, kind: int, level: str) -> bool:
+        """Pace all pipelines but those whose operations run one at a time anyway."""
+        return not (level in ORDERED_LEVELS and self.semantics.kind == "register")
+
     def _may_begin(self, request: ClientRequest) -> bool:
         """Return whether a batch may start now. It waits while the batches in progress use too much memory or
         the node's clock is unchecked, and, if it writes, while the disk is behind.

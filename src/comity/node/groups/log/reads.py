@@ -15,11 +15,13 @@ from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, READ
 from comity.node.clients.connection import APPLIED, ClientRequest
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
+from comity.node.clients.pacing import LIGHT_COMMANDS
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.cold_reads import ColdReads
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.long_reads import deliver_first, start_long_read
+from comity.node.groups.log.read_slices import FIRST_STEP_COMMANDS, SLICES_PER_TURN, read_slice
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import OVERLOADED
@@ -110,8 +112,9 @@ class ReadPipeline:
             self.awaiting_apply.append((seen, 0, [request]))
         else:
             connection.group_id = log.number
-            replies = log.machine.read(request.commands, connection.protocol, None, READ_BYTES_PER_TURN, True)
-            self.clients.read_bytes += log.machine.visited_bytes
+            replies = read_slice(
+                log.machine, self.clients, request.commands, connection.protocol, READ_BYTES_PER_TURN
+            )
             if log.machine.stopped_at_long_read:
                 connection.add_outstanding(READ, log.number, request.count)
                 self._deliver_partly([request], replies)
@@ -129,8 +132,7 @@ class ReadPipeline:
             machine, clients = self.replica.machine, self.clients
             commands = list(chain.from_iterable(map(_commands, requests)))
             budget = READ_BYTES_PER_TURN - clients.read_bytes
-            replies = machine.read(commands, requests[0].connection.protocol, None, budget, True)
-            clients.read_bytes += machine.visited_bytes
+            replies = read_slice(machine, clients, commands, requests[0].connection.protocol, budget)
             if machine.stopped_at_long_read and machine.missed_records:
                 for request in requests:
                     request.connection.add_outstanding(READ, group_id)
@@ -288,8 +290,15 @@ class ReadPipeline:
                 clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
             return
         commands = list(chain.from_iterable(map(_commands, runs)))
-        replies = machine.read(commands, runs[0].connection.protocol, None, READ_BYTES_PER_TURN, True)
-        clients.read_bytes += machine.visited_bytes + sum(map(len, replies))
+        protocol = runs[0].connection.protocol
+        if len(commands) > FIRST_STEP_COMMANDS and not _needs_all_replies(runs[0]):
+            # What is left of a proxied request or a sub-request needs another round, so it gets more time.
+            slices = 1 if runs[0].connection.number > 0 else SLICES_PER_TURN - 1
+            replies = read_slice(machine, clients, commands, protocol, READ_BYTES_PER_TURN, slices)
+        else:
+            replies = machine.read(commands, protocol, None, READ_BYTES_PER_TURN, True)
+            clients.read_bytes += machine.visited_bytes
+        clients.read_bytes += sum(map(len, replies))
         if len(replies) < len(commands):
             self._deliver_partly(runs, replies, fetch)
         else:
@@ -304,6 +313,8 @@ class ReadPipeline:
         machine, position = self.replica.machine, 0
         long_position = len(replies) if machine.stopped_at_long_read else -1
         missed = machine.missed_records if machine.stopped_at_long_read else []
+        has_budget = long_position < 0 < len(replies) and self.clients.read_bytes < READ_BYTES_PER_TURN
+        overtaking = []
         for run in runs:
             if missed and position > long_position and self.clients.read_bytes < READ_BYTES_PER_TURN:
                 self._execute_alike([run])
@@ -318,6 +329,10 @@ class ReadPipeline:
                 if not self.cold.is_exhausted(fetch):
                     self.cold.wait(run, len(read), missed, fetch)
                     continue
+            is_urgent = len(read) < run.count if needs_all else not read and run.count <= LIGHT_COMMANDS
+            if has_budget and is_urgent and run is not runs[0]:
+                overtaking.append(run)  # A pipeline has used up the slice of time.
+                continue
             if is_long and (not needs_all or _is_independent(run)) and can_read_view(run.commands[len(read)]):
                 start_long_read(self.replica, self.clients, run, read)
                 continue
@@ -335,12 +350,15 @@ class ReadPipeline:
             run.count = len(read)
             if read:
                 self.clients.deliver([run], read)
+        if overtaking:
+            self._execute_alike(overtaking)
 
     def execute_ready_reads(self) -> None:
         """Execute the reads whose index has been applied."""
         at, self.awaiting_apply = self.awaiting_apply, []
         for index, requested_ms, runs in at:
             if self._has_reply_budget() and self._is_readable(index, requested_ms):
+                self.replica.deadlines.on_progress(runs[0].arrived_ns)
                 self._execute(runs)
             else:
                 self.awaiting_apply.append((index, requested_ms, runs))

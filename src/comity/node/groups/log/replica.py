@@ -597,7 +597,10 @@ class LogReplica(LogReplicaBase):
         self.reads.retry_round(now_ns)
         limit_ns = self.deadlines.late_ns()
         if self.oldest_ns() <= limit_ns:
-            self.deadlines.on_timeout(affects_reads=not self.leader or self.reads.oldest_ns() <= limit_ns)
+            reads = self.reads
+            # A read that waits for a session token says nothing about the group.
+            if self.writes.oldest_ns() <= limit_ns or self.committed_entries or not reads.awaiting_apply:
+                self.deadlines.on_timeout(affects_reads=not self.leader or reads.oldest_ns() <= limit_ns)
             self._expire(limit_ns)
 
     def fail_pending(self) -> None:

@@ -22,7 +22,7 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
+from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, OVERLOADED
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
@@ -126,6 +126,12 @@ class ReplicaExecutor(Stage):
                 if rejection is not None:
                     self.retries.fail_all(txns, rejection)
                     continue
+                if txns[0].request.arrived_ns < (timed_out_ns := group.deadlines.timed_out_ns):
+                    # These have waited behind a request that timed out.
+                    self.retries.fail_all(
+                        [txn for txn in txns if txn.request.arrived_ns < timed_out_ns], NO_QUORUM
+                    )
+                    txns = [txn for txn in txns if not txn.request.done]
                 disconnected = [txn for txn in txns if txn.request.connection.closed]
                 # Only releases them: the clients have disconnected.
                 self.order.send_all(disconnected, [resp.OK] * len(disconnected))

@@ -1,0 +1,43 @@
+"""Executes reads for a limited time, so that costly ones hold up neither other clients nor heartbeats."""
+
+from __future__ import annotations
+
+from comity.node.clients import pacing
+from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
+from comity.store.machine.state_machine import StateMachine
+
+FIRST_STEP_COMMANDS = 32
+"""The number of reads that run before the time is first checked."""
+MAX_STEP_COMMANDS = 256
+SLICES_PER_TURN = 5
+"""Reads that take this many slices of time use up a turn's `READ_BYTES_PER_TURN`."""
+
+
+def read_slice(
+    machine: StateMachine,
+    clients: ClientManager,
+    commands: list[list[bytes]],
+    protocol: int,
+    max_bytes: int,
+    slices: int = 1,
+) -> list[bytes]:
+    """Like `StateMachine.read` with `stops_at_long`, but also stop after about `slices` of `pacing.SLICE_NS`.
+
+    Add the time and the scan work to `clients.read_bytes`. The caller adds the size of the replies.
+    """
+    read_clock_ns = clients.context.timeout_extension.read_clock_ns
+    started_ns, max_ns, end = read_clock_ns(), slices * pacing.SLICE_NS, FIRST_STEP_COMMANDS
+    replies = step = machine.read(commands[:end], protocol, None, max_bytes, True)
+    while True:
+        took_ns = read_clock_ns() - started_ns
+        clients.read_bytes += machine.visited_bytes
+        if not len(replies) == end < len(commands) or took_ns >= max_ns:
+            break
+        max_bytes -= machine.visited_bytes + sum(map(len, step))
+        if max_bytes <= 0:
+            break
+        end += min(MAX_STEP_COMMANDS, end * (max_ns - took_ns) // (took_ns + 1) + 1)
+        step = machine.read(commands[len(replies) : end], protocol, None, max_bytes, True)
+        replies += step
+    clients.read_bytes += READ_BYTES_PER_TURN * took_ns // (SLICES_PER_TURN * pacing.SLICE_NS)
+    return replies
