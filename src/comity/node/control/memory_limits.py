@@ -117,6 +117,7 @@ class MemoryLimits:
             self._current_until_ns = self.context.now_ns + LEASE_NS
             for replica in self.router.replicas.values():
                 if isinstance(replica, LogReplica) and replica.eviction.excess_bytes() > 0:
+                    replica.eviction.confirm()
                     self.context.dirty_groups[replica.key] = None
 
     def _memory_budgets(self, catalogue: Catalogue) -> Iterator[tuple[int, MemoryBudget]]:

@@ -37,6 +37,7 @@ SCALED = (
     "node.dispatch.client_input.MAX_QUEUE_BYTES",
     "node.groups.base.MAX_BATCH_COMMANDS",
     "node.groups.log.batching.COUNTED_BATCH_BYTES",
+    "node.groups.log.eviction.MAX_SPARE_VICTIMS",
     "node.groups.log.gathering.MAX_GATHERED_BYTES",
     "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES",
     "node.groups.log.writes.SLOW_BATCH_BYTES",

@@ -1,10 +1,11 @@
-"""Mutants of the expiry index. The generated workload has to find them."""
+"""Mutants of expiry. The generated workload or the progress checks have to find them."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from comity.simulator.mutants.mutation import Mutant
+from comity.simulator.mutants.mutation import Mutant, always
+from comity.store.machine.state_machine import StateMachine
 from comity.store.state.context import CommandContext
 
 _put = CommandContext.put
@@ -19,6 +20,11 @@ def put_keeping_earlier_entry(self: CommandContext, key: bytes, data: Any, expir
         self.expiry.add(old[2], key)
 
 
+def fixed_quota(self: StateMachine, stamp_ms: int) -> int:
+    """Ignore a backlog of expired keys."""
+    return self.limits.replicated.reclaimed_per_entry
+
+
 MUTANTS = (
     Mutant(
         name="extended-ttl-keeps-old-entry",
@@ -26,5 +32,15 @@ MUTANTS = (
         rule="A key exists until its latest TTL ends",
         replacements=((CommandContext, "put", put_keeping_earlier_entry),),
         generated=True,
+    ),
+    Mutant(
+        name="expiry-has-fixed-quota",
+        wrong="A log entry reclaims a fixed number of expired keys, however many it writes",
+        rule="Clean-up keeps pace with the writes that cause it",
+        replacements=(
+            (StateMachine, "_reclaim_quota", fixed_quota),
+            (StateMachine, "_reclaim_for_new_ttls", always(None)),
+        ),
+        load="expiry",
     ),
 )

@@ -60,8 +60,12 @@ class Eviction:
         self._victim_bytes = 0
         self._settled_weight = self._settled_keys = 0
         """What the shard would hold after the previous eviction, if nothing had been written since."""
-        self._in_flight = False
-        """Whether an eviction command has been submitted and is not answered yet."""
+        self._confirmed_bytes = 0
+        """The excess when the limit was last known to be current. The next eviction may free this much even
+        if a long turn or the previous eviction has outlasted the lease.
+        """
+        self._in_flight_bytes = 0
+        """The size of the victims of the eviction that is submitted and not answered yet, if any."""
 
     def configure(self, budget: MemoryBudget | None) -> None:
         """Set the memory budget and its eviction policy. None disables eviction."""
@@ -74,7 +78,7 @@ class Eviction:
     def restart(self) -> None:
         """Forget the chosen victims, and measure the shard's growth from now on."""
         context = self.machine.context
-        self._victims, self._victim_bytes = {}, 0
+        self._victims, self._victim_bytes, self._confirmed_bytes = {}, 0, 0
         self._settled_weight, self._settled_keys = context.weight, context.keys
 
     @property
@@ -109,16 +113,20 @@ class Eviction:
 
     # -- choosing victims
 
+    def confirm(self) -> None:
+        """Record that the limit is current now."""
+        self._confirmed_bytes = self.excess_bytes() - self._in_flight_bytes
+
     def tick(self) -> bool:
         """Choose some victims if the shard is over its budget, and submit them once there are enough. Return
         whether writes must wait for another step. Only the leader calls this.
         """
-        if self._in_flight:
-            return False
         if self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             self.restart()
             return False
-        if self.budget is None or not self.budget.is_current():
+        if excess > self._in_flight_bytes and self.budget is not None and self.budget.is_current():
+            self._confirmed_bytes = excess - self._in_flight_bytes
+        if self._in_flight_bytes or (excess := min(excess, self._confirmed_bytes)) <= 0:
             return False
         if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
@@ -153,10 +161,13 @@ class Eviction:
 
     def _submit(self) -> None:
         victims, freed_bytes, replica = self._victims, self._victim_bytes, self.replica
+        context = self.machine.context
+        # Writes since the confirmation are left to the next eviction.
+        unconfirmed_bytes = max(0, self.excess_bytes() - self._confirmed_bytes)
         self.restart()
-        self._settled_weight -= freed_bytes
-        self._settled_keys -= len(victims)
-        self._in_flight = True
+        self._settled_weight -= freed_bytes + unconfirmed_bytes
+        self._settled_keys -= len(victims) + context.keys * unconfirmed_bytes // max(1, context.weight)
+        self._in_flight_bytes = freed_bytes
         commands = [[NAME, *chain.from_iterable([(key, b"%d" % at) for key, at in victims.items()])]]
         info, now_ns = COMMAND_INFO_BY_NAME[NAME], self.context.now_ns
         request = ClientRequest(anonymous_session(), replica, info, LOG, replica.level, commands, now_ns)
@@ -203,7 +214,7 @@ class Eviction:
         return found[: -(-len(found) // EVICT_ONE_IN)]
 
     def _on_evicted(self, replies: list[bytes]) -> None:
-        self._in_flight = False
+        self._in_flight_bytes = 0
         self.context.dirty_groups[self.replica.key] = None  # More may have to be evicted.
 
 
