@@ -10,7 +10,7 @@ from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.search.upkeep import Upkeep
 
 TEXT = ",".join(f"word{number}" for number in range(100))
-LIMITS = StoreLimits(replicated=ReplicatedLimits(visited_per_entry=1000, visited_per_request=30_000))
+LIMITS = StoreLimits(replicated=ReplicatedLimits(visited_per_entry=1000, visited_per_request=60_000))
 WRITES = {"HASH": f"HSET doc:%d t {TEXT}", "JSON": f'JSON.SET doc:%d $ {{"t":"{TEXT}"}}'}
 
 

@@ -13,7 +13,8 @@ The estimate can be too low on an overloaded machine. A leader applies a request
 node that stalls during an extension expects its peers to stall next, and extends its own timeouts further.
 
 Silence is still measured from the last message of a peer. So a stream of large requests delays the detection
-of a failure by at most `MAX_EXTENSION_NS`.
+of a failure by at most `MAX_EXTENSION_NS`. Only the time that one turn has taken can raise an extension
+above that, and only until `MAX_EXTENSION_NS` after the turn's last notice.
 """
 
 from __future__ import annotations
@@ -36,6 +37,7 @@ LONG_TURN_MARGIN_NS = 2 * SECOND_NS
 MIN_EXTENSION_NS = SECOND_NS
 """A request with a lower estimate fits into the ordinary timeouts."""
 MAX_EXTENSION_NS = 60 * SECOND_NS
+MAX_TURN_EXTENSION_NS = 10 * MAX_EXTENSION_NS
 STALL_CHECK_NS = SECOND_NS // 10
 """The interval of the timer whose lateness measures a stall. It runs only during an extension."""
 STALL_FACTOR = 3
@@ -51,6 +53,8 @@ class TimeoutExtension:
         self.ns = 0
         """The current extension; 0 while no large request is in progress."""
         self._until_ns = self._announced_until_ns = 0
+        self._excess_until_ns = 0
+        """The time until which `ns` may exceed `MAX_EXTENSION_NS`."""
         self._queued_ns = -1
         """The time of the last turn that has left a notice to be sent at its end."""
         self._check_ns = NEVER
@@ -63,7 +67,7 @@ class TimeoutExtension:
         self.read_clock_ns = now_ns
         """Returns the time in the middle of a turn. See `NodeContext.allow_long_turns`."""
         self.end_listeners: list[Callable[[], None]] = []
-        """Called when an extension ends, which makes the deadlines of requests earlier."""
+        """Called when an extension ends or shrinks, which makes the deadlines of requests earlier."""
         self._timer = timers.register(TimerId.TIMEOUT_EXTENSION, self._check)
 
     def expect_request(self, arguments: int, size: int) -> bool:
@@ -105,16 +109,21 @@ class TimeoutExtension:
         is_unsent = self._queued_ns == self._now_ns()
         if turn_ns >= LONG_TURN_NS and (is_unsent or not self._is_announced(needed_ns, clock_ns)):
             self._queued_ns = -1
-            self.extend(elapsed_ns + needed_ns)
+            # The followers take as long after the leader, so a silence may last for both turns.
+            silence_ns = max(needed_ns, STALL_FACTOR * elapsed_ns)
+            self.extend(max(silence_ns, min(elapsed_ns + needed_ns, MAX_EXTENSION_NS)))
             self._announced_until_ns = clock_ns + needed_ns
-            self._announce(needed_ns, True)
+            self._announce(silence_ns, True)
 
     def _is_announced(self, needed_ns: int, now_ns: int) -> bool:
         """Return whether this node's last notice still covers most of `needed_ns`."""
         return self._announced_until_ns - now_ns >= needed_ns * 3 // 4
 
     def extend(self, extension_ns: int) -> None:
-        """Extend this node's timeouts by `extension_ns`, and for that long."""
+        """Extend this node's timeouts by `extension_ns`, and for that long or `MAX_EXTENSION_NS`."""
+        if extension_ns > MAX_EXTENSION_NS:
+            self.ns = max(self.ns, min(extension_ns, MAX_TURN_EXTENSION_NS))
+            self._excess_until_ns = self.read_clock_ns() + MAX_EXTENSION_NS
         extension_ns, now_ns = min(extension_ns, MAX_EXTENSION_NS), self._now_ns()
         self.ns = max(self.ns, extension_ns)
         self._until_ns = max(self._until_ns, now_ns + extension_ns)
@@ -129,13 +138,18 @@ class TimeoutExtension:
     def _check(self) -> None:
         """Prolong the extension if this node has stalled, or end it if its time is over."""
         now_ns = self._now_ns()
-        needed_ns = STALL_FACTOR * (now_ns - self._check_ns)
+        needed_ns = min(STALL_FACTOR * (now_ns - self._check_ns), MAX_EXTENSION_NS)
+        if self.ns > MAX_EXTENSION_NS and now_ns >= self._excess_until_ns:
+            self._lower(MAX_EXTENSION_NS)
         if needed_ns >= MIN_EXTENSION_NS:
             self.extend(needed_ns)
         elif self.ns and now_ns >= self._until_ns:
-            self.ns = 0
-            for listener in self.end_listeners:
-                listener()
+            self._lower(0)
         if self._waits:
             self._expect(now_ns - next(iter(self._waits.values())))
         self._schedule_check(now_ns)
+
+    def _lower(self, extension_ns: int) -> None:
+        self.ns = extension_ns
+        for listener in self.end_listeners:
+            listener()
