@@ -111,6 +111,10 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
 """The small values of each threshold: a module's constant, or a field of some limits."""
 
 SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
+    "node.clients.pacing.LIGHT_BYTES": (20, 200),
+    "node.clients.pacing.PARSE_AHEAD_BYTES": (20, 200),
+    "node.clients.admission_window.INITIAL_BATCHES": (0, 4),
+    "node.groups.log.read_slices.FIRST_STEP_COMMANDS": (1, 3),
     "StoreLimits.cache_bytes": (300, 1000),
     "NodeLimits.flush_bytes": (200, 1000),
     "node.groups.log.read_ahead.MAX_ROUNDS": (1, 2, 10),
