@@ -18,7 +18,6 @@ from comity.node.groups.local import LocalReplica, LogReplicaBase
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import KIND_CORE, REPLICATION_KINDS
-from comity.node.runtime.outgoing_frames import pack_frames
 from comity.node.runtime.turn import Envelope, Turn
 from comity.node.storage.wal import WriteAheadLog
 from comity.replica import NEVER, REASON_INVALID, Operation, Outcome, Record, Refused, TransferLeadership
@@ -45,9 +44,8 @@ STOP_GRACE_NS = 3_000_000_000
 def _without_replication(frames: Mapping[int, list[Envelope]]) -> dict[int, list[Envelope]]:
     """Return the frames that a withdrawn node may send."""
     return {
-        peer: kept
+        peer: [envelope for envelope in envelopes if envelope[1] not in REPLICATION_KINDS]
         for peer, envelopes in frames.items()
-        if (kept := [envelope for envelope in envelopes if envelope[1] not in REPLICATION_KINDS])
     }
 
 
@@ -296,7 +294,7 @@ class Host(Components):
                 frames = _without_replication(frames)
             if context.events.unannounced:
                 context.events.announce_time(frames, self.peers.up)
-            turn.frames = pack_frames(frames, self.config.bounds.frame_bytes)
+            turn.frames = context.flow.frames(frames)
         if context.background_due:
             self._collect_background_io(turn)
         if self._backlogged_groups:

@@ -48,6 +48,11 @@ def _no_extension() -> int:
     return 0
 
 
+def never_in_transit(peer: NodeId, sent_ns: int = 0) -> bool:
+    """Stand in for a host that knows nothing about its connections, so that timers alone decide."""
+    return False
+
+
 def _unknown_keys(payload: bytes) -> Collection[bytes] | None:
     return None
 
@@ -68,6 +73,9 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     - `newest_format`: for a Byzantine group, the newest format in which the node can execute commands.
     - `timeout_extension_ns`: returns the time to add to failure detection, because nodes may be busy with a
       very large request. It must not lengthen a lease.
+    - `in_transit`: given a peer and the time at which a message was sent to it, returns whether the message
+      or its answer may still be under way. A timer must then not resend it, but ask again later.
+    - `is_arriving`: returns whether a large message from a peer is partly here, and advancing.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -84,6 +92,8 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     keys_of: Callable[[bytes], Collection[bytes] | None] = _unknown_keys
     timeout_extension_ns: Callable[[], int] = _no_extension
     newest_format: int = NEVER
+    in_transit: Callable[[NodeId, int], bool] = never_in_transit
+    is_arriving: Callable[[NodeId], bool] = never_in_transit
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

@@ -220,7 +220,8 @@ class AdminPort:
         """Respond with the metrics in the Prometheus text format."""
         peers = self.driver.peers
         self.driver.deliver(self.driver.host.router.apply_postponed)
-        text = render(self.driver.host, peers.auth.frames_dropped, peers.rejected_connections)
+        dropped = peers.auth.frames_dropped + self.driver.host.context.flow.dropped
+        text = render(self.driver.host, dropped, peers.rejected_connections)
         return text_response(text, media_type="text/plain; version=0.0.4; charset=utf-8")
 
     async def cluster(self, request: Request, rights: Permissions) -> Response:

@@ -212,6 +212,7 @@ class FastPath:
         return context.serving and not (
             context.frames
             or context.background_due
+            or context.flow.busy
             or context.reconcile_due
             or context.stopping
             or context.withdrawn

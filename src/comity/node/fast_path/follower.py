@@ -6,7 +6,6 @@ from collections.abc import Sequence
 
 from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.runtime.messages import KIND_CORE
-from comity.node.runtime.outgoing_frames import pack_frames
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableFollower
 from comity.protocols.raft.messages import Append, AppendReply, Heartbeat, Message, ReadIndexReply
@@ -46,7 +45,7 @@ class Follower(StableReplica):
         self.schedule()
         frames = self.take_messages()
         if context.frames:
-            frames += pack_frames(context.frames, context.bounds.frame_bytes)
+            frames += context.flow.frames(context.frames)
             context.frames = {}
         self.send(frames)
 

@@ -12,6 +12,7 @@ from comity.node.groups.peers import Peers
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.flow.control import FLOW_KINDS
 from comity.replica import NodeId
 
 PeerHandler = Callable[[NodeId, int, bytes | memoryview], None]
@@ -52,6 +53,10 @@ class PeerInput:
             try:
                 if kind == messages.KIND_CORE:
                     accepted = peers.on_core_message(peer, number, body)
+                elif kind in FLOW_KINDS:
+                    if whole := context.flow.receive(peer, number, kind, body):
+                        self.on_frame(peer, (whole,))
+                    accepted = True
                 elif peers.config.charters_only and not peers.config.is_stopped_for_repair:
                     accepted = False
                 elif handler := self.handlers.get(kind):

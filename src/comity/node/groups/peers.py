@@ -11,7 +11,7 @@ from typing import Protocol
 
 import msgspec
 
-from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, Formats
+from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, WITH_FLOW_CONTROL, Formats
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LocalReplica
 from comity.node.groups.router import KeyRouter
@@ -21,7 +21,7 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.parsing.addresses import is_wildcard
 from comity.placement import Machine, shared_labels
-from comity.replica import Contradiction, Member, NodeId
+from comity.replica import Codec, Contradiction, Member, NodeId
 
 MAX_HANDSHAKE_PEERS = 128
 """The maximum number of peers whose handshakes are remembered."""
@@ -163,9 +163,16 @@ class Peers:
             self.connected_since_ns[peer] = self.context.now_ns
             self.context.log_event("peer linked", peer=peer)
             self._update_quorum()
+        self.context.flow.close(peer)
+        if peer in self.linked_with_format(WITH_FLOW_CONTROL):
+            self.context.flow.open(peer, self._codec_of)
         for group in self.router.replicas.values():
             group.on_link_up(peer)
         self.listener.on_link_up(peer)
+
+    def _codec_of(self, number: int) -> Codec | None:
+        group = self.router.replicas.get(number)
+        return None if group is None else group.protocol.codec
 
     def on_handshake(
         self,
@@ -306,7 +313,7 @@ class Peers:
     def on_peer_stopped(self, peer: NodeId) -> None:
         """Treat a connected peer as down, because it runs no replicas until it restarts."""
         if peer in self.up:
-            self.link_down(peer, refused=True)
+            self._on_peer_down(peer, refused=True)
             self._stopped.add(peer)
 
     def stopped_peers(self) -> list[int]:
@@ -317,6 +324,12 @@ class Peers:
         """Handle a lost connection. `refused` means that the peer's port is closed, so its process has
         exited.
         """
+        self.context.flow.close(peer)
+        if refused:
+            self.context.flow.forget_incoming(peer)
+        self._on_peer_down(peer, refused)
+
+    def _on_peer_down(self, peer: NodeId, refused: bool) -> None:
         self._stopped.discard(peer)
         if peer in self.up:
             self.up.discard(peer)
@@ -501,6 +514,9 @@ class Peers:
     def drain_links(self) -> dict[int, str]:
         """Return the peers to stay connected to, and clear `links_changed`."""
         self.links_changed = False
+        for peer in self.context.flow.links.keys() - self.links.keys():
+            self.context.flow.close(peer)
+            self.context.flow.forget_incoming(peer)
         return dict(self.links)
 
     @property

@@ -14,6 +14,7 @@ from comity.node.runtime.deadlines import Deadlines
 from comity.node.runtime.disk_reads import DiskReads
 from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.event_log import EventRecorder
+from comity.node.runtime.flow.control import FlowControl
 from comity.node.runtime.interruptions import Interruptions
 from comity.node.runtime.latency import LatencyMonitor
 from comity.node.runtime.metrics import Metrics
@@ -146,7 +147,8 @@ class NodeContext:
         self.locks_released = False
         """Whether a local group has released locks since the waiting commands were last retried."""
         self.frames: dict[NodeId, list[Envelope]] = {}
-        """Messages that leave for each peer at the end of this turn."""
+        """The messages for each peer that `flow` takes at the end of this turn."""
+        self.flow = FlowControl(self)
         self.catch_up_throttle = CatchUpThrottle()
         self.keyed_output_bytes = 0
         """The estimated total size of the commands in progress on leaderless groups, with their values and

@@ -51,6 +51,7 @@ class TimerId(IntEnum):
     REPAIR = auto()
     ACL_EXPIRY = auto()
     TIMEOUT_EXTENSION = auto()
+    FLOW_CONTROL = auto()
     WRITE_WAVE = auto()
     READ_WAVE = auto()
     ACCESS_REPORTS = auto()

@@ -1,0 +1,198 @@
+"""Passes a node's outgoing messages through its links, and handles the messages of flow control."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Protocol
+
+from comity.node.runtime import messages
+from comity.node.runtime.config import NodeLimits
+from comity.node.runtime.flow.lanes import MAX_CONTROL_SIZE, UNLIMITED_KINDS, lane_of
+from comity.node.runtime.flow.link import SLOW_NS, Link
+from comity.node.runtime.flow.reassembly import Reassembly
+from comity.node.runtime.flow_messages import (
+    KIND_MARK,
+    KIND_MOVING,
+    KIND_PART,
+    KIND_RECEIPT,
+    Mark,
+    Part,
+    Receipt,
+    Serial,
+)
+from comity.node.runtime.outgoing_frames import pack_frames
+from comity.node.runtime.timers import TimerId, TimerQueue
+from comity.node.runtime.turn import Envelope
+from comity.replica import NEVER, Codec, NodeId
+
+FLOW_KINDS = frozenset({KIND_PART, KIND_MARK, KIND_RECEIPT, KIND_MOVING})
+MAX_MOVING_GROUPS = 4096
+"""The number of groups for which `moved_ns` is remembered."""
+
+
+class Node(Protocol):
+    """The part of `NodeContext` that flow control uses."""
+
+    now_ns: int
+    incarnation: int
+    on_fast_path: bool
+    bounds: NodeLimits
+    timers: TimerQueue
+    frames: dict[NodeId, list[Envelope]]
+
+
+class FlowControl:
+    """The flow control of one node. Messages to a peer without a `Link` pass unchanged."""
+
+    def __init__(self, node: Node) -> None:
+        self._node = node
+        self.links: dict[NodeId, Link] = {}
+        """The open connections to peers that send receipts."""
+        self.busy: set[NodeId] = set()
+        """The peers whose links have queued messages, or must be drained in this turn."""
+        self._incoming: defaultdict[NodeId, Reassembly] = defaultdict(Reassembly)
+        self._moved_ns: dict[int, int] = {}
+        self._announced_ns: dict[int, int] = {}
+        self._serials = 0
+        self.dropped = 0
+        """The number of messages that were dropped because a queue was full."""
+        self._timer = node.timers.register(TimerId.FLOW_CONTROL, self._on_timer)
+
+    # -- connections
+
+    def open(self, peer: NodeId, codec_of: Callable[[int], Codec | None]) -> None:
+        """Control a new connection to a peer. `codec_of` returns the codec of a group's protocol."""
+        self.links[peer] = Link(self._node.now_ns, self._next_serial, partial(lane_of, codec_of=codec_of))
+
+    def close(self, peer: NodeId) -> None:
+        """Drop what is queued for a peer, because the connection has closed."""
+        self.links.pop(peer, None)
+        self.busy.discard(peer)
+
+    def forget_incoming(self, peer: NodeId) -> None:
+        """Drop a peer's incomplete messages, because its connection to this node has closed."""
+        self._incoming.pop(peer, None)
+
+    def _next_serial(self) -> Serial:
+        self._serials += 1
+        return self._node.incarnation, self._serials
+
+    # -- sending
+
+    def frames(self, queued: dict[NodeId, list[Envelope]]) -> list[tuple[int, list[Envelope]]]:
+        """Take a turn's messages, and return the frames to send now."""
+        if self.busy:
+            return self._schedule(queued)
+        for envelopes in queued.values():
+            if not envelopes:
+                return self._schedule(queued)
+            for _, kind, body in envelopes:
+                if len(body) > MAX_CONTROL_SIZE or kind in UNLIMITED_KINDS:
+                    return self._schedule(queued)
+        return pack_frames(queued, self._node.bounds.frame_bytes)
+
+    def _schedule(self, queued: dict[NodeId, list[Envelope]]) -> list[tuple[int, list[Envelope]]]:
+        node, frames = self._node, []
+        for peer, envelopes in queued.items():
+            batches = [envelopes]
+            if link := self.links.get(peer):
+                batches = [[each for each in envelopes if link.admit(node.now_ns, each)]]
+                batches += link.drain(node.now_ns)
+                if link.waiting or len(batches) > 1 or peer in self.busy:
+                    self._on_drained(peer, link)
+            for batch in filter(None, batches):
+                frames += pack_frames({peer: batch}, node.bounds.frame_bytes)
+        return frames
+
+    def _on_drained(self, peer: NodeId, link: Link) -> None:
+        self._node.on_fast_path = False
+        self._timer.advance(link.probe_ns)
+        self.dropped, link.dropped = self.dropped + link.dropped, 0
+        if link.waiting:
+            self.busy.add(peer)
+        else:
+            self.busy.discard(peer)
+
+    def reserve(self, peers: Sequence[NodeId], size: int) -> bool:
+        """Count a message that the fast path sends to these peers. Return False if it must go to `frames`."""
+        links = [self.links[peer] for peer in peers if peer in self.links]
+        for link in links:
+            if not link.has_room(size):
+                return False
+        for link in links:
+            link.count(size)
+        return True
+
+    def _outbox(self, peer: NodeId) -> list[Envelope]:
+        return self._node.frames.setdefault(peer, [])
+
+    def _drain_soon(self, peer: NodeId) -> None:
+        self._outbox(peer)
+        self.busy.add(peer)
+
+    def _on_timer(self) -> None:
+        self._timer.set(NEVER)
+        for peer, link in self.links.items():
+            if link.probe_ns <= self._node.now_ns:
+                self._drain_soon(peer)
+            else:
+                self._timer.advance(link.probe_ns)
+
+    # -- receiving
+
+    def receive(self, peer: NodeId, group: int, kind: int, body: bytes | memoryview) -> Envelope | None:
+        """Handle a message of one of the `FLOW_KINDS`, and return the message that it completes, if any.
+
+        Raises `msgspec.DecodeError` if it is malformed.
+        """
+        now_ns = self._node.now_ns
+        if kind == KIND_PART:
+            part = messages.decode(Part, body)
+            whole = self._incoming[peer].add(now_ns, group, part)
+            return None if whole is None or part.kind in FLOW_KINDS else (group, part.kind, whole)
+        if kind == KIND_MARK:
+            receipt = Receipt(messages.decode(Mark, body).serial, now_ns)
+            self._outbox(peer).append((0, KIND_RECEIPT, messages.encode(receipt)))
+        elif kind == KIND_MOVING:
+            self._on_moved(group)
+        elif link := self.links.get(peer):
+            for moved in link.on_receipt(now_ns, messages.decode(Receipt, body)):
+                self._on_moved(moved)
+                self._announce(moved)
+            if link.waiting:
+                self._drain_soon(peer)
+        return None
+
+    def _on_moved(self, group: int) -> None:
+        if len(self._moved_ns) >= MAX_MOVING_GROUPS:
+            self._moved_ns, self._announced_ns = {}, {}
+        self._moved_ns[group] = self._node.now_ns
+
+    def _announce(self, group: int) -> None:
+        """Report progress to all peers, because the client that waits may be on any node."""
+        if self._node.now_ns - self._announced_ns.get(group, 0) >= SLOW_NS:
+            self._announced_ns[group] = self._node.now_ns
+            for peer in self.links:
+                self._outbox(peer).append((group, KIND_MOVING, b""))
+
+    # -- queries
+
+    def in_transit(self, peer: NodeId, group: int, kind: int, sent_ns: int) -> bool:
+        """Return whether a message from `sent_ns`, or its answer, may still be under way on a healthy
+        connection. It must then not be sent again. The caller asks again later.
+        """
+        link, now_ns = self.links.get(peer), self._node.now_ns
+        if link is not None and link.in_transit(now_ns, (group, kind), sent_ns):
+            self._drain_soon(peer)
+            return True
+        return self.is_arriving(peer, group, kind)
+
+    def is_arriving(self, peer: NodeId, group: int, kind: int) -> bool:
+        """Return whether a large message from a peer is partly here, and advancing."""
+        return peer in self._incoming and self._incoming[peer].is_arriving(self._node.now_ns, (group, kind))
+
+    def moved_ns(self, group: int) -> int:
+        """Return when a group's client data last advanced on any link that delays it, or 0."""
+        return self._moved_ns.get(group, 0)
