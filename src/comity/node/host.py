@@ -44,8 +44,9 @@ STOP_GRACE_NS = 3_000_000_000
 def _without_replication(frames: Mapping[int, list[Envelope]]) -> dict[int, list[Envelope]]:
     """Return the frames that a withdrawn node may send."""
     return {
-        peer: [envelope for envelope in envelopes if envelope[1] not in REPLICATION_KINDS]
+        peer: kept
         for peer, envelopes in frames.items()
+        if (kept := [envelope for envelope in envelopes if envelope[1] not in REPLICATION_KINDS])
     }
 
 
@@ -291,7 +292,7 @@ class Host(Components):
         if frames := context.frames:
             context.frames = {}
             if context.withdrawn:
-                frames = _without_replication(frames)
+                frames = {peer: [] for peer in sorted(context.flow.busy)} | _without_replication(frames)
             if context.events.unannounced:
                 context.events.announce_time(frames, self.peers.up)
             turn.frames = context.flow.frames(frames)

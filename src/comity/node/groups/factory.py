@@ -25,6 +25,7 @@ from comity.node.groups.unsupported import UnsupportedProtocolGroup
 from comity.node.runtime.config import HostConfig, KeyspaceConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.interruptions import Interruption
+from comity.node.runtime.messages import KIND_CORE
 from comity.node.storage.wal import WriteAheadLog
 from comity.protocols.byzantine import ByzantineCore
 from comity.protocols.byzantine.charter import read_charters
@@ -89,7 +90,7 @@ class ReplicaFactory:
             )
         known = tuple(sorted(self.config.members))
         voters = () if self.config.joining else tuple(sorted(member.node for member in known))
-        surroundings = self._core_context(name, Members(voters=voters, known=known), View(0, ()))
+        surroundings = self._core_context(number, name, Members(voters=voters, known=known), View(0, ()))
         log = self._build_log(number, protocol, keyspace.options, surroundings)
         self.router.add_replica(log)
         return log
@@ -103,7 +104,7 @@ class ReplicaFactory:
         if number in self.router.replicas or first.name.encode() in self.router.by_name:
             raise ValueError(f"the charter of {first.name} collides with another keyspace; rename one")
         surroundings = msgspec.structs.replace(
-            self._core_context(first.name, Members(()), View(0, ())),
+            self._core_context(number, first.name, Members(()), View(0, ())),
             charter=data,
             secret=self.config.signing_key,
             newest_format=self.config.formats.newest,
@@ -136,7 +137,7 @@ class ReplicaFactory:
         voters = tuple(sorted(keyspace.initial_nodes)) if founds else ()
         members = Members(voters=voters, known=self.router.default.core.members.known)
         protocol = self.protocols[keyspace.replication]
-        surroundings = self._core_context(keyspace.name, members, view)
+        surroundings = self._core_context(keyspace.number, keyspace.name, members, view)
         group: Replica
         if isinstance(protocol, Protocol):
             group = self._build_log(number, protocol, keyspace.options, surroundings, keyspace.ordered)
@@ -329,7 +330,7 @@ class ReplicaFactory:
             return ExternalGroup(*parts, protocol, core, machine, semantics, space=space)
         return KeyedReplica(*parts, protocol, core, machine, semantics)
 
-    def _core_context(self, name: str, members: Members, view: View) -> CoreContext:
+    def _core_context(self, number: int, name: str, members: Members, view: View) -> CoreContext:
         context = self.context
 
         def stream(label: str) -> SeededRng:
@@ -351,5 +352,7 @@ class ReplicaFactory:
             view=view,
             wall_ms=lambda: context.wall_ms,
             timeout_extension_ns=lambda: context.timeout_extension.ns,
+            in_transit=lambda peer, sent_ns: context.flow.in_transit(peer, number, KIND_CORE, sent_ns),
+            is_arriving=lambda peer: context.flow.is_arriving(peer, number, KIND_CORE),
             silent=None if name == DEFAULT else self.peers.silent,
         )

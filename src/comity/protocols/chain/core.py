@@ -65,7 +65,9 @@ class ChainCore(LoggedCore):
         self.options = options
         self.chain = Chain(context.node, context.members.known, durable, self.disk)
         self.leases = Leases(context, options, self.chain, self.log, self.fresh)
-        self.followers = Replicator(self.node, self.log, options, Append, InstallSnapshot, options.silent_ns)
+        self.followers = Replicator(
+            self.node, self.log, options, Append, InstallSnapshot, options.silent_ns, context.in_transit
+        )
         """The replication of the log to this replica's successors."""
         self.incoming = IncomingSnapshot(self.disk, SnapshotReply)
         """The snapshot being received from the predecessor, if any."""

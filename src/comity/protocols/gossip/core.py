@@ -79,7 +79,9 @@ class GossipCore(RegisterCore):
         self.incoming = IncomingState(metadata, self.states, self.clock, 2 * options.round_ns)
         """The receiving side of a full state transfer."""
         random = context.stream("gossip")
-        self.exchange = Exchange(options, random, self.membership, self.logs, self.buffer, self.incoming)
+        self.exchange = Exchange(
+            context, options, random, self.membership, self.logs, self.buffer, self.incoming
+        )
         """The scheduler of anti-entropy rounds, which also builds the outgoing messages."""
         self.broadcast = CausalBroadcast(self.exchange, self.clock)
         self.requests = ClientRequests(self.broadcast, self.pending_acks, self.effects)

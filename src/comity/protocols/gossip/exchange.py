@@ -17,7 +17,11 @@ from comity.protocols.gossip.messages import Batch, Cells, Gossip
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.transfer import IncomingState
 from comity.protocols.gossip.vectors import pointwise_max, sorted_pairs
-from comity.replica import NEVER, NodeId, SeededRng
+from comity.replica import NEVER, CoreContext, NodeId, SeededRng
+
+TRACKED_BYTES = 1024
+"""Batches that are sent in a smaller message are cheaper to repeat than to track."""
+MAX_TRACKED_BATCHES = 8192
 
 
 class Exchange:
@@ -25,6 +29,7 @@ class Exchange:
 
     def __init__(
         self,
+        context: CoreContext,
         options: GossipOptions,
         random: SeededRng,
         membership: Membership,
@@ -32,6 +37,7 @@ class Exchange:
         buffer: CausalBuffer,
         incoming: IncomingState,
     ) -> None:
+        self.context = context
         self.options = options
         self.random = random
         self.membership = membership
@@ -80,6 +86,9 @@ class Exchange:
 
     def request_next_chunk(self, now_ns: int) -> None:
         """Schedule a request for the next chunk of the full state, from a different peer if possible."""
+        if self.context.is_arriving(self.incoming.source):
+            self.incoming.expect_chunk_from(now_ns, self.incoming.source)
+            return
         sources = self.membership.state_transfer_sources(self.incoming.source)
         if sources:
             source = self.random.pick(sources)
@@ -126,8 +135,29 @@ class Exchange:
                 yield peer.node, self.message_for(now_ns, peer, news)
             elif news and confirmed:
                 pushed = pushed or self.message(news)
-                peer.unacked_bytes += news[0].size_bytes
+                self.on_sent(now_ns, peer, news, news[0].size_bytes)
                 yield peer.node, pushed
+
+    def on_sent(self, now_ns: int, peer: Peer, batches: list[Batch], size_bytes: int) -> None:
+        """Record that batches of this total size are being sent to `peer`."""
+        peer.unacked_bytes += size_bytes
+        if size_bytes >= TRACKED_BYTES:
+            if len(peer.large_sent_ns) >= MAX_TRACKED_BATCHES:
+                peer.large_sent_ns = dict(list(peer.large_sent_ns.items())[MAX_TRACKED_BATCHES // 2 :])
+            peer.large_sent_ns.update(((batch.origin, batch.last), now_ns) for batch in batches)
+
+    def not_in_transit(self, peer: Peer, batches: list[Batch]) -> list[Batch]:
+        """Return the batches that are not already on their way to `peer`."""
+        return [
+            batch
+            for batch in batches
+            if (sent_ns := peer.large_sent_ns.get((batch.origin, batch.last))) is None
+            or not self.context.in_transit(peer.node, sent_ns)
+        ]
+
+    def is_receiving(self) -> bool:
+        """Return True if a large message is arriving. A pull could make another peer send the same data."""
+        return any(map(self.context.is_arriving, self.membership.peers))
 
     def may_push(self, peer: Peer, batch: Batch) -> bool:
         """Return True if `batch` may be pushed to `peer`, given the limit on data sent since its last
@@ -138,7 +168,7 @@ class Exchange:
 
     def message_for(self, now_ns: int, peer: Peer, batches: list[Batch]) -> Gossip:
         """Build a message that answers a peer's pending requests and carries ours, and clear those flags."""
-        more = behind = False
+        news, more, behind = batches, False, False
         part: Cells | None = None
         if self.membership.confirmed:
             if peer.chunk_requested >= 0 and self.metadata.joined:
@@ -147,10 +177,17 @@ class Exchange:
                 batches, more, behind = self.logs.missing_batches(
                     peer.reported_vector, self.options.max_message_bytes
                 )
-        peer.unacked_bytes += sum(batch.size_bytes for batch in batches)
+                if len(needed := self.not_in_transit(peer, batches)) < len(batches):
+                    batches, more = needed + [batch for batch in news if batch not in needed], False
+        self.on_sent(now_ns, peer, batches, sum(batch.size_bytes for batch in batches))
         wanted = self.incoming.cursor_for(peer.node) if peer.send_status else -1
         message = self.message(
-            batches, more=more, pull=peer.send_pull, behind=behind, wanted=wanted, part=part
+            batches,
+            more=more,
+            pull=peer.send_pull and not self.is_receiving(),
+            behind=behind,
+            wanted=wanted,
+            part=part,
         )
         peer.pull_received = peer.send_pull = peer.send_status = False
         peer.chunk_requested = -1

@@ -56,6 +56,8 @@ class Peer:
         """
         self.unacked_bytes = 0
         """Bytes of batches sent to the peer since its last message."""
+        self.large_sent_ns: dict[tuple[NodeId, int], int] = {}
+        """When each batch of a large message was sent, by (origin, last counter), oldest first."""
 
     def on_message(self, now_ns: int, message: Gossip) -> None:
         """Record the status in a message from this peer, and reset the count of unacknowledged bytes."""

@@ -29,6 +29,7 @@ from comity.protocols.paxos.tokens import token_after
 from comity.protocols.paxos.tombstone_gc import MAX_COLLECT_RESENDS, TombstoneCollector
 from comity.replica import Answered, NodeId, Outcome, RegisterSemantics, Reply, RequestId, Unknown
 from comity.replica.registers import CLIENT
+from comity.replica.resends import Resends
 
 CHECK_SAMPLE_KEYS = 16
 """The number of keys sampled by one invariant check."""
@@ -72,6 +73,7 @@ class ProposerTable:
         self.collector = collector
         self.reconfigurer = reconfigurer
         self.semantics = semantics
+        self.in_transit = common.context.in_transit
         self.wall_ms = common.context.wall_ms
         self.random = common.context.stream("paxos.backoff")
         self.slots: dict[bytes, Slot] = {}
@@ -478,6 +480,9 @@ class ProposerTable:
                 self.on_round_lost(now_ns, slot)
             return
         self.report.count("resends")
+        if slot.resent is None or slot.resent[0] is not slot.current_request:
+            slot.resent = slot.current_request, Resends(self.in_transit, now_ns - slot.retry_interval_ns)
+        missing = [node for node in missing if slot.resent[1].allow(now_ns, node)]
         self.outbox.send(missing, slot.current_request)
         slot.retry_interval_ns = min(slot.retry_interval_ns * 2, self.options.retry_max_ns)
         self.timers.arm(slot, now_ns + slot.retry_interval_ns)

@@ -20,6 +20,7 @@ from comity.protocols.paxos.timers import Timed
 from comity.protocols.paxos.tokens import ballot_seen, token_after
 from comity.replica import EVENTUAL, SESSION, Answered, KeyOperation, NodeId
 from comity.replica.registers import CLIENT
+from comity.replica.resends import Resends
 
 MAX_POLLS = 8
 """The number of times that a read polls again before it falls back to a Paxos round."""
@@ -36,6 +37,7 @@ class QuorumRead(Timed):
         "operations",
         "polls",
         "request",
+        "resends",
         "values",
     )
 
@@ -50,6 +52,7 @@ class QuorumRead(Timed):
         """The latest ballot and value reported by each acceptor."""
         self.interval_ns = interval_ns
         """The current retransmission timeout, which doubles with each resend."""
+        self.resends: Resends | None = None
         self.disagreed = False
         """Whether a quorum has replied without agreeing on a ballot."""
         self.polls = 0
@@ -186,7 +189,12 @@ class Reads:
             self.end(reading)
         elif not reading.disagreed:
             self.report.count("resends")
-            self.outbox.send(self.quorums.voters_except(reading.values), reading.request)
+            if reading.resends is None:
+                reading.resends = Resends(self.common.context.in_transit, now_ns - reading.interval_ns)
+            missing = self.quorums.voters_except(reading.values)
+            self.outbox.send(
+                [node for node in missing if reading.resends.allow(now_ns, node)], reading.request
+            )
             reading.interval_ns = min(reading.interval_ns * 2, self.options.retry_max_ns)
             self.common.timers.arm(reading, now_ns + reading.interval_ns)
         elif self.should_poll(now_ns, reading):

@@ -10,6 +10,7 @@ import msgspec
 from comity.protocols.paxos.messages import Accept, Prepare
 from comity.protocols.paxos.proposer import Proposer
 from comity.replica import NEVER, KeyOperation, NodeId, RequestId
+from comity.replica.resends import Resends
 
 
 class Phase(enum.IntEnum):
@@ -78,6 +79,8 @@ class Slot(msgspec.Struct, eq=False):
     consecutive_conflicts: int = 0
     retry_interval_ns: int = 0
     resends: int = 0
+    resent: tuple[object, Resends] | None = None
+    """The last request that has timed out, and when it was sent to whom."""
     deadline_ns: int = NEVER
     """The time to resend the request or to end the backoff; see `Timers`."""
 

@@ -57,7 +57,9 @@ class PrimaryBackupCore(LoggedCore):
         self.options = options
         self.view_state = ViewState(context.node, context.members.known, durable, self.disk)
         self.leases = Leases(options)
-        self.primary = Primary(options, self.view_state, self.log, self.leases, self.history)
+        self.primary = Primary(
+            options, self.view_state, self.log, self.leases, self.history, context.in_transit
+        )
         self.backup = Backup(options, self.view_state, self.log, self.leases, self.history)
         self.followers = self.primary.followers
         self.incoming: IncomingHistory = self.backup.incoming

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 from comity.protocols.primary_backup.joining import Joining
@@ -46,10 +47,13 @@ class Primary:
         log: DurableLog,
         leases: Leases,
         report: Report,
+        in_transit: Callable[[NodeId, int], bool],
     ) -> None:
         self.options, self.view_state, self.leases, self.report = options, view_state, leases, report
         self.log, self.disk = log, log.disk
-        self.followers = Replicator(view_state.node, log, options, Append, InstallSnapshot, options.silent_ns)
+        self.followers = Replicator(
+            view_state.node, log, options, Append, InstallSnapshot, options.silent_ns, in_transit
+        )
         """Replicates the log to the backups and joining nodes."""
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)
         """The heartbeat rounds, and the reads that wait for one."""

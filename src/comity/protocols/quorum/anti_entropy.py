@@ -15,7 +15,7 @@ or not, is then on the new members. The outgoing nodes may be removed when all o
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -62,7 +62,12 @@ class Round(msgspec.Struct):
 class AntiEntropy:
     """Initiates and answers anti-entropy rounds, and tracks when each peer was last in sync."""
 
-    def __init__(self, random: SeededRng, handoff: Handoff) -> None:
+    def __init__(
+        self, random: SeededRng, handoff: Handoff, in_transit: Callable[[NodeId, int], bool]
+    ) -> None:
+        self.in_transit = in_transit
+        self.sent_ns = 0
+        """When the request in flight was last sent."""
         self.random = random
         self.copies = copies = handoff.copies
         """This replica's store of versioned values."""
@@ -161,7 +166,7 @@ class AntiEntropy:
         """Send the round's next request and start its retransmission timer."""
         current.step += 1
         current.message = kind(self.placement.view.epoch, current.number, current.step, *fields)
-        current.attempts = 0
+        current.attempts, self.sent_ns = 0, now_ns
         self.retry_ns = now_ns + self.options.retry_ns
         self.outbox.send_durable(current.peer, current.message)
 
@@ -169,6 +174,11 @@ class AntiEntropy:
         """Retransmit the request in flight. After `round_attempts`, abort the round and suspect the peer."""
         current = self.current_round
         assert current is not None
+        # A suspected peer may never confirm anything, and must not hold up the rounds with the others.
+        if self.in_transit(current.peer, self.sent_ns) and current.peer not in self.handoff.suspected:
+            self.retry_ns = now_ns + self.options.retry_ns
+            return
+        self.sent_ns = now_ns
         current.attempts += 1
         if current.attempts >= self.options.round_attempts:
             self.handoff.suspect(now_ns, current.peer)

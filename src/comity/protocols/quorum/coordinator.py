@@ -13,7 +13,7 @@ timestamp suffices as the session token, even if the session moves to another no
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums
 from comity.protocols.quorum.messages import Ask, Store
@@ -38,6 +38,7 @@ from comity.replica import (
     RequestId,
     Unknown,
 )
+from comity.replica.resends import Resends
 
 TOKEN_BYTES = 8
 """The length of a session token, which is one big-endian timestamp."""
@@ -51,7 +52,10 @@ NOT_ATOMIC = Refused(
 class Coordinator:
     """Coordinates the operations of this node's clients."""
 
-    def __init__(self, replica: Replica, semantics: RegisterSemantics) -> None:
+    def __init__(
+        self, replica: Replica, semantics: RegisterSemantics, in_transit: Callable[[NodeId, int], bool]
+    ) -> None:
+        self.in_transit = in_transit
         self.replica, self.semantics = replica, semantics
         self.handoff, self.outbox, self.report = replica.handoff, replica.outbox, replica.report
         copies = self.copies = replica.copies
@@ -326,20 +330,23 @@ class Coordinator:
         """
         phase, key, suspected = pending.phase, pending.operation.key, self.handoff.suspected
         item = self.phase_request(phase, key, 0)
-        if not (suspected or phase.answers or phase.fallbacks):
+        if not (suspected or phase.answers or phase.fallbacks or phase.resends):
             for node in phase.members():
                 self.send_request(now_ns, node, item)
             return
+        earlier_fallbacks = set(phase.fallbacks)
         for node in phase.members():
             if node not in phase.answers:
-                self.send_request(now_ns, node, item)
+                if phase.resends is None or phase.resends.allow(now_ns, node):
+                    self.send_request(now_ns, node, item)
                 if self.options.sloppy and node in suspected and node not in phase.fallbacks.values():
                     for other in self.placement.fallback_nodes(key):
                         if other not in suspected and other not in phase.fallbacks:
                             phase.fallbacks[other] = node
                             break
         for other, node in phase.fallbacks.items():
-            if node not in phase.answers:
+            resends = phase.resends if other in earlier_fallbacks else None
+            if node not in phase.answers and (resends is None or resends.allow(now_ns, other)):
                 self.send_request(now_ns, other, self.phase_request(phase, key, node))
 
     def phase_request(self, phase: Phase, key: bytes, hint: NodeId) -> Ask | Store:
@@ -356,6 +363,8 @@ class Coordinator:
             if node not in pending.phase.answers:
                 self.handoff.suspect(now_ns, node)
         self.report.count("resends")
+        if pending.phase.resends is None:
+            pending.phase.resends = Resends(self.in_transit, now_ns - self.options.retry_ns)
         self.send_phase(now_ns, pending)
 
     def send_request(self, now_ns: int, peer: NodeId, item: Ask | Store) -> None:

@@ -59,9 +59,9 @@ class QuorumCore(RegisterCore):
         self.outbox = MessageOutbox(self.effects, self.placement, self.timestamps, options.sync_bytes)
         self.hints = Hints(self.copies)
         self.handoff = Handoff(self.copies, self.hints, self.outbox)
-        self.anti_entropy = AntiEntropy(context.stream("quorum rounds"), self.handoff)
+        self.anti_entropy = AntiEntropy(context.stream("quorum rounds"), self.handoff, context.in_transit)
         self.replica = Replica(self.handoff)
-        self.coordinator = Coordinator(self.replica, semantics)
+        self.coordinator = Coordinator(self.replica, semantics, context.in_transit)
         self.last_turn_ns = 0
         self.handlers: dict[type, Handler] = {
             Turn: self.on_turn,

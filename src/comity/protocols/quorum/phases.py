@@ -11,6 +11,7 @@ from comity.protocols.quorum.options import QuorumOptions
 from comity.protocols.quorum.versions import Copy
 from comity.replica import NEVER, KeyOperation, NodeId, RequestId
 from comity.replica.registers import Report
+from comity.replica.resends import Resends
 
 BYTES_PER_EXTRA_TIMEOUT = 4 << 20
 """A store phase waits one more `retry_ns` before retransmitting for each multiple of this size in the value
@@ -44,6 +45,8 @@ class Phase(msgspec.Struct):
     """Sloppy quorums: fallback node -> the replica that it substitutes for."""
     timeouts: int = 0
     """Number of retry intervals that have passed since the last transmission."""
+    resends: Resends | None = None
+    """Set at the first timeout."""
 
     def members(self) -> list[NodeId]:
         """Return the key's replicas in all memberships, without duplicates."""

@@ -86,7 +86,7 @@ class RaftCore(LoggedCore):
         self.soft_state = self.elections.soft_state()
         """The role, leader and term as of the last `sync_role`."""
         self.followers = Replicator(
-            context.node, log, options, Append, InstallSnapshot, options.election_max_ns
+            context.node, log, options, Append, InstallSnapshot, options.election_max_ns, context.in_transit
         )
         self.followers.members = encode_members(context.members)
         self.rounds = HeartbeatRounds(self.followers, Heartbeat, ReadIndexReply, options.commit_notify_ns)

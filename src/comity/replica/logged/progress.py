@@ -12,7 +12,6 @@ import enum
 from collections import deque
 
 from comity.replica.effects import NodeId
-from comity.replica.logged.flow_control import CatchUpWindow
 from comity.replica.logged.pace import Pace
 from comity.replica.logged.snapshots import Transfer
 
@@ -38,7 +37,6 @@ class Progress:
     """The replication progress of one follower, or of the leader itself."""
 
     __slots__ = (
-        "catch_up_window",
         "commit_sent",
         "eager_commit_until_ns",
         "has_lost_entries",
@@ -83,7 +81,6 @@ class Progress:
         """Whether a probe is in flight. Only set in PROBE."""
         self.probe_bytes = 0
         """The size of the probe in flight."""
-        self.catch_up_window = CatchUpWindow()
         self.transfer: Transfer | None = None
         """The snapshot transfer to the follower. Only set in SNAPSHOT."""
         self.pace = Pace()

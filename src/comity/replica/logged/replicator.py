@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
+from comity.replica.core import never_in_transit
 from comity.replica.effects import BacklogRead, NodeId, SnapshotChunk, SnapshotRead
 from comity.replica.logged.backlog import Backlog
 from comity.replica.logged.durable import DurableLog
@@ -37,7 +38,10 @@ class Replicator:
         append: Callable[..., Append],
         install: Callable[..., InstallSnapshot],
         silent_ns: int,
+        in_transit: Callable[[NodeId, int], bool] = never_in_transit,
     ) -> None:
+        self.in_transit = in_transit
+        """See `CoreContext.in_transit`."""
         self.node = node
         self.log = log
         self.backlog = Backlog(log)
@@ -105,11 +109,7 @@ class Replicator:
         if ready is None:
             if first <= log.base:
                 return self.send_compacted(now_ns, peer)
-            max_bytes = self.options.max_append_bytes
-            if first <= log.commit:
-                missing = log.size_bytes * (last + 1 - first) // (last - log.base)
-                max_bytes = min(max_bytes, peer.catch_up_window.next_size(missing))
-            entries, size_bytes = log.slice(first, last, max_bytes)
+            entries, size_bytes = log.slice(first, last, self.options.max_append_bytes)
             message = self.append(self.term, first - 1, log.term(first - 1), log.commit, entries)
             ready = built[first] = (message, first - 1 + len(entries), size_bytes)
         self.disk.send(peer.node, ready[0])
@@ -124,8 +124,6 @@ class Replicator:
             self.leave_probe(now_ns, peer)
         elif peer.next <= self.log.last:
             self.has_pending_sends = True
-            if advanced and not peer.inflight:
-                peer.catch_up_window.on_ack(now_ns - peer.sent_ns)
         return advanced
 
     def on_received(self, peer: Progress, received: int) -> None:
@@ -192,7 +190,7 @@ class Replicator:
             if peer.transfer is not None:
                 if peer.transfer.overdue(now_ns):
                     self.send_chunk(now_ns, peer)
-            elif (peer.paused or peer.inflight) and peer.overdue(now_ns, options.retry_ns):
+            elif peer.overdue(now_ns, options.retry_ns) and not self.in_transit(peer.node, peer.sent_ns):
                 known = peer.next if peer.state is PROBE else peer.match + 1
                 peer.become_probe(min(max(known, peer.received + 1), last + 1))
                 self.has_pending_sends = True

@@ -155,6 +155,18 @@ def command_count(data: bytes) -> int:
     return len(batch.commands) + len(batch.keys)
 
 
+class BatchHead(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The first fields of a `Batch`, which identify it."""
+
+    origin: Natural
+    incarnation: Natural
+    sequence: Natural
+    after: Natural
+
+
+decode_batch_head = msgspec.msgpack.Decoder(BatchHead).decode
+
+
 def batch_has_origin(data: bytes, node: int) -> bool:
     """Return True if an encoded batch has `node` as its origin, without decoding the rest."""
     return data.startswith(_encode(node), 1)  # Skip the one-byte array header.

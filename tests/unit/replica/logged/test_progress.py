@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from comity.replica.logged import PROBE, SNAPSHOT, Progress
-from comity.replica.logged.flow_control import MAX_WINDOW_BYTES, MIN_WINDOW_BYTES, CatchUpWindow
 
 MS = 1_000_000
 
@@ -38,17 +37,6 @@ def test_retransmit_timeout_grows_with_message_size() -> None:
     peer.become_replicate()
     peer.on_append_sent(6, 10, 0)
     assert peer.overdue(1000, 200)
-
-
-def test_catch_up_window_shrinks_when_latency_rises() -> None:
-    window = CatchUpWindow()
-    for _ in range(20):
-        window.on_ack(50 * MS)  # High but constant latency must not shrink the window.
-    assert window.bytes == MAX_WINDOW_BYTES
-    for _ in range(20):
-        window.on_ack(70 * MS)
-    assert window.next_size(MIN_WINDOW_BYTES) == MIN_WINDOW_BYTES
-    assert window.next_size(100 * MAX_WINDOW_BYTES) > MAX_WINDOW_BYTES, "it must not fall behind for ever"
 
 
 def test_probe_never_restarts_below_match_index() -> None:

@@ -9,6 +9,7 @@ import msgspec
 
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, InflightBatch
+from comity.node.groups.log.forward_filter import ForwardFilter
 from comity.node.groups.log.gathering import MAX_GATHERED_BYTES, Gathering
 from comity.node.groups.log.tracing import EntryTracer
 from comity.node.runtime import messages
@@ -52,6 +53,7 @@ class Proposer:
         """The batches that other nodes have forwarded to this leader, and that it has not proposed yet."""
         self.forwarded_size = 0
         """The total size in bytes of the batches in `forwarded`."""
+        self._filter = ForwardFilter(log)
         self.gathers = combines_batches
         """Whether batches may wait for those of other nodes. A shard's have waited for their `Wave`."""
         self.gathering = Gathering(self.context.node)
@@ -69,13 +71,14 @@ class Proposer:
     def leader_changed(self) -> None:
         """Forget the proposals to the previous leader."""
         self.last_proposal_index = 0  # That entry may have been lost with the leader.
+        self._filter.clear()
         if self.large_entry_pending or self.gathering.until_ns != NEVER:
             self.large_entry_pending, self.forwarded, self.forwarded_size = False, [], 0
         self.gathering = Gathering(self.context.node)
 
     def on_forward(self, peer: int, body: bytes | memoryview) -> None:
         """Queue another node's batches for the next proposal, or decline them if this node is not the leader.
-        They are dropped if they name another origin or the queue is full.
+        They are dropped if they are repeated, name another origin, or the queue is full.
         """
         forward = messages.decode(messages.Forward, body)
         if self.replica.core.leader != self.context.node:
@@ -89,8 +92,9 @@ class Proposer:
         size = sum(map(len, forward.batches))
         if self.forwarded and self.forwarded_size + size > self.bounds.forwarded_bytes:
             return  # The origin will retry.
-        self.forwarded_size += size
-        self.forwarded.extend(Forwarded(peer, batch, forward.trace) for batch in forward.batches)
+        for batch in filter(self._filter.admit, forward.batches):
+            self.forwarded_size += len(batch)
+            self.forwarded.append(Forwarded(peer, batch, forward.trace))
         self.replica.core.awaited(self.context.now_ns, peer)
 
     def take_sole_batch(self) -> bytes | None:
@@ -211,6 +215,7 @@ class Proposer:
     ) -> None:
         """Handle the core's answer to a proposal that held local and forwarded batches."""
         if isinstance(outcome, Refused):
+            self._filter.clear()
             self._on_refused(own)
             if outcome.reason == REASON_NOT_LEADER:
                 decline = messages.encode(messages.NotLeader(outcome.leader))

@@ -30,6 +30,12 @@ from comity.units import MILLISECOND_NS
 
 SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
+RECHECK_NS = 100 * MILLISECOND_NS
+"""How soon a resend is considered again while the batches are under way."""
+MAX_REPLICATION_NS_PER_BYTE = 10_000
+"""Limits how long other data of the group, by moving slowly, can postpone the resend of a lost batch."""
+ROUND_TRIP_STEP_NS, MAX_DISTANCE_FACTOR = 10 * MILLISECOND_NS, 16
+"""Each such step of the round trip allows `batches_in_flight` more full batches, up to this multiple."""
 
 _is_sent = attrgetter("sent")
 _trace_of = attrgetter("trace")
@@ -69,6 +75,8 @@ class WritePipeline:
         """The time at which the batches in flight are sent again."""
         self.resend_wait_ns = self.bounds.resend_ns
         """The delay before forwarded batches are sent again. It doubles with each resend."""
+        self._forwarded_ns: int | None = None
+        """When a batch was last forwarded; None if the leader has declined it."""
         self.draining = False
         """Whether batches from before a possible change of key ownership are still in flight. New commands
         must not be pipelined behind them.
@@ -157,7 +165,7 @@ class WritePipeline:
     def _close_batches(self, leader: int) -> None:
         """Give the batches that are ready their sequence numbers, as far as the limit in flight allows."""
         inflight, closed = self.inflight_batches, self.queue.closed_batches
-        while len(inflight) < self.bounds.batches_in_flight:
+        while len(inflight) < self.bounds.batches_in_flight or (closed and self._link_has_room()):
             if not closed:
                 if not self.queue.waiting_commands or self.held:
                     return
@@ -167,6 +175,18 @@ class WritePipeline:
             if not leader or not closed:
                 return
             self._put_in_flight(closed.popleft())
+
+    def _link_has_room(self) -> bool:
+        """Return whether it takes more batches in flight to fill a long link. A forwarded batch is in flight
+        for two round trips, so the limit is two windows.
+        """
+        round_trip_ns, window_bytes = self.context.flow.longest_link()
+        factor = min(1 + round_trip_ns // ROUND_TRIP_STEP_NS, MAX_DISTANCE_FACTOR)
+        is_few = len(self.inflight_batches) < factor * self.bounds.batches_in_flight
+        return is_few and self._inflight_bytes() < 2 * window_bytes
+
+    def _inflight_bytes(self) -> int:
+        return sum(len(pending.payload) for pending in self.inflight_batches.values())
 
     def _put_in_flight(self, builder: BatchBuilder) -> InflightBatch:
         """Give a batch that has left the queue its place in this node's sequence, and encode it."""
@@ -259,12 +279,29 @@ class WritePipeline:
             delay_ns = self.resend_wait_ns + self.context.timeout_extension.ns // 2
             self.resend_ns = self.context.now_ns + delay_ns
 
+    def _is_under_way(self, leader: int, now_ns: int) -> bool:
+        """Return whether the forwarded batches may still be travelling to the leader, or on from there."""
+        flow, number, sent_ns = self.context.flow, self.replica.number, self._forwarded_ns
+        if sent_ns is None:
+            return False
+        if flow.in_transit(leader, number, messages.KIND_FORWARD, sent_ns):
+            return True
+        limit_ns = self.bounds.request_deadline_ns + self._inflight_bytes() * MAX_REPLICATION_NS_PER_BYTE
+        return now_ns - sent_ns < limit_ns and (
+            flow.is_moving(number) or flow.is_arriving(leader, number, messages.KIND_CORE)
+        )
+
+    def _on_resend_timer(self, leader: int, now_ns: int) -> None:
+        if self._is_under_way(leader, now_ns):
+            self.resend_ns = now_ns + RECHECK_NS
+            return
+        self.context.metrics.resent_batches += len(self.inflight_batches)
+        self.resend_wait_ns = min(self.resend_wait_ns * 2, self.bounds.request_deadline_ns)
+        self.resend_all()
+
     def _forward(self, leader: int, now_ns: int) -> None:
         if now_ns >= self.resend_ns:
-            self.context.metrics.resent_batches += len(self.inflight_batches)
-            self.resend_wait_ns = min(self.resend_wait_ns * 2, self.bounds.request_deadline_ns)
-            for pending in self.inflight_batches.values():
-                pending.sent = False
+            self._on_resend_timer(leader, now_ns)
         # In order, and nothing sent before: where one is lost those behind it are passed over, and time
         # has all of them sent again.
         unsent = [pending for pending in self.inflight_batches.values() if not pending.sent]
@@ -275,6 +312,7 @@ class WritePipeline:
             trace = pending.trace.context.traceparent() if pending.trace is not None else ""
             forward = messages.encode(messages.Forward([pending.payload], trace))
             self.context.send(leader, self.replica.number, messages.KIND_FORWARD, forward)
+        self._forwarded_ns = now_ns
         self.context.metrics.forwarded_batches += len(unsent)
         if len(unsent) == len(self.inflight_batches):
             self.resend_ns = now_ns + self.resend_wait_ns
@@ -287,6 +325,7 @@ class WritePipeline:
         """
         messages.decode(messages.NotLeader, body)
         if peer == self.replica.leader and self.inflight_batches:
+            self._forwarded_ns = None
             self.resend_ns = min(self.resend_ns, self.context.now_ns + 20 * MILLISECOND_NS)
 
     # -- outcomes
@@ -451,7 +490,7 @@ class WritePipeline:
         queue = self.queue
         if not (self.inflight_batches or queue.waiting_commands or queue.closed_batches or queue.builders):
             return
-        assert len(self.inflight_batches) <= self.bounds.batches_in_flight, (
+        assert len(self.inflight_batches) <= MAX_DISTANCE_FACTOR * self.bounds.batches_in_flight, (
             "more batches in flight than allowed"
         )
         assert list(self.inflight_batches) == sorted(self.inflight_batches), (

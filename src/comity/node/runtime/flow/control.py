@@ -11,7 +11,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.flow.lanes import MAX_CONTROL_SIZE, UNLIMITED_KINDS, lane_of
 from comity.node.runtime.flow.link import SLOW_NS, Link
-from comity.node.runtime.flow.reassembly import Reassembly
+from comity.node.runtime.flow.reassembly import ARRIVING_NS, Reassembly
 from comity.node.runtime.flow_messages import (
     KIND_MARK,
     KIND_MOVING,
@@ -70,6 +70,8 @@ class FlowControl:
         """Drop what is queued for a peer, because the connection has closed."""
         self.links.pop(peer, None)
         self.busy.discard(peer)
+        if not self._node.frames.get(peer):
+            self._node.frames.pop(peer, None)
 
     def forget_incoming(self, peer: NodeId) -> None:
         """Drop a peer's incomplete messages, because its connection to this node has closed."""
@@ -86,8 +88,6 @@ class FlowControl:
         if self.busy:
             return self._schedule(queued)
         for envelopes in queued.values():
-            if not envelopes:
-                return self._schedule(queued)
             for _, kind, body in envelopes:
                 if len(body) > MAX_CONTROL_SIZE or kind in UNLIMITED_KINDS:
                     return self._schedule(queued)
@@ -192,6 +192,15 @@ class FlowControl:
     def is_arriving(self, peer: NodeId, group: int, kind: int) -> bool:
         """Return whether a large message from a peer is partly here, and advancing."""
         return peer in self._incoming and self._incoming[peer].is_arriving(self._node.now_ns, (group, kind))
+
+    def longest_link(self) -> tuple[int, int]:
+        """Return the round trip in nanoseconds, and the window in bytes, of the longest measured link."""
+        windows = [link.window for link in self.links.values()]
+        return max([(window.round_trip_ns, window.size_bytes) for window in windows], default=(0, 0))
+
+    def is_moving(self, group: int) -> bool:
+        """Return whether `moved_ns` is recent."""
+        return group in self._moved_ns and self._node.now_ns - self._moved_ns[group] < ARRIVING_NS
 
     def moved_ns(self, group: int) -> int:
         """Return when a group's client data last advanced on any link that delays it, or 0."""

@@ -58,6 +58,11 @@ class Window:
         """The limit up to which queued data is sent."""
         return self.size_bytes // 4 if self._rounds >= PROBE_INTERVAL_ROUNDS else self.size_bytes
 
+    @property
+    def round_trip_ns(self) -> int:
+        """The shortest recent round trip, or 0 if none was measured."""
+        return 0 if self._min_round_trip_ns == NEVER else self._min_round_trip_ns
+
     def restart_if_idle(self, now_ns: int) -> None:
         """Forget the measurements if they are old. Call it only while no mark is unconfirmed."""
         if now_ns - self._needed_ns >= IDLE_NS:
