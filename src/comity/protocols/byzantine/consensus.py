@@ -52,6 +52,8 @@ class Consensus:
         """The peers that missed a proposal or exited, and have not voted since. In rounds 0 to f, this
         replica does not wait for their proposals.
         """
+        self.step_began_ns = 0
+        """When the timer of the current step was started."""
         self.dropped = 0
         """The number of peer messages dropped as invalid."""
         self.dirty = True
@@ -108,11 +110,23 @@ class Consensus:
         # Skip the timeout in early rounds only, in case the proposer is merely slow.
         elif proposal is None and proposer in self.suspected and height.round <= charter.max_faulty:
             self.vote(PREVOTE, NIL)
-        elif self.step_timed_out(now_ns, self.options.propose_ns):
+        elif self.step_timed_out(now_ns, self.options.propose_ns) and not self.awaits_block(now_ns):
             self.suspected.add(proposer)
             self.vote(PREVOTE, NIL)
         else:
             return False
+        return True
+
+    def awaits_block(self, now_ns: int) -> bool:
+        """Prolong the step, and return True, while a large message is arriving or this replica's own requests
+        may be travelling. The size of the waiting requests limits what a faulty peer gains by being slow.
+        """
+        waited_ns, peers = now_ns - self.step_began_ns, self.roster.peers
+        if waited_ns >= self.mempool.transfer_ns():
+            return False
+        if not (self.mempool.queues.get(self.node) or any(map(self.context.is_arriving, peers))):
+            return False
+        self.height.deadline_ns = now_ns + self.options.retry_ns
         return True
 
     def step_timed_out(self, now_ns: int, first_ns: int) -> bool:
@@ -122,6 +136,7 @@ class Consensus:
         """
         height = self.height
         if height.deadline_ns == NEVER:
+            self.step_began_ns = now_ns
             height.deadline_ns = now_ns + first_ns + height.round * first_ns // 2
         return now_ns >= height.deadline_ns
 

@@ -71,6 +71,8 @@ class ByzantineCore(Core):
         each.
         """
         self._last_retry_ns = self._retries_at_height = 0
+        self._retries_with_requests = 0
+        """The consecutive retries at this height at which requests were waiting."""
         self._own_requests_at_last_retry: set[bytes] = set()
         """The digests of our own undecided requests at the last retry. Only these are old enough to
         resend.
@@ -140,12 +142,16 @@ class ByzantineCore(Core):
         again = stalls in (1, 2, 4) or (stalls and not stalls % RESEND_PERIOD_INTERVALS)
         if stalls or not self.consensus.height.latest_step_by_voter:
             self.roster.broadcast(self.catch_up.status())
-        if again:
+        # Large requests and blocks take a while to arrive and be answered, which is no sign of loss.
+        waited = min(self._retries_with_requests + 1, self._retries_at_height) if self.mempool else 0
+        self._retries_with_requests = waited
+        may_resend = waited * self.options.retry_ns >= self.mempool.transfer_ns()
+        if again and may_resend:
             self.consensus.broadcast_prevote_certificate()
             for own_message in self.consensus.height.own_messages:
                 self.roster.broadcast_durable(own_message)
         own = self.mempool.queues.get(self.node, {})
-        if again or not stalls:
+        if (again or not stalls) and may_resend:
             old = [request for digest, request in own.items() if digest in self._own_requests_at_last_retry]
             for request in old[:RESEND_PERIOD_INTERVALS]:
                 self.roster.broadcast(request)

@@ -24,6 +24,8 @@ MAX_PAYLOAD_BYTES = {BARRIER: 0, AMENDMENT: MAX_CHARTER_BYTES}
 """The payload size limit by request kind. Other kinds may fill a whole block."""
 MAX_DECIDED_DIGESTS = 4096
 """The number of decided digests kept to filter duplicates. The state machine deduplicates the rest."""
+TRANSFER_NS_PER_BYTE = 2000
+"""The time allowed for a request to cross two slow links: by itself, and then in a block."""
 
 
 def is_allowed(charter: Charter, request: Request) -> bool:
@@ -46,6 +48,11 @@ class Mempool:
 
     def __bool__(self) -> bool:
         return any(self.queues.values())
+
+    def transfer_ns(self) -> int:
+        """Return how long the requests of the next block may take to reach all replicas."""
+        size = sum(len(request.payload) for queue in self.queues.values() for request in queue.values())
+        return min(size, self.block_bytes) * TRANSFER_NS_PER_BYTE
 
     def is_valid(self, charter: Charter, digest: bytes, request: Request) -> bool:
         """Return True if `request` is authorized and validly signed, so that it may be in a block."""

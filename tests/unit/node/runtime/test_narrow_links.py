@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.narrow_cluster import NarrowCluster
 
 from comity.formats.versions import WITH_FLOW_CONTROL, Formats
@@ -16,7 +17,7 @@ MB = 1_000_000
 
 
 def started(mode: str = "", count: int = 3) -> tuple[NarrowCluster, int, int]:
-    """Return a cluster, with a keyspace `k` if a mode is given, and the leader and a follower of `default`."""
+    """Return a cluster, with a keyspace `k` if a mode is given, and a leader and follower of `default`."""
     cluster = NarrowCluster(count)
     leader = cluster.elect()
     cluster.run(500)
@@ -40,12 +41,25 @@ def test_large_value_crosses_each_link_once(mode: str, copies: int, round_trip_m
     cluster, _, _ = started(mode)
     node = cluster.hosts[1].router.by_name[b"k"].leader % 3 + 1
     lost = lost_leaders(cluster)
+    size = MB if mode == "gossip" else 7 * MB  # Its values are limited.
     cluster.shape(10, round_trip_ms)
-    assert cluster.call(node, ("SET", "k:a", bytes(7 * MB)), within_ms=21_000) == OK
-    cluster.run(8000 if mode == "gossip" else 2000)
-    assert copies * 7 * MB < cluster.carried_bytes < copies * 7.5 * MB
+    assert cluster.call(node, ("SET", "k:a", bytes(size)), within_ms=21_000) == OK
+    cluster.run(2000)
+    assert copies * size < cluster.carried_bytes < copies * size * 1.07
     assert cluster.longest_queue_ms < 250
     assert lost_leaders(cluster) == lost
+
+
+def test_large_byzantine_request_is_decided_in_one_round() -> None:
+    class Narrow(ByzantineCluster, NarrowCluster):
+        pass
+
+    cluster = Narrow(open_=True)
+    cluster.run(3000)
+    cluster.shape(10, 20)
+    for _ in range(4):  # Each replica proposes once.
+        assert cluster.call(1, ("SET", "vault:a", bytes(MB)), within_ms=2500) == OK
+    assert cluster.carried_bytes < 4 * 6.5 * MB
 
 
 def test_large_value_and_reply_pass_through_a_proxy() -> None:
