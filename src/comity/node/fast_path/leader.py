@@ -6,7 +6,7 @@ import msgspec
 
 from comity.node.fast_path.replica import StableReplica, encode
 from comity.node.groups.log.reads import ROUND_TIMEOUT_NS
-from comity.node.runtime.flow.lanes import MAX_CONTROL_SIZE
+from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES
 from comity.node.runtime.messages import KIND_CORE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft.fast_path import StableLeader
@@ -110,7 +110,7 @@ class Leader(StableReplica):
         record, message = self.rules.append(context.now_ns, payload)
         self.writes.proposer.last_proposal_index = index = self.log.last
         envelope = (self.number, KIND_CORE, encode(message))
-        if (size := len(envelope[2])) > MAX_CONTROL_SIZE and not context.flow.reserve(self.followers, size):
+        if (size := len(envelope[2])) > MAX_CONTROL_BYTES and not context.flow.reserve(self.followers, size):
             self.send(context.flow.frames({peer: [envelope] for peer in self.followers}))
             is_buffered = True
         elif notice_ns in USEFUL_DELAYS_NS:

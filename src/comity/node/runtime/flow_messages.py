@@ -11,7 +11,7 @@ KIND_MARK = 151
 KIND_RECEIPT = 152
 """The response to a `Mark`: a `Receipt`."""
 KIND_MOVING = 153
-"""An empty notice that a large message of the group is advancing on one of the sender's links."""
+"""A `Moving`."""
 
 Serial = tuple[int, int]
 """A node's incarnation and a counter. A node's serials increase, across connections and restarts."""
@@ -25,6 +25,13 @@ class Part(msgspec.Struct, frozen=True, array_like=True, gc=False):
     offset: int
     size: int
     data: bytes
+
+
+class Moving(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A notice that a group's client data is advancing slowly on one of the sender's links."""
+
+    age_ns: int
+    """An upper estimate of how long ago its request arrived. Older requests do not wait for it."""
 
 
 class Mark(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -44,11 +44,21 @@ SCALED = (
     "node.groups.log.gathering.MAX_GATHERED_BYTES",
     "node.groups.log.lazy_apply.MAX_POSTPONED_BYTES",
     "node.groups.log.writes.SLOW_BATCH_BYTES",
+    "node.runtime.flow.link.BULK_BYTES",
+    "node.runtime.flow.link.MAX_PART_BYTES",
+    "node.runtime.flow.link.MAX_QUEUED_BYTES",
+    "node.runtime.flow.window.MIN_WINDOW_BYTES",
+    "node.runtime.flow.window.INITIAL_WINDOW_BYTES",
+    "node.runtime.flow.window.LOCAL_WINDOW_BYTES",
+    "node.runtime.flow.window.MAX_WINDOW_BYTES",
 )
 """The thresholds that are divided by `SCALE`, named as in `rounds.thresholds`."""
 
 DIVISORS = {
     **dict.fromkeys(SCALED, SCALE),
+    # Headers and heartbeats are no smaller in miniature.
+    "node.runtime.flow.lanes.MAX_CONTROL_BYTES": 8,
+    "node.runtime.flow.link.MIN_PART_BYTES": 8,
     # These shrink further, so that a run of seconds outgrows the cache and the log.
     "StoreLimits.cache_bytes": 4 * SCALE,
     "NodeLimits.flush_bytes": 8 * SCALE,

@@ -21,6 +21,7 @@ from comity.node.groups.log.waves import Wave
 from comity.node.runtime import messages
 from comity.node.runtime.deadlines import SHORT_WAIT_NS
 from comity.node.runtime.errors import HELD, INDETERMINATE, NO_QUORUM, REPLY_NOT_STORED
+from comity.node.runtime.flow.link import MAX_JOURNEY_NS_PER_BYTE
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.command_table import NORMALIZERS, with_normalized_arguments
@@ -32,8 +33,6 @@ SLOW_BATCH_BYTES = 2 << 20
 """A larger batch is resent late during a `TimeoutExtension`, because a duplicate costs as much to log."""
 RECHECK_NS = 100 * MILLISECOND_NS
 """How soon a resend is considered again while the batches are under way."""
-MAX_REPLICATION_NS_PER_BYTE = 10_000
-"""Limits how long other data of the group, by moving slowly, can postpone the resend of a lost batch."""
 ROUND_TRIP_STEP_NS, MAX_DISTANCE_FACTOR = 10 * MILLISECOND_NS, 16
 """Each such step of the round trip allows `batches_in_flight` more full batches, up to this multiple."""
 
@@ -286,7 +285,8 @@ class WritePipeline:
             return False
         if flow.in_transit(leader, number, messages.KIND_FORWARD, sent_ns):
             return True
-        limit_ns = self.bounds.request_deadline_ns + self._inflight_bytes() * MAX_REPLICATION_NS_PER_BYTE
+        # Other data of the group must not postpone the resend of a lost batch forever.
+        limit_ns = self.bounds.request_deadline_ns + self._inflight_bytes() * MAX_JOURNEY_NS_PER_BYTE
         return now_ns - sent_ns < limit_ns and (
             flow.is_moving(number) or flow.is_arriving(leader, number, messages.KIND_CORE)
         )

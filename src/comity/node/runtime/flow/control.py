@@ -9,7 +9,7 @@ from typing import Protocol
 
 from comity.node.runtime import messages
 from comity.node.runtime.config import NodeLimits
-from comity.node.runtime.flow.lanes import MAX_CONTROL_SIZE, UNLIMITED_KINDS, lane_of
+from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES, UNLIMITED_KINDS, lane_of
 from comity.node.runtime.flow.link import SLOW_NS, Link
 from comity.node.runtime.flow.reassembly import ARRIVING_NS, Reassembly
 from comity.node.runtime.flow_messages import (
@@ -18,6 +18,7 @@ from comity.node.runtime.flow_messages import (
     KIND_PART,
     KIND_RECEIPT,
     Mark,
+    Moving,
     Part,
     Receipt,
     Serial,
@@ -29,7 +30,7 @@ from comity.replica import NEVER, Codec, NodeId
 
 FLOW_KINDS = frozenset({KIND_PART, KIND_MARK, KIND_RECEIPT, KIND_MOVING})
 MAX_MOVING_GROUPS = 4096
-"""The number of groups for which `moved_ns` is remembered."""
+"""The number of groups whose last progress is remembered."""
 
 
 class Node(Protocol):
@@ -55,6 +56,8 @@ class FlowControl:
         self._incoming: defaultdict[NodeId, Reassembly] = defaultdict(Reassembly)
         self._moved_ns: dict[int, int] = {}
         self._announced_ns: dict[int, int] = {}
+        self.progress_listeners: list[Callable[[int, int], None]] = []
+        """Called with a group whose data has advanced, and the earliest arrival time of its request."""
         self._serials = 0
         self.dropped = 0
         """The number of messages that were dropped because a queue was full."""
@@ -89,7 +92,7 @@ class FlowControl:
             return self._schedule(queued)
         for envelopes in queued.values():
             for _, kind, body in envelopes:
-                if len(body) > MAX_CONTROL_SIZE or kind in UNLIMITED_KINDS:
+                if len(body) > MAX_CONTROL_BYTES or kind in UNLIMITED_KINDS:
                     return self._schedule(queued)
         return pack_frames(queued, self._node.bounds.frame_bytes)
 
@@ -156,26 +159,28 @@ class FlowControl:
             receipt = Receipt(messages.decode(Mark, body).serial, now_ns)
             self._outbox(peer).append((0, KIND_RECEIPT, messages.encode(receipt)))
         elif kind == KIND_MOVING:
-            self._on_moved(group)
+            self._on_moved(group, messages.decode(Moving, body).age_ns)
         elif link := self.links.get(peer):
-            for moved in link.on_receipt(now_ns, messages.decode(Receipt, body)):
-                self._on_moved(moved)
-                self._announce(moved)
+            for moved, age_ns in link.on_receipt(now_ns, messages.decode(Receipt, body)).items():
+                self._on_moved(moved, age_ns)
+                self._announce(moved, age_ns)
             if link.waiting:
                 self._drain_soon(peer)
         return None
 
-    def _on_moved(self, group: int) -> None:
+    def _on_moved(self, group: int, age_ns: int) -> None:
         if len(self._moved_ns) >= MAX_MOVING_GROUPS:
             self._moved_ns, self._announced_ns = {}, {}
         self._moved_ns[group] = self._node.now_ns
+        for listener in self.progress_listeners:
+            listener(group, self._node.now_ns - age_ns)
 
-    def _announce(self, group: int) -> None:
+    def _announce(self, group: int, age_ns: int) -> None:
         """Report progress to all peers, because the client that waits may be on any node."""
         if self._node.now_ns - self._announced_ns.get(group, 0) >= SLOW_NS:
             self._announced_ns[group] = self._node.now_ns
             for peer in self.links:
-                self._outbox(peer).append((group, KIND_MOVING, b""))
+                self._outbox(peer).append((group, KIND_MOVING, messages.encode(Moving(age_ns))))
 
     # -- queries
 
@@ -199,9 +204,5 @@ class FlowControl:
         return max([(window.round_trip_ns, window.size_bytes) for window in windows], default=(0, 0))
 
     def is_moving(self, group: int) -> bool:
-        """Return whether `moved_ns` is recent."""
+        """Return whether a group's client data has just advanced on any link that delays it."""
         return group in self._moved_ns and self._node.now_ns - self._moved_ns[group] < ARRIVING_NS
-
-    def moved_ns(self, group: int) -> int:
-        """Return when a group's client data last advanced on any link that delays it, or 0."""
-        return self._moved_ns.get(group, 0)

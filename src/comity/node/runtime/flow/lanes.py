@@ -17,9 +17,9 @@ from comity.replica import Codec
 from comity.replica.logged.messages import Append, InstallSnapshot
 from comity.units import KIB, MIB
 
-MAX_CONTROL_SIZE = 1 * KIB
+MAX_CONTROL_BYTES = 1 * KIB
 """No heartbeat, vote or acknowledgement has more bytes."""
-MAX_INSPECTED_SIZE = 2 * MIB
+MAX_INSPECTED_BYTES = 2 * MIB
 """A message with more bytes is not decoded to find its lane. Transfers use smaller chunks."""
 
 UNLIMITED_KINDS = frozenset({messages.KIND_PUBLICATION, messages.KIND_RELAY, messages.KIND_RELAYED})
@@ -47,7 +47,7 @@ def lane_of(envelope: Envelope, codec_of: Callable[[int], Codec | None]) -> Lane
         return Lane.URGENT  # The failure detector waits for it.
     if kind != messages.KIND_CORE:
         return Lane.TRANSFER if kind in TRANSFER_KINDS else Lane.CLIENT
-    if len(body) > MAX_INSPECTED_SIZE or (codec := codec_of(group)) is None:
+    if len(body) > MAX_INSPECTED_BYTES or (codec := codec_of(group)) is None:
         return Lane.CLIENT
     try:
         message = codec.decode(body)
@@ -61,4 +61,4 @@ def lane_of(envelope: Envelope, codec_of: Callable[[int], Codec | None]) -> Lane
             return Lane.TRANSFER if is_committed else Lane.CLIENT
         case Gossip():
             return Lane.CLIENT if message.part is None else Lane.TRANSFER
-    return Lane.URGENT if len(body) <= MAX_CONTROL_SIZE else Lane.CLIENT
+    return Lane.URGENT if len(body) <= MAX_CONTROL_BYTES else Lane.CLIENT

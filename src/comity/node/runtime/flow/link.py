@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import NamedTuple, cast
 
-from comity.node.runtime.flow.lanes import MAX_CONTROL_SIZE, UNLIMITED_KINDS, Lane
+from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES, UNLIMITED_KINDS, Lane
 from comity.node.runtime.flow.window import Sample, Window
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_PART, Mark, Part, Receipt, Serial
 from comity.node.runtime.messages import KIND_PUBLICATION, KIND_RELAYED, encode
@@ -23,7 +23,7 @@ from comity.units import KIB, MIB, MILLISECOND_NS
 BULK_BYTES = 32 * KIB
 """A larger message always passes through the queues, and is not sent twice at a time."""
 PARTS_PER_WINDOW = 8
-MAX_PART_BYTES = 256 * KIB
+MIN_PART_BYTES, MAX_PART_BYTES = 4 * KIB, 256 * KIB
 TRANSFER_SHARE = 8
 """Transfers get one in this many parts even if clients could use the whole link."""
 MAX_PUBLICATION_BYTES, MAX_QUEUED_BYTES = 64 * MIB, 320 * MIB
@@ -34,6 +34,8 @@ REPLY_NS, REPLY_NS_PER_MIB = 50 * MILLISECOND_NS, 60 * MILLISECOND_NS
 """The time that a peer gets to store and answer a message that has arrived."""
 SLOW_NS = 250 * MILLISECOND_NS
 """The progress of a message is reported once it has been under way for this long."""
+MAX_JOURNEY_NS_PER_BYTE = 10_000
+"""The longest that a write is assumed to take over all its links: to a replica, the leader and onwards."""
 
 StreamId = tuple[int, int]
 """A group and a kind of message."""
@@ -77,8 +79,8 @@ class Cargo:
     delivered: list[Stream] = field(default_factory=list)
     """The stream of each bulk message that is complete."""
     checked: list[Stream] = field(default_factory=list)
-    slow_groups: list[int] = field(default_factory=list)
-    """The groups whose slow messages have advanced."""
+    slow_groups: dict[int, int] = field(default_factory=dict)
+    """The groups whose slow messages have advanced, each with `Moving.age_ns`."""
 
 
 class SentMark(NamedTuple):
@@ -130,14 +132,14 @@ class Link:
         group, kind, body = envelope
         size, window = len(body), self.window.size_bytes
         if (group, kind) not in self.waiting or kind == KIND_RELAYED:  # Replies need no order.
-            if size <= MAX_CONTROL_SIZE and kind not in UNLIMITED_KINDS:
+            if size <= MAX_CONTROL_BYTES and kind not in UNLIMITED_KINDS:
                 return True
             # Queued data stops at the window, so small requests usually find room above it.
             fits = size <= BULK_BYTES and self._sent + size - self._confirmed <= window + window // 2
             if fits and not (self.waiting and self._sent - self._confirmed > window + window // 4):
                 self.count(size)
                 return True
-        lane = self._lane_of(envelope) if size <= MAX_CONTROL_SIZE or kind else None
+        lane = self._lane_of(envelope) if size <= MAX_CONTROL_BYTES or kind else None
         if lane is not Lane.URGENT:
             self._enqueue(Queued(envelope, self._next_serial(), now_ns, lane))
         return lane is Lane.URGENT
@@ -175,7 +177,7 @@ class Link:
             if self.waiting:
                 self._baseline = (self._sent, now_ns)
         while self.waiting and (room := window.bulk_bytes - (self._sent - self._confirmed)) > 0:
-            part_bytes = min(window.size_bytes // PARTS_PER_WINDOW, MAX_PART_BYTES)
+            part_bytes = min(max(MIN_PART_BYTES, window.size_bytes // PARTS_PER_WINDOW), MAX_PART_BYTES)
             if self.queued_bytes <= min(room, MAX_PART_BYTES):
                 part_bytes = room
             frames.append([*self._take(now_ns, part_bytes), self._mark(now_ns)])
@@ -238,7 +240,7 @@ class Link:
         self.queued_bytes -= size
         is_slow = now_ns - message.queued_ns >= SLOW_NS and kind != KIND_PUBLICATION
         if is_slow and self._lane(message) is Lane.CLIENT:
-            self._cargo.slow_groups.append(group)
+            self._cargo.slow_groups[group] = now_ns - message.queued_ns + len(body) * MAX_JOURNEY_NS_PER_BYTE
         if message.offset == len(body):
             stream.queue.popleft()
             if len(body) > BULK_BYTES:
@@ -258,9 +260,9 @@ class Link:
 
     # -- what has arrived
 
-    def on_receipt(self, now_ns: int, receipt: Receipt) -> list[int]:
-        """Confirm everything before a mark. Return the groups whose slow messages have advanced."""
-        groups = []
+    def on_receipt(self, now_ns: int, receipt: Receipt) -> dict[int, int]:
+        """Confirm everything before a mark. Return its `Cargo.slow_groups`."""
+        groups = {}
         while self._marks and self._marks[0].serial <= receipt.serial:
             serial, self._confirmed, sample, cargo = self._marks.popleft()
             self._baseline, self._probe_wait_ns = (self._confirmed, now_ns), FIRST_PROBE_NS

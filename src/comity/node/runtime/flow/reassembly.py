@@ -9,9 +9,9 @@ from comity.node.runtime.flow_messages import Part, Serial
 from comity.store.limits import MAX_STORED_BYTES
 from comity.units import SECOND_NS
 
-MAX_HELD_SIZE = 2 * MAX_STORED_BYTES
+MAX_HELD_BYTES = 2 * MAX_STORED_BYTES
 """The limit on the bytes of one peer's incomplete messages."""
-PART_OVERHEAD_SIZE = 256
+PART_OVERHEAD_BYTES = 256
 """The bytes that a part is assumed to take in memory, in addition to its data."""
 ARRIVING_NS = SECOND_NS
 """A message counts as arriving for this long after its latest part."""
@@ -43,13 +43,13 @@ class Reassembly:
             message = self._messages[key] = Incomplete(part.serial)
         if message is None or message.serial != part.serial or part.offset < message.size:
             return None
-        if part.offset > message.size or self.held_bytes + len(part.data) > MAX_HELD_SIZE:
+        if part.offset > message.size or self.held_bytes + len(part.data) > MAX_HELD_BYTES:
             self._remove(key)
             return None
         message.parts.append(part.data)
         message.size += len(part.data)
         message.updated_ns = now_ns
-        self.held_bytes += len(part.data) + PART_OVERHEAD_SIZE
+        self.held_bytes += len(part.data) + PART_OVERHEAD_BYTES
         if message.size < part.size:
             return None
         self._remove(key)
@@ -57,7 +57,7 @@ class Reassembly:
 
     def _remove(self, key: StreamId) -> None:
         if message := self._messages.pop(key, None):
-            self.held_bytes -= message.size + len(message.parts) * PART_OVERHEAD_SIZE
+            self.held_bytes -= message.size + len(message.parts) * PART_OVERHEAD_BYTES
 
     def is_arriving(self, now_ns: int, key: StreamId) -> bool:
         """Return whether a message of this stream is partly here, and advancing."""
