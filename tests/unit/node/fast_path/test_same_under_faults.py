@@ -10,6 +10,7 @@ from tests.support.memory_cluster import MILLISECOND_NS, encode
 
 from comity.node.fast_path.follower import Follower
 from comity.node.fast_path.leader import Leader
+from comity.node.runtime.flow import link
 from comity.node.runtime.messages import KIND_CORE
 from comity.protocols.raft.messages import CODEC
 from comity.replica import AddMember, RemoveMember, TransferLeadership
@@ -127,6 +128,8 @@ def observe(seed, voters, learners, writes_at_once, is_fast):
 def test_workload_under_faults_looks_the_same_on_both_paths(
     monkeypatch, seed, voters, learners, writes_at_once
 ):
+    for name in ("REPLY_NS", "FIRST_PROBE_NS", "MAX_PROBE_NS"):  # As short as the timeouts in `OPTIONS`.
+        monkeypatch.setattr(link, name, getattr(link, name) // 20)
     expected = observe(seed, voters, learners, writes_at_once, is_fast=False)
     calls = Counter()
 
