@@ -136,6 +136,12 @@ class Peers:
         """The number of location labels that each node has in common with this one."""
         self._removal_reported_at_index = 0
         """The applied index of a member that has reported this node as removed from the cluster."""
+        self.context.flow.progress_listeners.append(self._on_data_moved)
+
+    def _on_data_moved(self, number: int, queued_ns: int) -> None:
+        """Restart the deadlines of the requests that may wait for a slow message."""
+        for group in self.router.handles_of(number):
+            group.deadlines.on_progress(queued_ns)
 
     def set_locations(self, machines: Mapping[int, Machine]) -> None:
         """Record how many location labels, such as the zone, each node shares with this one, for

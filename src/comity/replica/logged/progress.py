@@ -31,6 +31,8 @@ SNAPSHOT = ProgressState.SNAPSHOT
 
 TIMEOUT_NS_PER_MIB = 60_000_000
 """The extra retransmission timeout per MiB in flight. Resending too early only adds delay."""
+HELD_ACK_FACTOR = 8
+"""Lengthens the timeout for a follower that has all of a large window, and is slowing the leader down."""
 
 
 class Progress:
@@ -168,6 +170,8 @@ class Progress:
         """Return True if the Appends in flight have timed out. `retry_ns` is the timeout of a small one."""
         size_bytes = self.probe_bytes if self.paused else self.inflight_bytes
         wait_ns = retry_ns + (size_bytes >> 20) * TIMEOUT_NS_PER_MIB
+        if self.inflight_bytes >> 20 and self.received >= self.next - 1:
+            wait_ns *= HELD_ACK_FACTOR
         return (self.paused or bool(self.inflight)) and now_ns - self.sent_ns >= wait_ns
 
     @property

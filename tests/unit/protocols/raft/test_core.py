@@ -507,23 +507,22 @@ def test_leader_retains_entries_for_active_follower_up_to_max_log_bytes() -> Non
     cluster.check()
 
 
-def test_lagging_follower_has_one_append_in_flight() -> None:
+def test_lagging_follower_gets_a_window_of_appends() -> None:
     cluster = cluster_with_leader(3)
     cluster.cut = {(1, 3)}
-    committed(cluster, 40, 20_000)
+    committed(cluster, 40, 60_000)
     log, followers = cluster[1].log, cluster[1].followers
     send_append, inflight_counts = followers.send_append, []
 
-    def recording_send(now_ns: int, peer: Progress, *arguments: Any) -> None:
+    def recording_send(now_ns: int, peer: Progress, *arguments: Any) -> bool:
         if peer.node == 3 and peer.state is REPLICATE and peer.next <= log.commit:
             inflight_counts.append(len(peer.inflight))
-        send_append(now_ns, peer, *arguments)
+        return send_append(now_ns, peer, *arguments)
 
     followers.send_append = recording_send  # type: ignore[assignment]
     cluster.cut = set()
     assert cluster.run(1000 * MS, lambda: followers.progress[3].match == log.last)
-    assert len(inflight_counts) > 3
-    assert set(inflight_counts) == {0}
+    assert inflight_counts[:3] == [0, 1, 2]
 
 
 def test_leader_deposed_by_leaderless_term_is_reelected_quickly() -> None:
