@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.slow_disk import SlowDiskCluster
 
+from comity.node.groups.log import eviction
 from comity.node.runtime import disk_reads
 from comity.store.errors import EngineError
 
@@ -108,6 +109,20 @@ def test_expired_keys_are_fetched_before_they_are_deleted() -> None:
     cluster.run(1000)
     cluster.complete()
     assert [host.default.machine.context.keys for host in cluster.hosts.values()] == [0, 0, 0]
+    assert cluster.loop_reads == 0
+
+
+@pytest.mark.parametrize("policy", ["allkeys-lru", "volatile-ttl"])
+def test_evicted_keys_are_fetched_before_they_are_deleted(
+    policy: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(eviction, "SAMPLE_KEYS", 4)  # The samples then miss most keys with a TTL.
+    cluster = filled([], STRINGS + [("EXPIRE", key, 1000) for key in KEYS[:12]])
+    cluster.make_cold()
+    cluster.pause_loop_reads()
+    size = cluster.hosts[1].default.size_bytes()
+    cluster.complete(("CONFIG", "SET", "maxmemory-policy", policy, "maxmemory", size - 3000))
+    assert all(host.default.size_bytes() <= size - 3000 for host in cluster.hosts.values())
     assert cluster.loop_reads == 0
 
 

@@ -21,11 +21,14 @@ from comity.store.state.expiry import ExpiryIndex
 from comity.store.state.key_versions import INDEX_MASK
 from comity.store.state.probe_keys import count_probe_keys, is_probe_key, without_probe_keys
 from comity.store.state.write_back_cache import weight_of
+from comity.units import MILLISECOND_NS
 
 SAMPLE_KEYS = 64
 """The number of consecutive keys, in hash order, in one sample."""
 MAX_SAMPLES = 16
 """The maximum number of samples in one step."""
+MAX_SLOW_STEP_NS = 5 * MILLISECOND_NS
+"""On a slow disk, a step takes no further sample after this long."""
 EVICTED_PER_WRITTEN = 2
 """The bytes that an eviction may free for each byte by which the shard has grown since the previous one."""
 MAX_SPARE_VICTIMS = 16_384
@@ -66,6 +69,7 @@ class Eviction:
         """
         self._in_flight_bytes = 0
         """The size of the victims of the eviction that is submitted and not answered yet, if any."""
+        self._awaits_disk = self._is_out_of_time = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
         """Set the memory budget and its eviction policy. None disables eviction."""
@@ -121,6 +125,8 @@ class Eviction:
         """Choose some victims if the shard is over its budget, and submit them once there are enough. Return
         whether writes must wait for another step. Only the leader calls this.
         """
+        if self._awaits_disk:
+            return False
         if self.replica.frozen or (excess := self.excess_bytes()) <= 0:
             self.restart()
             return False
@@ -130,10 +136,12 @@ class Eviction:
             return False
         if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
-        may_find_more = self._choose(self._sampled_candidates(), excess) >= MAX_SAMPLES
+        self._is_out_of_time = False
+        found = self._choose(self._sampled_candidates(), excess)
+        may_find_more = found >= (1 if self._is_out_of_time else MAX_SAMPLES)
         if not may_find_more and self.policy.startswith("volatile"):
-            self._choose(self._expiring_candidates(), excess)  # Too few keys have a TTL for sampling.
-        if not self._victims:
+            self._choose_expiring(excess)  # Too few keys have a TTL for sampling.
+        if not self._victims or self._awaits_disk:
             return False
         if may_find_more and self._victim_bytes < excess and self._is_behind_writes():
             self.context.dirty_groups[self.replica.key] = None
@@ -178,6 +186,8 @@ class Eviction:
         """Yield the lowest-ranked keys of the next samples, each with its (value, log index, expiry time).
         The samples follow each other in hash order, so that one scan serves them all.
         """
+        clock_ns = self.context.disk_speed.clock_ns
+        end_ns = clock_ns() + MAX_SLOW_STEP_NS
         walk = self._unchosen_from(self._position)
         for _ in range(MAX_SAMPLES):
             cells = dict(islice(walk, SAMPLE_KEYS))
@@ -188,17 +198,36 @@ class Eviction:
                 return
             self._position = int.from_bytes(next(reversed(cells))[:HASH_BYTES])
             yield from self._lowest_ranked(cells.items())
+            if self.context.has_slow_disk and clock_ns() > end_ns:
+                self._is_out_of_time = True
+                return
 
     def _unchosen_from(self, position: int) -> Iterator[tuple[bytes, Cell]]:
         cells = without_probe_keys(self.machine.context.walk(position))
         return (each for each in cells if each[0][HASH_BYTES:] not in self._victims)
 
-    def _expiring_candidates(self) -> Iterator[tuple[bytes, Cell]]:
-        """Yield the clients' keys that expire first."""
-        context = self.machine.context
-        for key in _first_client_keys(context.expiry, MAX_SAMPLES * SAMPLE_KEYS // EVICT_ONE_IN):
-            if key not in self._victims:
-                yield key, context.dirty.get(key) or context.load(key)
+    def _choose_expiring(self, excess: int) -> None:
+        """Choose the clients' keys that expire first, once they are in memory."""
+        if self._victim_bytes >= excess:
+            return
+        state = self.machine.context
+        first = _first_client_keys(state.expiry, MAX_SAMPLES * SAMPLE_KEYS // EVICT_ONE_IN)
+        keys = [key for key in first if key not in self._victims]
+        cells = ((key, cell) for key in keys if (cell := state.dirty.get(key) or state.load(key))[2])
+        if not (self.context.has_slow_disk and (missing := state.missing_records(keys))):
+            self._choose(cells, excess)
+            return
+
+        def on_fetched() -> None:
+            self._awaits_disk, self.context.dirty_groups[self.replica.key] = False, None
+            if state is self.machine.context and self.replica.is_leader and not self.replica.frozen:
+                self._choose(cells, min(excess, self.excess_bytes()))
+                if self._victims:
+                    self._submit()
+            fetch.release()
+
+        self._awaits_disk, fetch = True, self.context.disk_reads.fetch(state)
+        fetch.start(missing, on_fetched)
 
     def _lowest_ranked(self, cells: Iterable[tuple[bytes, Cell]]) -> list[tuple[bytes, Cell]]:
         """Return the keys of a sample that the policy evicts first."""
