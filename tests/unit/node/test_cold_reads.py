@@ -172,6 +172,16 @@ def test_a_record_fetched_before_a_write_is_not_used_after_it(
     assert cluster.received(1, early) == cluster.complete(read) == reply
 
 
+def test_a_write_does_not_time_out_while_its_records_keep_arriving(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_reads, "READER_THREADS", 1)
+    cluster = cold_node()
+    writer = cluster.begin(MSET)
+    for _ in range(30):
+        cluster.run(1000)
+        cluster.finish_tasks()
+    assert cluster.received(1, writer) == b"+OK\r\n"
+
+
 def test_damage_that_a_thread_finds_is_raised_on_the_loop() -> None:
     cluster = cold_node()
     cluster.disks[1].is_damaged = True

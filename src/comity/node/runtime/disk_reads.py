@@ -29,6 +29,8 @@ class Fetch:
         self.parts: deque[list[bytes]] = deque()
         """The engine keys of the tasks that have yet to start."""
         self.then: Callable[[], None] | None = None
+        self.on_progress: Callable[[], None] | None = None
+        """Called whenever records arrive, so that the requests that wait for them do not time out."""
 
     def start(self, keys: Iterable[bytes], then: Callable[[], None]) -> None:
         """Read these engine keys, and call `then` in a later turn unless the fetch is released first."""
@@ -42,7 +44,7 @@ class Fetch:
     def release(self) -> None:
         """Free the records, and cancel the reads that have not started."""
         self.parts.clear()
-        self.then = None
+        self.then = self.on_progress = None
         self.hold.release()
         self.cache.pinned.clear()
 
@@ -89,6 +91,8 @@ class DiskReads:
             records = fetch.cache.engine.get_many(keys)
         fetch.hold.fill(keys, records)
         self.schedule(fetch)
+        if fetch.on_progress is not None:
+            fetch.on_progress()
         if not (fetch.parts or fetch.running_tasks) and (then := fetch.then):
             fetch.then = None
             then()

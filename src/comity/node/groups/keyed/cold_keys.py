@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from comity.node.clients.connection import ClientRequest
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.deadlines import Deadlines
 from comity.node.runtime.disk_reads import Fetch
 from comity.store.leaderless.keyed_store import CLIENT
 from comity.store.state.write_back_cache import WriteBackCache
@@ -29,8 +30,8 @@ class _Message(NamedTuple):
 class ColdKeys:
     """The work that waits for the records of one replica."""
 
-    def __init__(self, context: NodeContext, cache: WriteBackCache) -> None:
-        self._context, self._cache = context, cache
+    def __init__(self, context: NodeContext, cache: WriteBackCache, deadlines: Deadlines) -> None:
+        self._context, self._cache, self._deadlines = context, cache, deadlines
         reader = cache.rows.reader
         reader.speed, reader.on_wait = context.disk_speed, partial(context.timeout_extension.on_progress, 0)
         self.requests: dict[Fetch, ClientRequest] = {}
@@ -47,6 +48,7 @@ class ColdKeys:
     def prepare(self, request: ClientRequest, then: Callable[[ClientRequest, Fetch], None]) -> None:
         """Call `then` once the request's keys are in memory. It must see to the release of the fetch."""
         fetch = self._context.disk_reads.fetch(self._cache)
+        fetch.on_progress = partial(self._deadlines.on_progress, request.arrived_ns)
         self.requests[fetch] = request
         self._continue(fetch, then)
 

@@ -151,7 +151,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.key_listings = Listings(self)
         self.reclaimer = ExpiryReclaimer(self)
         self.direct = DirectOperations(self)
-        self.cold = ColdKeys(context, machine.cache)
+        self.cold = ColdKeys(context, machine.cache, self.deadlines)
 
     # -- commands
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from comity.node.clients.connection import NO_GROUP, ClientRequest
+from comity.node.clients.connection import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log import read_ahead
 from comity.node.runtime.disk_reads import Fetch
@@ -39,12 +39,10 @@ class ColdReads:
             footprint.add_commands(state, commands[position : position + MAX_PIPELINED_COMMANDS])
             missed = missed + (state.missing_records(footprint.keys) or missing_rows(state, footprint) or [])
         self.waiting[fetch] = request
-        if request.connection.proxied_group != NO_GROUP:
-            self._context.timeout_extension.begin_wait(fetch)  # Or else the proxying node would give up.
+        fetch.on_progress = partial(self._replica.deadlines.on_progress, request.arrived_ns)
         fetch.start(missed, partial(self._on_fetched, fetch))
 
     def _on_fetched(self, fetch: Fetch) -> None:
-        self._context.timeout_extension.end_wait(fetch)
         self._resume(self.waiting.pop(fetch), fetch)
         if fetch not in self.waiting:
             fetch.release()
@@ -53,6 +51,5 @@ class ColdReads:
         """Cancel all fetches, and return their requests."""
         waiting, self.waiting = self.waiting, {}
         for fetch in waiting:
-            self._context.timeout_extension.end_wait(fetch)
             fetch.release()
         return list(waiting.values())

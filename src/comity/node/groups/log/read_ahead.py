@@ -20,6 +20,8 @@ MAX_ROUNDS = 10
 MAX_ENTRIES = 64
 MAX_KEYS = 2048
 """While an entry waits, those behind it are prepared too, up to these limits."""
+LONG_WAIT_NS = 500 * MILLISECOND_NS
+"""A preparation that advances for longer than this postpones the deadlines of all requests to its group."""
 CHECK_INTERVAL_NS = 100 * MILLISECOND_NS
 """While the disk is fast, one entry is prepared in each such interval, in case it has become slow."""
 
@@ -32,6 +34,7 @@ class Preparation:
         self._replica, self.footprint, self._on_fetched = replica, footprint, on_fetched
         self._fetch = replica.context.disk_reads.fetch(replica.machine.context)
         self._is_waiting = self._is_rehearsed = False
+        self._began_ns = replica.context.now_ns
         self.is_early = footprint.index > replica.machine.applied + 1
         """Whether other entries come first, which may change what the commands need."""
 
@@ -53,15 +56,22 @@ class Preparation:
             missing = [key for key in missing or () if key not in state.rows.reader.reading]
         if missing is None:
             rehearsal = LongRehearsal(state, self.footprint, lambda: fetch.hold.is_released)
+            context.timeout_extension.begin_wait(rehearsal)
             context.offload(ReadTask(rehearsal.run), partial(self._on_rehearsed, rehearsal))
         elif missing:
             fetch.start(missing, self._resume)
         else:
             return True
-        self._is_waiting = True
+        self._is_waiting, fetch.on_progress = True, self._on_progress
         return False
 
+    def _on_progress(self) -> None:
+        replica = self._replica
+        if replica.context.now_ns - self._began_ns >= LONG_WAIT_NS:
+            replica.deadlines.on_progress(min(self._began_ns, replica.oldest_ns()))
+
     def _on_rehearsed(self, rehearsal: LongRehearsal) -> None:
+        self._replica.context.timeout_extension.end_wait(rehearsal)
         missing = rehearsal.close()
         if not self._fetch.hold.is_released:
             self._fetch.start(missing, self._resume)

@@ -7,6 +7,7 @@ suspended before a command whose records are missing.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from itertools import islice
 
 from comity.node.groups.local import LogReplicaBase
@@ -35,6 +36,7 @@ def fetch_records(
     state, pipelined = group.machine.context, Footprint()
     pipelined.add_commands(state, islice(txn.request.connection.queue, MAX_PIPELINED_COMMANDS))
     txn.fetch = group.context.disk_reads.fetch(state, txn.fetch)
+    txn.fetch.on_progress = partial(group.deadlines.on_progress, txn.request.arrived_ns)
     if txn.fetch.rounds >= MAX_RESTARTS:
         txn.is_long, txn.footprint = True, frozenset()
     txn.fetch.start(missed + state.missing_records(pipelined.keys), again)
