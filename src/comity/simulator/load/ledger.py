@@ -13,8 +13,8 @@ from hashlib import shake_128
 
 from comity.simulator.errors import ViolationFound
 
-VALUE_HEADER = re.compile(rb"<(\d+) of (\d+)>")
-"""The start of each value: its serial number and its size."""
+VALUE_LABEL = re.compile(rb"<(\d+) of (\d+)>")
+"""The serial number and the size of a value. They come last, because the slow log repeats its start."""
 
 
 @dataclass(slots=True)
@@ -41,9 +41,9 @@ class Ledger:
     def begin_write(self, name: str, size: int, may_vanish: bool = False) -> str:
         """Return a unique value of about `size` bytes, which hardly compresses."""
         self._serial += 1
-        header = f"<{self._serial} of {size}>"
-        filler = shake_128(header.encode()).digest(max(0, size - len(header)) * 3 // 4)
-        value = header + b64encode(filler).decode()
+        label = f"<{self._serial} of {size}>"
+        filler = shake_128(label.encode()).digest(max(0, size - len(label)) * 3 // 4)
+        value = b64encode(filler).decode() + label
         register = self.registers[name]
         register.positions[value], register.may_vanish = self._serial, may_vanish
         return value
@@ -66,5 +66,5 @@ class Ledger:
         position = register.positions.get(value, -1)
         if position < oldest:
             why = "no accepted write has that value" if position < 0 else f"write {oldest} had replaced it"
-            raise ViolationFound("data", f"a read of {name} returned {value!r:.40}, but {why}")
+            raise ViolationFound("data", f"a read of {name} returned {value and value[-24:]!r}, but {why}")
         register.newest_seen = max(register.newest_seen, position)

@@ -10,7 +10,7 @@ from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
 from comity.simulator.errors import ViolationFound
 from comity.simulator.load.client import LoadClient
-from comity.simulator.load.ledger import VALUE_HEADER
+from comity.simulator.load.ledger import VALUE_LABEL
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Load
 from comity.simulator.sim_profiles import NAME
@@ -67,7 +67,7 @@ class ProgressChecks:
             delay_ms = (arrival_ns - sent_ns) // MILLISECOND_NS
             self._fail("backlog", f"the link from node {source} to {target} queues {delay_ms} ms", source)
         for _, _, body in envelopes:
-            for serial, size in VALUE_HEADER.findall(body):
+            for serial, size in VALUE_LABEL.findall(body):
                 if (source, target, serial) in self._sent_values:
                     self._repeated_bytes += int(size)
                 else:
