@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
+from copy import copy
 from typing import Any
 
-import msgspec
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
 
@@ -15,9 +15,10 @@ from comity.backup.capture import BackupCapture
 from comity.backup.errors import TargetError
 from comity.backup.format import WHOLE, Pack, Packer, PackName
 from comity.backup.image import Image
+from comity.backup.node_client import REPLY_TIMEOUT_S, Exchange, Nodes
 from comity.backup.replay import replay
 from comity.node import Host
-from comity.node.runtime.backup_messages import SESSION_ID_SETTING, Progress, Request, encode
+from comity.node.runtime.backup_messages import SESSION_ID_SETTING, JoinBarrier, Progress, Request, encode
 from comity.replica import NEVER
 from comity.store.engines.memory import MemoryEngine
 
@@ -51,21 +52,22 @@ class MemoryTarget:
             del self.objects[name]
 
 
-class BackupHarness:
+class BackupHarness(Nodes):
     """A cluster with a running backup, which also serves as the node client of its `BackupCapture`.
 
     `between` is called before each backup request. The nodes in `unreached` run, but the backup cannot
     connect to them.
     """
 
-    last_error = ""
-
     def __init__(self, cluster: Cluster, key: bytes = b"", packer: type[Packer] = Packer) -> None:
+        super().__init__()
         self.cluster = cluster
+        self._arrived: list[tuple[str, int, bytes | None]] = []
         self.between: Callable[[], None] = lambda: None
         self.unreached: set[int] = set()
         self.asked: list[tuple[int, Request]] = []
         self._connections: dict[Host, int] = {}
+        self._owed: dict[Host, list[int]] = {}
         self._draw = random.Random(1)
         self.shelf = MemoryTarget()
         self.archive = Archive(self.shelf, key)
@@ -74,36 +76,63 @@ class BackupHarness:
         cluster.run(100)
         self.taker = BackupCapture(self, list(map(str, cluster.hosts)), packer("run", self._write), Progress)
 
+    def other_reader(self) -> BackupHarness:
+        """Return a client of the same cluster that has connections of its own."""
+        other = copy(self)
+        Nodes.__init__(other)
+        other._connections, other._owed, other._arrived = {}, {}, []
+        return other
+
     def _write(self, name: PackName, pack: Pack) -> None:
         self.archive.write_pack(name, self.archive.encode(str(name), pack))
 
-    def connect_to(self, addresses: Collection[str]) -> list[str]:
+    def _keep_connections(self, addresses: Collection[str]) -> list[str]:
         return [str(node) for node in sorted(self.cluster.hosts.keys() - self.unreached)]
 
-    def request(self, requests: Mapping[str, Request], kind: Any, within_s: float = 1.0) -> dict[str, Any]:
-        found = {}
-        for address, request in self._draw.sample(list(requests.items()), len(requests)):
-            self.between()
-            node = int(address)
-            if (host := self.cluster.hosts.get(node)) is None:
-                continue
-            self.asked.append((node, request))
-            connection = self._connections[host] = self._connections.get(host) or self.cluster.connect(node)
-            self.cluster.send(node, connection, ("COMITY.BACKUP", encode(request)))
-            while not (reply := self.cluster.received(node, connection)):
-                self.cluster.run(1)
-            if reply[:1] == b"$":
-                found[address] = msgspec.msgpack.decode(parse_replies(reply)[0], type=kind)
-        return found
+    def request_all(
+        self, exchanges: Sequence[Exchange], within_s: float = REPLY_TIMEOUT_S
+    ) -> list[dict[str, Any]]:
+        shuffled = [
+            (dict(self._draw.sample(list(each.items()), len(each))), kind) for each, kind in exchanges
+        ]
+        return super().request_all(shuffled, within_s)
+
+    def _transmit(self, address: str, sequence: int, request: Request) -> bool:
+        self.between()
+        node = int(address)
+        if (host := self.cluster.hosts.get(node)) is None:
+            return False
+        self.asked.append((node, request))
+        connection = self._connections[host] = self._connections.get(host) or self.cluster.connect(node)
+        self.cluster.send(node, connection, ("COMITY.BACKUP", encode(request)))
+        self._owed.setdefault(host, []).append(sequence)
+        while not isinstance(request, JoinBarrier) and self._collect(host):
+            self.cluster.run(1)
+        return True
+
+    def _collect(self, host: Host) -> bool:
+        """Take a node's replies, and return whether it owes more."""
+        node, owed = host.context.node, self._owed[host]
+        replies = parse_replies(self.cluster.received(node, self._connections[host]))
+        if self.cluster.hosts.get(node) is not host:
+            replies += [None] * (len(owed) - len(replies))
+        for reply in replies:
+            self._arrived.append((str(node), owed.pop(0), reply if isinstance(reply, bytes) else None))
+        return bool(owed)
+
+    def _receive(self, within_s: float) -> None:
+        owing = sum(map(self._collect, self._owed))
+        arrived, self._arrived = self._arrived, []
+        for reply in arrived:
+            self._on_reply(*reply)
+        if within_s and not arrived:
+            self.cluster.run(1 if owing else max(1, round(1000 * within_s)))
 
     def wall_ms(self) -> int:
         return self.cluster.wall_ms
 
     def now_s(self) -> float:
         return self.cluster.now_ns / 1e9
-
-    def sleep(self, seconds: float) -> None:
-        self.cluster.run(round(1000 * seconds))
 
     def do(self, *command: bytes | str | int) -> Any:
         """Run a client command, assert that it succeeds, and return the parsed reply."""

@@ -9,33 +9,40 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Collection
 
+from comity.backup.barrier import Barrier
 from comity.backup.format import GroupManifest, Packer, RestorePoint
 from comity.backup.gaps import cut_off_replicas, missed_writes_warning
-from comity.backup.keyed_copy import RegisterCopy
+from comity.backup.keyed_copy import MAX_CONCURRENT_GROUPS, RegisterCopy, run_together
 from comity.backup.log_copy import LogCopy, barrier_position
 from comity.backup.node_client import Nodes, same_request
+from comity.backup.transfer import SnapshotTransfer
 from comity.formats.keyspace_names import keyspace_of_group
+from comity.node.runtime.backup_buffer import ENTRY_BYTES
 from comity.node.runtime.backup_messages import (
+    MAX_FETCH_SCALE,
+    MAX_REPLY_BYTES,
     Fetch,
     Fetched,
+    FetchMore,
     GetCatalogue,
     Greeting,
     Group,
-    LogPosition,
-    PauseWrites,
     PointStored,
     Position,
     Progress,
-    ResumeWrites,
 )
 
-POLL_TIMEOUT_S = 0.3
-BARRIER_TIMEOUT_S = 0.035
-"""How long the backup waits for nodes to confirm that they have paused writes. Slower nodes are left out of
-the recovery point. A paused node resumes by itself after 50 ms.
+POLL_TIMEOUT_S = 0.5
+COMMIT_POLL_PAUSE_S = 0.01
+"""The pause between polls for entries that are not committed yet."""
+STUCK_LOG_TIMEOUT_S, SLOW_LOG_TIMEOUT_S = 0.5, 3.0
+"""How long to poll without getting entries: if the logs have stood still since the previous recovery point,
+and if one has advanced.
 """
-COMMIT_POLL_PAUSE_S, MAX_COMMIT_POLL_PAUSES = 0.01, 50
-"""The pause between polls for entries that are not committed yet, and the maximum number of pauses."""
+FETCH_TARGET_S = 0.5
+"""Replies with entries grow until they take this long, plus two round trips. Snapshot chunks yield to a much
+shorter delay, so the logs come first on a narrow link.
+"""
 KEYED_COPY_TIMEOUT_S = 2.0
 """How long one recovery point may spend reading the changed keys of leaderless keyspaces."""
 PARTIAL_POINT_AFTER_S = 3.0
@@ -75,8 +82,17 @@ class BackupCapture:
         self._groups: dict[int, Group] = {}
         self._log_copies: dict[int, LogCopy] = {}
         self._leaderless_copies: dict[int, RegisterCopy] = {}
-        self._snapshotting_copy: LogCopy | RegisterCopy | None = None
-        """The copy whose snapshot is continued until it is no longer pending."""
+        self._barrier = Barrier(nodes)
+        self.transfer = SnapshotTransfer(nodes, packer, self._logs)
+        self._capture_s = 0.0
+        """How long the last capture took."""
+        self._counted_bytes = 0
+        """The part of the transfer's bytes that `fetch_snapshot_piece` has returned."""
+        self._fetch_scales: dict[str, int] = {}
+        """The `FetchMore.scale` that suits the link to each node."""
+
+    def _logs(self) -> Collection[LogCopy]:
+        return self._log_copies.values()
 
     @property
     def _copies(self) -> dict[int, LogCopy | RegisterCopy]:
@@ -128,13 +144,19 @@ class BackupCapture:
 
     def capture(self) -> bool:
         """Try to capture a recovery point. Return False if the next attempt should follow soon."""
+        began_s = self.nodes.now_s()
+        is_stored = self._capture()
+        self._capture_s = self.nodes.now_s() - began_s
+        return is_stored
+
+    def _capture(self) -> bool:
         nodes, present = self.nodes, self.poll_nodes()
         if not present:
             self.last_error = f"no node is available ({nodes.last_error})"
             return nodes.now_s() > self._last_complete_s + PARTIAL_POINT_AFTER_S
         self._update_groups(present.values())
         since_ms = nodes.wall_ms()
-        positions = self._positions_at_barrier(present)
+        positions = self._barrier.positions(present, self._log_copies)
         cut_ms = nodes.wall_ms() + 1
         for number, log in self._log_copies.items():
             of_group = {at: positions[number] for at, positions in positions.items() if number in positions}
@@ -142,16 +164,11 @@ class BackupCapture:
             log.set_target(
                 barrier_position(self._groups[number], by_node, alone=len(self._log_copies) == 1), of_group
             )
-        until_s = nodes.now_s() + KEYED_COPY_TIMEOUT_S
-        places = {each.node: at for at, each in present.items()}
-        cut_off: dict[int, tuple[int, ...]] = {}
-        for number, copy in self._leaderless_copies.items():
-            group = self._groups[number]
-            copy.copy_changed_keys(group, [places[node] for node in group.nodes if node in places], until_s)
-            cut_off[number] = cut_off_replicas(group, [present[at] for at in copy.responding_replicas])
+        cut_off = self._copy_changed_keys(present)
         at_ms = nodes.wall_ms() + 1 if self._leaderless_copies else cut_ms
         self._fetch_log_entries()
         # A restarted node may have reused an index for another entry, and a new group may have keys.
+        self.transfer.keep_flowing()
         after = self.poll_nodes()
         lives = all(at in after and after[at].incarnation == present[at].incarnation for at in positions)
         # A partitioned node may still list groups that were deleted.
@@ -185,43 +202,61 @@ class BackupCapture:
             nodes.request(notices, bool, POLL_TIMEOUT_S)
         return True
 
-    def _positions_at_barrier(self, present: Collection[str]) -> dict[str, dict[int, LogPosition]]:
-        """Briefly pause writes on the nodes, and return the end of each log by node address and group ID.
-
-        Nodes that do not confirm the pause in time are left out. A cluster with a single log is not paused.
-        """
-        held = dict.fromkeys(present, True)
-        if len(self._log_copies) > 1:
-            held = self.nodes.request(same_request(present, PauseWrites()), bool, BARRIER_TIMEOUT_S)
-        replies = self.nodes.request(
-            same_request(present, ResumeWrites()), dict[int, LogPosition], POLL_TIMEOUT_S
-        )
-        return {at: log_positions for at, log_positions in replies.items() if held.get(at)}
+    def _copy_changed_keys(self, present: dict[str, Greeting]) -> dict[int, tuple[int, ...]]:
+        """Bring the leaderless copies up to date, and return the replicas of each that are cut off."""
+        until_s = self.nodes.now_s() + KEYED_COPY_TIMEOUT_S
+        places = {each.node: at for at, each in present.items()}
+        copies = [(copy, self._groups[number]) for number, copy in self._leaderless_copies.items()]
+        work = [
+            copy.copy_changed_keys(group, [places[node] for node in group.nodes if node in places], until_s)
+            for copy, group in copies
+        ]
+        run_together(self.nodes, work)
+        return {
+            copy.number: cut_off_replicas(group, [present[at] for at in copy.responding_replicas])
+            for copy, group in copies
+        }
 
     def _fetch_log_entries(self) -> None:
-        """Fetch every log up to its target position, pausing only briefly for uncommitted entries."""
-        sampled = pauses = 0
-        for log in self._log_copies.values():
+        """Fetch every log up to its target position, or until no more entries are committed."""
+        sampled, progress_s = 0, self.nodes.now_s()
+        for log in self._logs():
             sampled += sampled < MAX_DIGEST_SAMPLES and log.sample_digest()
-        while pauses < MAX_COMMIT_POLL_PAUSES and (
-            behind := [log for log in self._log_copies.values() if log.has_entries_to_fetch]
-        ):
-            wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
-            for log in behind:
-                wanted[log.sources[0]][log.number] = log.position, log.target_position[1]
-            fetched: dict[str, Fetched] = self.nodes.request(
-                {at: Fetch(each) for at, each in wanted.items()}, Fetched
-            )
-            answers = [fetched.get(log.sources[0], {}).get(log.number, []) for log in behind]
-            for log, entries in zip(behind, answers, strict=True):
-                log.on_entries(entries)
-            if all(entries == [] for entries in answers):
-                pauses += 1
-                for log in behind:  # Followers learn the commit index late, so try another replica.
-                    log.sources.append(log.sources.pop(0))
+        while behind := [log for log in self._logs() if log.has_entries_to_fetch]:
+            limit_s = SLOW_LOG_TIMEOUT_S if any(log.is_advancing for log in behind) else STUCK_LOG_TIMEOUT_S
+            is_last_try = self.nodes.now_s() >= progress_s + limit_s
+            self.transfer.keep_flowing()
+            if self._fetch_once(behind):
+                progress_s = self.nodes.now_s()
+            elif is_last_try:
+                break
+            else:
                 self.nodes.sleep(COMMIT_POLL_PAUSE_S)
-        for log in self._log_copies.values():
+        for log in self._logs():
             log.on_fetch_timeout()
+
+    def _fetch_once(self, behind: list[LogCopy]) -> bool:
+        """Ask one replica of each log for entries. Return False if none had anything new."""
+        wanted: dict[str, dict[int, tuple[Position, int]]] = defaultdict(dict)
+        for log in behind:
+            wanted[log.sources[0]][log.number] = log.position, log.target_position[1]
+        scales, sent_s = {at: self._fetch_scales.get(at, 1) for at in wanted}, self.nodes.now_s()
+        requests = {
+            at: FetchMore(each, scales[at]) if scales[at] > 1 else Fetch(each) for at, each in wanted.items()
+        }
+        fetched: dict[str, Fetched] = self.nodes.request(requests, Fetched)
+        full = {at for at, reply in fetched.items() if _size_bytes(reply) >= scales[at] * MAX_REPLY_BYTES}
+        for at in full if self.packer.allows_pipelining else ():
+            is_quick = self.nodes.now_s() < sent_s + FETCH_TARGET_S + 2 * self.nodes.round_trip_s(at)
+            self._fetch_scales[at] = (
+                min(2 * scales[at], MAX_FETCH_SCALE) if is_quick else max(1, scales[at] // 2)
+            )
+        answers = [fetched.get(log.sources[0], {}).get(log.number, []) for log in behind]
+        for log, entries in zip(behind, answers, strict=True):
+            log.on_entries(entries)
+            if entries is not None and log.sources[0] not in full:
+                log.sources.append(log.sources.pop(0))  # Followers may lag, so try another replica.
+        return any(entries != [] for entries in answers)
 
     def _store_recovery_point(self, moment: RestorePoint) -> bool:
         """Add a recovery point to the backup and return True. Return False instead if it is partial, and
@@ -253,22 +288,39 @@ class BackupCapture:
             copy.request_snapshot()
 
     def fetch_snapshot_piece(self) -> int | None:
-        """Fetch the next piece of a snapshot. Return its cost in bytes for rate limiting, or None if no
-        snapshot can be continued now.
+        """Continue the snapshots for a moment. Return the bytes copied since the last call, or None if there
+        are none and no snapshot can be continued.
         """
-        copy = self._snapshotting_copy
-        if copy is None or not copy.snapshot_pending or copy.number not in self._groups:
-            waiting = [each for each in self._copies.values() if each.snapshot_pending]
-            copy = self._snapshotting_copy = min(
-                waiting, key=lambda each: each.base is not None, default=None
-            )
-        # A node serves one log snapshot at a time, but can scan leaderless keyspaces alongside it.
-        copy = next(
-            (
-                each
-                for each in self._leaderless_copies.values()
-                if each.base is None and each.snapshot_pending
-            ),
-            copy,
-        )
-        return None if copy is None else copy.step()
+        transfer = self.transfer
+        scans = [each for each in self._leaderless_copies.values() if each.snapshot_pending]
+        size = 0
+        if scans and transfer.may_request:
+            scans.sort(key=lambda each: each.base is not None)
+            transfer.keep_flowing()
+            size = run_together(self.nodes, [each.step() for each in scans[:MAX_CONCURRENT_GROUPS]])
+            transfer.charge(size)
+        transfer.fill()
+        is_pending = bool(scans) or any(log.snapshot_pending for log in self._logs())
+        if is_pending and not size:
+            self.nodes.sleep(COMMIT_POLL_PAUSE_S, lambda: transfer.received_bytes > self._counted_bytes)
+        size += transfer.received_bytes - self._counted_bytes
+        self._counted_bytes = transfer.received_bytes
+        return size if size or is_pending else None
+
+    def fetch_snapshots(self, until_s: float) -> bool:
+        """Continue the snapshots until they end or the monotonic time `until_s`. Return whether they grew.
+
+        Those that stand still during a capture get at least as much time as the last capture took.
+        """
+        if not self.packer.allows_pipelining or any(
+            each.snapshot_pending for each in self._leaderless_copies.values()
+        ):
+            until_s = max(until_s, self.nodes.now_s() + min(self._capture_s, KEYED_COPY_TIMEOUT_S))
+        copied = 0
+        while self.nodes.now_s() < until_s and (size := self.fetch_snapshot_piece()) is not None:
+            copied += size
+        return copied > 0
+
+
+def _size_bytes(reply: Fetched) -> int:
+    return sum([len(entry.payload) + ENTRY_BYTES for entries in reply.values() for entry in entries or ()])

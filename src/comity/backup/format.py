@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from comity.formats.versions import FIRST, WITH_BACKUP_BUNDLES
+from comity.formats.versions import FIRST, WITH_BACKUP_BUNDLES, WITH_DISTANT_BACKUPS
 from comity.node.runtime.backup_messages import Group, Position, Values
 from comity.replica import Committed
 from comity.store.persistence.snapshots import SnapshotChunkData
@@ -213,6 +213,11 @@ class Packer:
         neither, so that the previous release can read and continue it after a rollback.
         """
         return self.format >= WITH_BACKUP_BUNDLES
+
+    @property
+    def allows_pipelining(self) -> bool:
+        """Whether the nodes serve several snapshots at once, `ContinueSnapshot` and `FetchMore`."""
+        return self.format >= WITH_DISTANT_BACKUPS
 
     def add(self, piece: AnyPiece, size: int) -> None:
         """Add a record of about `size` bytes, and finish the pack if it is full."""

@@ -6,12 +6,13 @@ A periodic scan of all keys makes older backup segments (packs) obsolete.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Sequence
+from collections.abc import Generator, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import islice
+from typing import Any
 
 from comity.backup.format import Base, KeyedValues, Packer
-from comity.backup.node_client import Nodes, same_request
+from comity.backup.node_client import Exchange, Nodes, same_request
 from comity.node.runtime.backup_messages import MAX_KEYS, Changed, Group, KeyPage, Read, ScanKeys, Values
 from comity.replica import LINEARIZABLE
 
@@ -25,6 +26,29 @@ quorum this much later: twice the request deadline.
 """
 KEY_COST_BYTES = 1024
 """The cost of reading one key for rate limiting, expressed in snapshot bytes."""
+MAX_READS = 4
+"""The number of `Read` requests that one group has in flight."""
+MAX_CONCURRENT_GROUPS = 16
+
+Steps = Generator[list[Exchange], list[dict[str, Any]], int]
+"""Work that yields requests and is sent their replies. It returns its cost in bytes for rate limiting."""
+
+
+def run_together(nodes: Nodes, work: Iterable[Steps]) -> int:
+    """Do the work of several groups in shared round trips, and return its total cost."""
+    queue: deque[tuple[Steps, Any]] = deque((steps, None) for steps in work)
+    cost = 0
+    while queue:
+        asked: dict[Steps, list[Exchange]] = {}
+        while queue and len(asked) < MAX_CONCURRENT_GROUPS:
+            steps, given = queue.popleft()
+            try:
+                asked[steps] = steps.send(given)
+            except StopIteration as end:
+                cost += end.value
+        replies = iter(nodes.request_all([each for exchanges in asked.values() for each in exchanges]))
+        queue.extend((steps, list(islice(replies, len(exchanges)))) for steps, exchanges in asked.items())
+    return cost
 
 
 @dataclass(slots=True)
@@ -80,14 +104,13 @@ class RegisterCopy:
         self._recent_changed_keys: deque[tuple[float, set[bytes]]] = deque()
         """The time and the changed keys of each recent poll."""
 
-    def copy_changed_keys(self, group: Group, replicas: Sequence[str], until_s: float) -> None:
+    def copy_changed_keys(self, group: Group, replicas: Sequence[str], until_s: float) -> Steps:
         """Poll the replicas for changed keys, and add their values to the backup until the time `until_s`.
 
         `replicas` has the addresses of the reachable replicas. Earlier ones are preferred for reading values.
         """
-        changed_keys = self.nodes.request(
-            {at: Changed(self.number, self._poll_counts[at] + 1) for at in replicas}, list[bytes] | None
-        )
+        polls = {at: Changed(self.number, self._poll_counts[at] + 1) for at in replicas}
+        (changed_keys,) = yield [(polls, list[bytes] | None)]
         # A replica forgets the keys that it reports. After a lost reply, the next poll repeats its number,
         # and the replica then answers that the changes are unknown.
         self._poll_counts.update(changed_keys.keys())
@@ -116,13 +139,14 @@ class RegisterCopy:
         while (
             self._replicas
             and self._pending_keys
-            and self._copy_pending_keys()
+            and self._add_values((yield self._reads()))
             and self.nodes.now_s() < until_s
         ):
             pass
         if self.snapshot is not None and self.snapshot.position is None and not self._pending_keys:
             self.base, self.snapshot = Base(self.snapshot.first_pack), None
         self.exact = self.base is not None and bool(self._replicas) and not self._pending_keys
+        return 0  # Changes are not subject to the rate.
 
     def _queue_keys(self, reported: set[bytes], known: set[str], replica_count: int) -> None:
         """Queue for copying the keys that replicas reported as changed, and recently changed keys whose last
@@ -148,12 +172,17 @@ class RegisterCopy:
         ):
             recent.popleft()
 
-    def _copy_pending_keys(self) -> int:
-        """Read a batch of queued keys through one replica and add their values to the backup. Return the cost
-        in bytes for rate limiting, or 0 after a failure, which switches to another replica.
+    def _reads(self) -> list[Exchange]:
+        """Return the requests that read the next queued keys through one replica."""
+        keys = list(islice(self._pending_keys, MAX_READS * MAX_KEYS))
+        batches = [keys[start : start + MAX_KEYS] for start in range(0, len(keys), MAX_KEYS)]
+        return [({self._read_address: Read(self.number, batch)}, Values) for batch in batches]
+
+    def _add_values(self, replies: list[dict[str, Values]]) -> int:
+        """Add the replies to `_reads` to the backup. Return the cost in bytes for rate limiting, or 0 after a
+        failure, which switches to another replica.
         """
-        request = Read(self.number, list(islice(self._pending_keys, MAX_KEYS)))
-        values: Values = self.nodes.request({self._read_address: request}, Values).get(self._read_address, {})
+        values = {key: value for each in replies for key, value in each.get(self._read_address, {}).items()}
         if not values:
             others = [at for at in self._replicas if at < self._read_address]
             self._read_address, self._replicas = max(others or self._replicas), []
@@ -173,20 +202,20 @@ class RegisterCopy:
         """Whether `step` can continue a scan of all keys."""
         return self.snapshot is not None and self.snapshot.position is not None and bool(self._replicas)
 
-    def step(self) -> int:
-        """Continue the scan of all keys. Return the cost of this step for rate limiting, in bytes."""
-        if self._pending_keys:
-            return self._copy_pending_keys()
+    def step(self) -> Steps:
+        """Continue the scan of all keys. The next page of keys is listed while the last one is read."""
+        if len(self._pending_keys) > MAX_READS * MAX_KEYS:
+            return self._add_values((yield self._reads()))
         assert self.snapshot is not None
         request = ScanKeys(self.number, self.snapshot.position or bytes(8))
-        pages: list[KeyPage] = list(
-            self.nodes.request(same_request(self._replicas, request), KeyPage).values()
-        )
+        listed, *read = yield [(same_request(self._replicas, request), KeyPage), *self._reads()]
+        cost = self._add_values(read) if read else KEY_COST_BYTES
+        pages: list[KeyPage] = list(listed.values())
         if len(pages) < self._required_responses:
             self._replicas = []
             return 0
         end = self.snapshot.position = min((end for _, end in pages if end is not None), default=None)
-        self._pending_keys = OrderedDict.fromkeys(
-            key for keys, _ in pages for place, key in keys if end is None or place < end
+        self._pending_keys.update(
+            (key, None) for keys, _ in pages for place, key in keys if end is None or place < end
         )
-        return KEY_COST_BYTES
+        return cost

@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from typing import Any
 
 from comity.backup.format import Base, Chunk, DigestSample, Entries, Packer
-from comity.backup.node_client import Nodes
-from comity.node.runtime.backup_messages import Group, LogPosition, Position, ReadSnapshot, Sample
+from comity.backup.node_client import NO_REPLY, Nodes
+from comity.node.runtime.backup_messages import (
+    ContinueSnapshot,
+    Group,
+    LogPosition,
+    Position,
+    ReadSnapshot,
+    Sample,
+)
 from comity.replica import Committed
 from comity.store.persistence.snapshots import SnapshotChunkData
 
@@ -16,18 +24,22 @@ SAMPLE_INTERVAL_S = 10.0
 """The minimum time between requests for a group's state digest."""
 STALL_TIMEOUT_S = 5.0
 """How long a snapshot may make no progress before it is fetched again, from the next replica."""
+CHUNK_RETRY_S = 0.01
 
 
 def barrier_position(group: Group, positions: Mapping[int, LogPosition], *, alone: bool) -> Position | None:
     """Return where a log ended at the barrier, the instant at which the backup briefly paused all writes.
 
     `positions` are the replicas' reports. Return None unless enough replicas have reported for one of them to
-    have every committed entry, and the longest log has no entry proposed after the barrier. With `alone`, the
-    cluster has no other log, so the second condition is dropped.
+    have every committed entry, and the longest log, or else its leader's, has no entry proposed after the
+    barrier. With `alone`, the cluster has no other log, so the second condition is dropped.
     """
     if not positions:
         return None
     best = max(positions.values(), key=lambda each: (each.end, each.still))
+    if not (best.still or alone):  # A follower may report after the leader has resumed.
+        of_term = (each for each in positions.values() if each.end[0] == best.end[0])
+        best = next((each for each in of_term if each.leads and each.still), best)
     majorities = [2 * len(positions.keys() & set(voters)) > len(voters) for voters in best.voters]
     enough = all(majorities) if majorities else any(node in positions for node in group.nodes)
     return best.end if enough and (best.still or alone) else None
@@ -56,6 +68,12 @@ class SnapshotInProgress:
     """Whether the last chunk has been fetched."""
     stalled_since_s: float = 0.0
     """The monotonic time since which requests for chunks have failed, or 0."""
+    retry_s: float = 0.0
+    """The earliest time for the next request after a failure."""
+    requests: int = 0
+    """The number of unanswered requests."""
+    is_streaming: bool = False
+    """Whether the last reply fitted, so that further chunks can be requested without their cursors."""
 
 
 class LogCopy:
@@ -84,6 +102,10 @@ class LogCopy:
         self._snapshot_serial = 0
         """The number of the latest attempt to fetch a snapshot, which tags its chunks."""
         self._last_digest_s = -SAMPLE_INTERVAL_S
+        self.last_request = 0
+        """The sequence number of the last request for chunks."""
+        self.is_advancing = False
+        """Whether the replicas have applied entries since the previous recovery point."""
 
     @property
     def exact(self) -> bool:
@@ -97,7 +119,8 @@ class LogCopy:
         self._replicas = sorted(recent, key=lambda at: (positions[at].leads, -positions[at].applied[1]))
         self._next_entry_compacted = False
         self.sources = list(self._replicas)
-        self._highest_applied = max((each.applied for each in positions.values()), default=self.position)
+        applied = max((each.applied for each in positions.values()), default=self.position)
+        self.is_advancing, self._highest_applied = applied > self._highest_applied, applied
         self._barrier_position, self.target_position = end, end or self._highest_applied
         if end is not None and end[0] > self.position[0] and end[1] <= self.position[1]:
             # An asynchronous primary failed and lost entries that are already packed.
@@ -139,11 +162,12 @@ class LogCopy:
         if not self.has_entries_to_fetch or self.nodes.now_s() < self._last_digest_s + SAMPLE_INTERVAL_S:
             return False
         self._last_digest_s = self.nodes.now_s()
-        for reply in self.nodes.request(
-            {self.sources[0]: Sample(self.number)}, tuple[Position, bytes]
-        ).values():
-            self.packer.add(DigestSample(self.number, *reply), 0)
+        self.nodes.send(self.sources[0], Sample(self.number), tuple[Position, bytes], self._on_digest)
         return True
+
+    def _on_digest(self, reply: Any) -> None:
+        if reply is not NO_REPLY:
+            self.packer.add(DigestSample(self.number, *reply), 0)
 
     def _restart_from_snapshot(self) -> None:
         """Start the copy over with a snapshot, because no replica can continue the log that was copied so
@@ -180,27 +204,70 @@ class LogCopy:
         """Whether a snapshot is unfinished and there is a replica to fetch its next chunk from."""
         return self.snapshot is not None and not self.snapshot.done and bool(self._replicas)
 
-    def step(self) -> int:
-        """Fetch the next snapshot chunk, and return its size in bytes."""
-        renewal, now_s = self.snapshot, self.nodes.now_s()
+    @property
+    def has_open_snapshot(self) -> bool:
+        """Whether a replica keeps a snapshot open for this copy."""
+        return self.snapshot is not None and bool(self.snapshot.cursor or self.snapshot.requests)
+
+    @property
+    def is_streaming(self) -> bool:
+        """Whether several chunks may be in flight."""
+        return self.snapshot is not None and self.snapshot.is_streaming
+
+    @property
+    def may_request_chunks(self) -> bool:
+        """Whether the pending snapshot can take another request now."""
+        renewal = self.snapshot
         assert renewal is not None
+        return renewal.is_streaming or (not renewal.requests and self.nodes.now_s() >= renewal.retry_s)
+
+    def request_chunks(self, count: int, then: Callable[[str, int], None]) -> None:
+        """Request the next chunks. `then` gets the replica's address and the number of bytes copied."""
+        renewal = self.snapshot
+        assert renewal is not None
+        continues = renewal.is_streaming
+
+        def on_reply(reply: Any) -> None:
+            renewal.requests -= 1
+            if reply is None:  # The replica does not have this snapshot.
+                renewal.cursor = b""
+            chunks = [] if reply in (None, NO_REPLY) else reply if continues else [(renewal.cursor, reply)]
+            is_wanted = renewal is self.snapshot and not renewal.done
+            then(renewal.source, self._add_chunks(renewal, chunks) if is_wanted else 0)
+
+        renewal.requests += 1
+        request = ContinueSnapshot(self.number, count) if continues else self._read_at_cursor(renewal)
+        kind = list[tuple[bytes, SnapshotChunkData]] if continues else SnapshotChunkData | None
+        self.last_request = self.nodes.send(renewal.source, request, kind, on_reply)
+
+    def _read_at_cursor(self, renewal: SnapshotInProgress) -> ReadSnapshot:
+        """Choose the replica, and return the request that begins or resumes the snapshot."""
         replicas = self._replicas
         if not renewal.cursor and renewal.source not in replicas:
             renewal.source, renewal.stalled_since_s = replicas[0], 0.0
-        elif renewal.stalled_since_s and now_s >= renewal.stalled_since_s + STALL_TIMEOUT_S:
+        elif renewal.stalled_since_s and self.nodes.now_s() >= renewal.stalled_since_s + STALL_TIMEOUT_S:
             renewal.source = min([at for at in replicas if at > renewal.source] or replicas)
             renewal.cursor, renewal.stalled_since_s = b"", 0.0
-        request = ReadSnapshot(
+        return ReadSnapshot(
             self.number, renewal.cursor, renewal.index if renewal.cursor else renewal.min_index
         )
-        answers = self.nodes.request({renewal.source: request}, SnapshotChunkData | None)
-        chunk = answers.get(renewal.source)
-        if chunk is None:
-            renewal.stalled_since_s = renewal.stalled_since_s or now_s
-            renewal.cursor = b"" if answers else renewal.cursor
+
+    def _add_chunks(self, renewal: SnapshotInProgress, chunks: list[tuple[bytes, SnapshotChunkData]]) -> int:
+        """Add chunks to the backup and return their size, unless they do not follow the previous one."""
+        if (
+            not chunks
+            or chunks[0][0] != renewal.cursor
+            or (renewal.cursor and chunks[0][1].index != renewal.index)
+        ):
+            now_s = self.nodes.now_s()
+            renewal.is_streaming, renewal.retry_s = False, now_s + CHUNK_RETRY_S
+            # The replica has not stalled while the resumption only waits for earlier requests to end.
+            renewal.stalled_since_s = renewal.stalled_since_s or (0.0 if renewal.requests else now_s)
             return 0
-        self._snapshot_serial += not renewal.cursor
-        self.packer.add(Chunk(self.number, self._snapshot_serial, renewal.cursor, chunk), len(chunk.data))
-        renewal.cursor, renewal.index, renewal.stalled_since_s = chunk.next_cursor, chunk.index, 0.0
-        renewal.term, renewal.done = chunk.term, not chunk.next_cursor
-        return len(chunk.data)
+        for cursor, chunk in chunks:
+            self._snapshot_serial += not cursor
+            self.packer.add(Chunk(self.number, self._snapshot_serial, cursor, chunk), len(chunk.data))
+            renewal.cursor, renewal.index, renewal.stalled_since_s = chunk.next_cursor, chunk.index, 0.0
+            renewal.term, renewal.done = chunk.term, not chunk.next_cursor
+        renewal.is_streaming = self.packer.allows_pipelining and not renewal.done
+        return sum([len(chunk.data) for _, chunk in chunks])

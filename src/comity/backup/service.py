@@ -85,11 +85,14 @@ class Service:
         self.nodes, self.spool, self.plan, self.verify, self.report = nodes, spool, plan, verify, report
         self.packer = IdleAwarePacker(run, spool.add, skips=not plan.for_standby)
         self.capture = BackupCapture(nodes, seeds, self.packer, self.progress)
-        self.stopping = False
+        self.capture.transfer.rate = plan.rate
+        self.capture.transfer.is_blocked = lambda: (
+            self.stopping or spool.full or spool.pending_bytes >= PACK_BYTES
+        )
+        self.stopping: bool = False
         self._snapshots = SnapshotSchedule(plan, time.monotonic())
         self._current: tuple[int, int] = (0, 0)
         """The time of the newest uploaded complete recovery point, and until when it was current."""
-        self._throttled_until_s = 0.0
         self._verified_ms = 0
         """The Unix time of the last successful test restore, or 0."""
         self._verify_error = ""
@@ -136,10 +139,10 @@ class Service:
             ):
                 if taker.packer.run in spool.broken_runs:
                     raise BackupError(f"a segment in {spool.path} is corrupt or missing; restart the backup")
+                due_s = time.monotonic() + 1 - (self.nodes.wall_ms() + CAPTURE_LEAD_MS) % 1000 / 1000
                 taken = bool(taker.poll_nodes()) if spool.full else taker.capture()
                 wanted_s = wanted_s if taker.run_cancelled else time.monotonic()
-                pause_s = (-self.nodes.wall_ms() - CAPTURE_LEAD_MS) % 1000 / 1000 if taken else 0.0
-                self._fetch_snapshots(time.monotonic() + max(RETRY_S, pause_s))
+                self._fetch_snapshots(max(time.monotonic() + RETRY_S, due_s if taken else 0.0))
                 each_time(self.progress())
                 reclaimer.poll(time.monotonic())
             if self.stopping and not spool.full:
@@ -159,15 +162,7 @@ class Service:
         """Fetch snapshots until `until_s`, limited by the plan's rate and by the upload backlog."""
         if self._snapshots.take_if_due(time.monotonic(), changed=self.packer.needs_snapshot):
             self.capture.request_snapshots()
-        while max(time.monotonic(), self._throttled_until_s) < until_s:
-            self.nodes.sleep(self._throttled_until_s - time.monotonic())
-            began_s = time.monotonic()
-            if self.spool.pending_bytes >= PACK_BYTES:  # Continue as soon as the upload has caught up.
-                self._throttled_until_s = began_s + COMMIT_POLL_PAUSE_S
-                continue
-            if self.spool.full or (size := self.capture.fetch_snapshot_piece()) is None:
-                break
-            self._throttled_until_s = began_s + (size / self.plan.rate or COMMIT_POLL_PAUSE_S)
+        self.capture.fetch_snapshots(until_s)
         self.nodes.sleep(until_s - time.monotonic())
 
     def _keep_house(self) -> None:

@@ -548,6 +548,7 @@ class Components:
             messages.KIND_SENTINEL_PORTS: decoding_handler(
                 messages.SentinelPorts, self.sentinel_ports.on_ports
             ),
+            messages.KIND_BARRIER: decoding_handler(messages.BarrierNotice, self.backup.barrier.on_notice),
             messages.KIND_EXPORT_REQUEST: decoding_handler(messages.ExportRequest, self.exports.on_request),
             messages.KIND_EXPORT_RESPONSE: decoding_handler(
                 messages.ExportResponse, self.exports.on_response

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from copy import copy
-
 import pytest
 from tests.support.backup_cluster import image_contents
 from tests.support.backup_setup import start_backup
@@ -26,8 +24,7 @@ def backup():
 
 def exported(backup, directory):
     """Return the file of each flavor, read over other connections than the backup's."""
-    nodes = copy(backup)
-    nodes._connections = {}
+    nodes = backup.other_reader()
     with snapshot.take_snapshot(nodes, ["1"], directory, lambda: None) as taken:
         return {flavor: b"".join(RdbFile(taken, flavor).parts()) for flavor in Flavor}
 

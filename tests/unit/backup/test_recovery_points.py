@@ -20,6 +20,7 @@ from comity.backup.errors import DamageError
 from comity.backup.format import PARTIAL, WHOLE
 from comity.backup.image import Image
 from comity.backup.replay import read_restore_point
+from comity.formats.versions import SUPPORTED, WITH_DISTANT_BACKUPS, Formats
 from comity.node import NodeLimits, Turn
 from comity.node.runtime.backup_messages import Fetch, PauseWrites, ReadSnapshot, ResumeWrites, encode
 from comity.replica import TransferLeadership
@@ -125,7 +126,7 @@ def test_backup_command_is_denied_without_the_dangerous_acl_category() -> None:
 
 
 def test_writes_after_the_barrier_is_partly_released_stay_out_of_the_recovery_point() -> None:
-    backup = start_backup()
+    backup = start_backup(formats=Formats(SUPPORTED.oldest, WITH_DISTANT_BACKUPS - 1))
     cluster = backup.cluster
     for node in cluster.hosts:
         backup.do("KEYSPACE", "CREATE", f"n{node}", "REPLICAS", 1, "NODES", node)

@@ -102,7 +102,7 @@ def test_writes_lost_in_an_asynchronous_failover_stay_out_of_the_backup(source: 
         cluster.run(1)
         log.request_snapshot()
         while log.snapshot_pending:
-            log.step()
+            backup.taker.fetch_snapshot_piece()
     cluster.kill(primary)
     cluster.run(3000)
     backup.unreached = set()

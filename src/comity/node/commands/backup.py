@@ -248,6 +248,7 @@ class BackupCommands(Commands):
             context.format,
             self._waiter_count if self._waiters and session is self._backup_session else 0,
             tuple(self.control.catalogue.directories.values()) if request.run == EXPORT_RUN else None,
+            tuple(log.number for log in self.router.log_replicas() if log.is_leader),
         )
 
     def describe_groups(self) -> dict[int, Group]:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
+from comity.formats.versions import WITH_DISTANT_BACKUPS
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -15,10 +16,16 @@ from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime import backup_messages
 from comity.node.runtime.backup_buffer import ENTRY_BYTES, Tail
-from comity.node.runtime.backup_messages import MAX_KEYS
+from comity.node.runtime.backup_messages import (
+    MAX_CHUNKS_IN_FLIGHT,
+    MAX_KEYS,
+    MAX_OPEN_SNAPSHOTS,
+    MAX_REPLY_BYTES,
+)
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.timers import Timer
-from comity.replica import NEVER, Answered, Outcome
+from comity.replica import LINEARIZABLE, NEVER, Answered, Outcome
 from comity.store.commands.migration import decode_give_reply
 from comity.store.errors import CommandError, StoreError
 from comity.store.leaderless.keyed_store import CLIENT, MAX_BACKUP_TRACKING_BYTES
@@ -29,9 +36,7 @@ from comity.units import MILLISECOND_NS, SECOND_NS
 
 _Replica = TypeVar("_Replica", bound=LocalReplica)
 
-MAX_REPLY_BYTES = 1 << 20
-"""The soft size limit of a reply: its last entry or value may exceed it."""
-READ_TIMEOUT_NS = 300 * MILLISECOND_NS
+READ_TIMEOUT_NS = 1500 * MILLISECOND_NS
 """The time after which a `Read` request is answered with the values that have arrived so far."""
 SNAPSHOT_IDLE_NS = 60 * SECOND_NS
 """A snapshot is closed when it has not been read for this long."""
@@ -46,6 +51,31 @@ DeferReply = Callable[[], Callable[[object], None]]
 class _ChangedKeys:
     keys: dict[bytes, None] = field(default_factory=dict)
     size: int = 0
+
+
+@dataclass(slots=True)
+class _OpenSnapshot:
+    """A snapshot that is being read. Only storage jobs, which run in order, use `sender` and `following`."""
+
+    sender: SnapshotSender
+    read_ns: int = 0
+    following: tuple[bytes, int] | None = None
+    """The cursor of the next chunk and the snapshot's index; None at the end."""
+
+    def read(self, count: int, chunk_bytes: int) -> list[tuple[bytes, SnapshotChunkData]]:
+        """Return up to `count` further chunks, each with its cursor."""
+        found: list[tuple[bytes, SnapshotChunkData]] = []
+        while self.following is not None and len(found) < count:
+            (cursor, index), self.following = self.following, None
+            try:
+                chunk = self.sender.chunk(cursor, index, chunk_bytes, 0)
+            except StoreError:
+                self.sender.close()  # The storage engine was repaired in the meantime.
+                break
+            if chunk is not None:
+                found.append((cursor, chunk))
+                self.following = (chunk.next_cursor, chunk.index) if chunk.next_cursor else None
+        return found
 
 
 @dataclass(eq=False)
@@ -70,13 +100,10 @@ class BackupSession:
         """The keys written since the last `Changed` request, for each group in which all are known."""
         self._last_changed_request: dict[int, int] = {}
         """The sequence number of the last `Changed` request, by group."""
-        self._finish_read: Callable[[], None] | None = None
-        """Sends the reply to the pending `Read` request. None if there is no such request."""
-        self._read_deadline_ns = NEVER
-        self._snapshot: tuple[int, SnapshotSender] | None = None
-        """The group ID and the reader of the open snapshot, if there is one."""
-        self._snapshot_read_ns = 0
-        self._is_reading_snapshot = False
+        self._reads: dict[Callable[[], None], int] = {}
+        """For each pending `Read` request, the function that sends its reply, and its deadline."""
+        self._snapshots: dict[int, _OpenSnapshot] = {}
+        self._queued_chunks = 0
 
     def handle(self, request: backup_messages.Request, defer: DeferReply) -> object:
         """Return the response to a request for data, or `REPLY_LATER`. Raises `CommandError`."""
@@ -85,6 +112,9 @@ class BackupSession:
             backup_messages.ResumeWrites: lambda _: self.barrier.release(self),
             backup_messages.Fetch: self._fetch_log_entries,
             backup_messages.ReadSnapshot: partial(self._read_snapshot, defer=defer),
+            backup_messages.JoinBarrier: partial(self._join_barrier, defer=defer),
+            backup_messages.FetchMore: lambda more: self._fetch_log_entries(more, more.scale),
+            backup_messages.ContinueSnapshot: partial(self._continue_snapshot, defer=defer),
             backup_messages.Sample: self._sample_state,
             backup_messages.Changed: self._list_changed_keys,
             backup_messages.ScanKeys: self._scan_keys,
@@ -94,23 +124,27 @@ class BackupSession:
 
     def close(self) -> None:
         """Release everything that is kept for the reader."""
-        self._end_read()
-        self._close_snapshot()
+        for reading in list(self._reads):
+            self._end_read(reading)
+        for group in list(self._snapshots):
+            self._close_snapshot(group)
         self.context.backup_buffers.close(self.buffer)
 
     def on_timer(self) -> None:
-        """Answer an overdue `Read` request, and close the snapshot if the reader has stopped reading it."""
-        if self.context.now_ns >= self._read_deadline_ns:
-            self._end_read()
-        if self.context.now_ns >= self._snapshot_read_ns + SNAPSHOT_IDLE_NS:
-            self._close_snapshot()
-        self.timer.advance(self._snapshot_read_ns + SNAPSHOT_IDLE_NS if self._snapshot else NEVER)
-        self.timer.advance(self._read_deadline_ns)
+        """Answer overdue `Read` requests, and close the snapshots that the reader has stopped reading."""
+        for reading, deadline_ns in list(self._reads.items()):
+            if self.context.now_ns >= deadline_ns:
+                self._end_read(reading)
+        self.timer.advance(min(self._reads.values(), default=NEVER))
+        for group, snapshot in list(self._snapshots.items()):
+            if self.context.now_ns >= snapshot.read_ns + SNAPSHOT_IDLE_NS:
+                self._close_snapshot(group)
+            else:
+                self.timer.advance(snapshot.read_ns + SNAPSHOT_IDLE_NS)
 
-    def _end_read(self) -> None:
-        """Answer a pending `Read` request with the values that have been read so far."""
-        reading, self._finish_read, self._read_deadline_ns = self._finish_read, None, NEVER
-        if reading is not None:
+    def _end_read(self, reading: Callable[[], None]) -> None:
+        """Answer a `Read` request that is still pending with the values that have been read so far."""
+        if self._reads.pop(reading, None) is not None:
             reading()
 
     def _local_replica(self, number: int, kind: type[_Replica]) -> _Replica:
@@ -121,9 +155,15 @@ class BackupSession:
 
     # -- logs
 
-    def _fetch_log_entries(self, request: backup_messages.Fetch) -> backup_messages.Fetched:
+    def _join_barrier(self, request: backup_messages.JoinBarrier, defer: DeferReply) -> object:
+        if self.context.format < WITH_DISTANT_BACKUPS:
+            raise CommandError(FORMAT_TOO_OLD[1:-2])
+        self.barrier.join(request, defer())
+        return REPLY_LATER
+
+    def _fetch_log_entries(self, request: backup_messages.Fetch, scale: int = 1) -> backup_messages.Fetched:
         found: backup_messages.Fetched = {}
-        bytes_left = MAX_REPLY_BYTES
+        bytes_left = scale * MAX_REPLY_BYTES
         for number, (position, last) in request.wanted.items():
             group = self.router.replicas.get(number)
             if group is not None and group.has_log and not group.installing_snapshot:
@@ -138,38 +178,52 @@ class BackupSession:
         return (machine.applied_term, machine.applied), sampled_digest_of(machine.context, machine.applied)
 
     def _read_snapshot(self, request: backup_messages.ReadSnapshot, defer: DeferReply) -> object:
-        context, machine = self.context, self._local_replica(request.group, LogReplica).machine
-        if self._is_reading_snapshot:
-            raise CommandError(b"ERR another snapshot chunk is being read; wait for its reply")
+        machine, snapshots = self._local_replica(request.group, LogReplica).machine, self._snapshots
         if machine.flushed < request.index <= machine.applied:
             self.jobs.flush_soon()
             self.jobs.tick()
-        if self._snapshot is None or self._snapshot[0] != request.group or not request.cursor:
-            self._close_snapshot()
-            self._snapshot = request.group, SnapshotSender(self.jobs.engine, request.group, 1)
-        self._snapshot_read_ns, self._is_reading_snapshot = context.now_ns, True
-        self.timer.advance(context.now_ns + SNAPSHOT_IDLE_NS)
-        sender, answer = self._snapshot[1], defer()
-        found: SnapshotChunkData | None = None
+        if not request.cursor:
+            self._close_snapshot(request.group)
+        if request.group not in snapshots:
+            if len(snapshots) >= MAX_OPEN_SNAPSHOTS:
+                self._close_snapshot(min(snapshots, key=lambda group: snapshots[group].read_ns))
+            snapshots[request.group] = _OpenSnapshot(SnapshotSender(self.jobs.engine, request.group, 1))
+        return self._read_chunks(request.group, 1, (request.cursor, request.index), defer)
 
-        def read_chunk() -> None:
-            nonlocal found
-            try:
-                found = sender.chunk(request.cursor, request.index, context.bounds.snapshot_chunk_bytes, 0)
-            except StoreError:
-                sender.close()  # The storage engine was repaired in the meantime.
+    def _continue_snapshot(self, request: backup_messages.ContinueSnapshot, defer: DeferReply) -> object:
+        self._local_replica(request.group, LogReplica)
+        if request.group not in self._snapshots:
+            return []
+        return self._read_chunks(request.group, request.count, None, defer)
+
+    def _read_chunks(
+        self, group: int, count: int, start: tuple[bytes, int] | None, defer: DeferReply
+    ) -> object:
+        """Queue the job for a `ReadSnapshot` at `start` or, if that is None, for a `ContinueSnapshot`."""
+        context, snapshot = self.context, self._snapshots[group]
+        if self._queued_chunks >= MAX_CHUNKS_IN_FLIGHT:
+            raise CommandError(b"ERR another snapshot chunk is being read; wait for its reply")
+        self._queued_chunks += count
+        snapshot.read_ns, answer = context.now_ns, defer()
+        self.timer.advance(context.now_ns + SNAPSHOT_IDLE_NS)
+        found: list[tuple[bytes, SnapshotChunkData]] = []
+
+        def read() -> None:
+            snapshot.following = start or snapshot.following
+            found.extend(snapshot.read(count, context.bounds.snapshot_chunk_bytes))
 
         def then() -> None:
-            self._is_reading_snapshot = False
-            answer(found)
+            self._queued_chunks -= count
+            if not (found and found[-1][1].next_cursor) and self._snapshots.get(group) is snapshot:
+                self._close_snapshot(group)
+            answer(found if start is None else next((chunk for _, chunk in found), None))
 
-        self.jobs.add("snapshot-read", read_chunk, then)
+        self.jobs.add("snapshot-read", read, then)
         return REPLY_LATER
 
-    def _close_snapshot(self) -> None:
-        if self._snapshot is not None:
-            self.jobs.add("snapshot-read", self._snapshot[1].close, lambda: None)
-            self._snapshot = None
+    def _close_snapshot(self, group: int) -> None:
+        if (snapshot := self._snapshots.pop(group, None)) is not None:
+            self.jobs.add("snapshot-read", snapshot.sender.close, lambda: None)
 
     # -- leaderless groups
 
@@ -210,6 +264,12 @@ class BackupSession:
                 found.append((position.to_bytes(8, "big"), name[1:]))
         return found, None
 
+    def _may_be_empty(self, group: KeyedReplica) -> bool:
+        """Return whether a move is still filling this replica. A weak read would then miss keys."""
+        view = group.core.current
+        is_new = bool(view.outgoing) and self.context.node not in view.outgoing
+        return is_new and group.core.settled < view.epoch and group.guarantees.levels[0] != LINEARIZABLE
+
     def _read_values(self, request: backup_messages.Read, defer: DeferReply) -> object:
         group = self._local_replica(request.group, KeyedReplica)
         keys: dict[bytes, None] = {}
@@ -218,12 +278,12 @@ class BackupSession:
             if size < MAX_REPLY_BYTES:
                 keys[key] = None
                 size += len(key) + group.key_size(key)
-        if not keys or self._finish_read is not None or group.internal_operations > 4 * MAX_KEYS:
+        if not keys or self._may_be_empty(group) or group.internal_operations > 4 * MAX_KEYS:
             return {}
         found: backup_messages.Values = {}
-        reading = self._finish_read = partial(defer(), found)
-        self._read_deadline_ns = self.context.now_ns + READ_TIMEOUT_NS
-        self.timer.advance(self._read_deadline_ns)
+        reading = partial(defer(), found)
+        self._reads[reading] = self.context.now_ns + READ_TIMEOUT_NS
+        self.timer.advance(self._reads[reading])
         bytes_left = MAX_REPLY_BYTES
 
         def on_value(key: bytes, outcome: Outcome) -> None:
@@ -232,8 +292,8 @@ class BackupSession:
             if isinstance(outcome, Answered) and outcome.reply[:1] == b"$" and bytes_left > 0:
                 found[key] = decode_give_reply(outcome.reply)
                 bytes_left -= len(outcome.reply)
-            if not keys and self._finish_read is reading:
-                self._end_read()
+            if not keys:
+                self._end_read(reading)
 
         for key in list(keys):
             group.export_key(key, partial(on_value, key))

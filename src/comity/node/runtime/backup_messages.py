@@ -16,6 +16,16 @@ EXPORT_RUN = "export"
 """The run ID with which an export asks for a session of its own."""
 MAX_KEYS = 1000
 """The maximum number of keys in a `Read`, and the number of records after which a `ScanKeys` page is full."""
+MAX_HOLD_MS = 600
+"""The longest pause of writes that a `BarrierPlan` may allow."""
+MAX_REPLY_BYTES = 1 << 20
+"""The soft size limit of a reply: its last entry or value may exceed it."""
+MAX_FETCH_SCALE = 8
+MAX_CHUNKS_PER_READ = 4
+MAX_CHUNKS_IN_FLIGHT = 64
+"""The limit on the snapshot chunks that a reader has requested and not received."""
+MAX_OPEN_SNAPSHOTS = 16
+"""The number of snapshots that a node keeps open for one reader."""
 
 Position = tuple[Natural, Natural]
 """(term, index) of an entry."""
@@ -103,6 +113,8 @@ class Greeting(msgspec.Struct, frozen=True, array_like=True):
     """The number of the latest command that waits for `PointStored`, or 0 if none does."""
     directories: tuple[str, ...] | None = None
     """The random names of the members' data directories, which tell clusters apart. Only exports get them."""
+    leads: tuple[int, ...] = ()
+    """The groups whose logs this node leads. Releases before format 11 omit and ignore it."""
 
 
 class PointStored(Request, frozen=True, tag="Stored"):
@@ -124,6 +136,26 @@ class PauseWrites(Request, frozen=True, tag="Hold"):
 
 class ResumeWrites(Request, frozen=True, tag="Release"):
     """A request to end the write barrier, answered with the `LogPosition` of each log."""
+
+
+class BarrierPlan(msgspec.Struct, frozen=True, array_like=True):
+    """A barrier among `nodes`, with a random `number`. Each of the `leaders` pauses its proposals until it
+    knows that all have paused, but for at most `hold_ms`.
+    """
+
+    number: Natural
+    nodes: Annotated[tuple[Natural, ...], msgspec.Meta(max_length=1024)]
+    leaders: Annotated[tuple[Natural, ...], msgspec.Meta(min_length=1, max_length=1024)]
+    hold_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_HOLD_MS)]
+
+
+class JoinBarrier(Request, frozen=True, tag="Join"):
+    """A request to take part in a barrier after `delay_ms`, since cluster format 11. It is answered with the
+    `LogPosition` of each log, or with None if some leader was not heard from.
+    """
+
+    plan: BarrierPlan
+    delay_ms: Annotated[int, msgspec.Meta(ge=0, le=MAX_HOLD_MS)]
 
 
 class LogPosition(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -149,6 +181,12 @@ class Fetch(Request, frozen=True, tag="Fetch"):
     wanted: dict[int, tuple[Position, Natural]]
 
 
+class FetchMore(Fetch, frozen=True, tag="FetchMore"):
+    """A `Fetch` whose reply may have `scale` times `MAX_REPLY_BYTES`, since cluster format 11."""
+
+    scale: Annotated[int, msgspec.Meta(ge=1, le=MAX_FETCH_SCALE)]
+
+
 Fetched = dict[int, list[Committed] | None]
 
 
@@ -160,6 +198,17 @@ class ReadSnapshot(Request, frozen=True, tag="Lend"):
     group: int
     cursor: bytes
     index: Natural
+
+
+class ContinueSnapshot(Request, frozen=True, tag="Continue"):
+    """A request for the next `count` chunks of the snapshot that was last read, since cluster format 11.
+
+    It needs no cursor, so it can be sent before earlier chunks arrive. The response lists (cursor, chunk)
+    pairs, and is empty if the snapshot has ended or is unavailable.
+    """
+
+    group: int
+    count: Annotated[int, msgspec.Meta(ge=1, le=MAX_CHUNKS_PER_READ)]
 
 
 class Sample(Request, frozen=True, tag="Sample"):
@@ -210,7 +259,10 @@ decode_request = msgspec.msgpack.Decoder(
     | PointStored
     | PauseWrites
     | ResumeWrites
+    | JoinBarrier
     | Fetch
+    | FetchMore
+    | ContinueSnapshot
     | ReadSnapshot
     | Sample
     | Changed

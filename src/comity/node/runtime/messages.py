@@ -7,7 +7,7 @@ from typing import Annotated, Any, TypeVar, cast
 
 import msgspec
 
-from comity.node.runtime.backup_messages import Progress
+from comity.node.runtime.backup_messages import BarrierPlan, Progress
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
@@ -98,6 +98,8 @@ KIND_EXPORT_REQUEST = 80
 """An `ExportRequest`, since cluster format 9."""
 KIND_EXPORT_RESPONSE = 81
 """An `ExportResponse`, since cluster format 9."""
+KIND_BARRIER = 82
+"""A `BarrierNotice`, since cluster format 11."""
 KIND_HISTORY_REQUEST = 90
 """A `HistoryRequest`. Only for nodes that announce `NodeStatus.keeps_history`, like the next one."""
 KIND_HISTORY_SAMPLES = 91
@@ -422,6 +424,13 @@ class ExportRequest(msgspec.Struct, frozen=True, array_like=True):
     export: Natural
     sequence: Natural
     body: bytes
+
+
+class BarrierNotice(msgspec.Struct, frozen=True, array_like=True):
+    """Reports that the leaders in `paused` have reached a backup's barrier."""
+
+    plan: BarrierPlan
+    paused: tuple[int, ...]
 
 
 class ExportResponse(msgspec.Struct, frozen=True, array_like=True):
@@ -757,7 +766,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
         *(HistoryRequest, HistorySamples),
-        *(ExportRequest, ExportResponse),
+        *(ExportRequest, ExportResponse, BarrierNotice),
         *(
             DirtyKeysRequest,
             DirtyKeysResponse,

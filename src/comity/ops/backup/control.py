@@ -18,7 +18,7 @@ import msgspec
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
-from comity.backup.node_client import RespNodes
+from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.backup.service import CANCELLED_EXIT_DELAY_S, FINAL_UPLOAD_TIMEOUT_S, Plan, Service
 from comity.backup.spool import Spool
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, SESSION_ID_SETTING, Progress
@@ -117,7 +117,7 @@ def wait_for_exit(progress: Progress) -> bool:
 
 def open_connection(address: str) -> Any:
     """Open a single connection to a node, for `RespNodes`."""
-    connection = connect(address, 2.0).connection_pool.make_connection()
+    connection = connect(address, MAX_EXTRA_WAIT_S).connection_pool.make_connection()
     connection.connect()
     return connection
 

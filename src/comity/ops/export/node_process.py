@@ -9,8 +9,7 @@ import os
 import signal
 import sys
 import threading
-import time
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
@@ -19,7 +18,7 @@ from typing import Any
 import msgspec
 
 from comity.backup.errors import BackupError
-from comity.backup.node_client import REPLY_TIMEOUT_S
+from comity.backup.node_client import Nodes
 from comity.node.runtime import backup_messages
 from comity.node.runtime.export_messages import (
     FILE_NAME,
@@ -41,66 +40,37 @@ from comity.ops.export.snapshot import external_keyspaces_warning, take_snapshot
 from comity.store.errors import StoreError
 from comity.store.rdb.flavors import Flavor
 
-LOST_AFTER_S = 3.0
-"""A node that owes a response is left out of recovery points for at most this long."""
 
-
-class RelayedNodes:
-    """Implements `Nodes` through the parent node. The address of a node is its ID."""
+class RelayedNodes(Nodes):
+    """Reaches the nodes through the parent node. The address of a node is its ID."""
 
     def __init__(self, send: Callable[[FromProcess], None], inbox: SimpleQueue[ToProcess]) -> None:
-        self.last_error = ""
+        super().__init__()
         self._send, self._inbox = send, inbox
-        self._sequence = 0
-        self._unanswered: dict[str, tuple[int, float]] = {}
-        """The sequence number and the time of each node's latest request, until it is answered."""
 
-    def connect_to(self, addresses: Collection[str]) -> list[str]:
-        """Return the addresses of the nodes that owe no response, or have owed one for over
-        `LOST_AFTER_S`.
-        """
-        while self._receive(0.0) is not None:
-            pass
-        lost_s = self.now_s() - LOST_AFTER_S
-        return [at for at in addresses if at not in self._unanswered or self._unanswered[at][1] < lost_s]
+    def _keep_connections(self, addresses: Collection[str]) -> Collection[str]:
+        return addresses
 
-    def request(
-        self, requests: Mapping[str, backup_messages.Request], kind: Any, within_s: float = REPLY_TIMEOUT_S
-    ) -> dict[str, Any]:
-        """Send the requests, and return the responses that arrive in time."""
-        self._sequence += 1
-        for address, request in requests.items():
-            self._unanswered[address] = self._sequence, self.now_s()
-            self._send(Request(int(address), self._sequence, backup_messages.encode(request)))
-        found, deadline_s = {}, self.now_s() + within_s
-        while requests.keys() & self._unanswered.keys() and (response := self._receive(deadline_s)):
+    def _transmit(self, address: str, sequence: int, request: backup_messages.Request) -> bool:
+        self._send(Request(int(address), sequence, backup_messages.encode(request)))
+        return True
+
+    def _receive(self, within_s: float) -> None:
+        for _ in range(max(1, self._inbox.qsize())):
+            try:
+                response = self._inbox.get(timeout=within_s)
+            except Empty:
+                return
+            assert isinstance(response, Response)
             if response.error:
                 self.last_error = f"node {response.node}: {response.error}"
-            elif response.sequence == self._sequence:
-                value = msgspec.msgpack.decode(response.body, type=kind)
-                if isinstance(value, backup_messages.Greeting):
-                    value = msgspec.structs.replace(value, addresses={n: str(n) for n in value.addresses})
-                found[str(response.node)] = value
-        return found
+            self._on_reply(str(response.node), response.sequence, None if response.error else response.body)
 
-    def _receive(self, deadline_s: float) -> Response | None:
-        """Return the next response, or None if none arrives by the monotonic time `deadline_s`."""
-        try:
-            response = self._inbox.get(timeout=max(0.0, deadline_s - self.now_s()))
-        except Empty:
-            return None
-        assert isinstance(response, Response)
-        if self._unanswered.get(str(response.node), (0, 0.0))[0] == response.sequence:
-            del self._unanswered[str(response.node)]
-        return response
-
-    def wall_ms(self) -> int:
-        return time.time_ns() // 1_000_000
-
-    now_s = staticmethod(time.monotonic)
-
-    def sleep(self, seconds: float) -> None:
-        time.sleep(seconds)
+    def _decode(self, data: bytes, kind: Any) -> Any:
+        value = super()._decode(data, kind)
+        if isinstance(value, backup_messages.Greeting):
+            return msgspec.structs.replace(value, addresses={n: str(n) for n in value.addresses})
+        return value
 
 
 def run_export(send: Callable[[FromProcess], None], inbox: SimpleQueue[ToProcess]) -> Outcome:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from comity.backup.archive import Archive
-from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
+from comity.backup.capture import BackupCapture
 from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, Chunk, Pack, Packer, PackName
 from comity.backup.gaps import missed_writes_warning
@@ -89,13 +89,9 @@ def _capture(nodes: Nodes, seeds: Collection[str], archive: _ScratchArchive) -> 
             raise BackupError("the nodes run a release that cannot export; upgrade them first")
         if nodes.now_s() > progress_s + STALL_TIMEOUT_S:
             raise BackupError(f"no consistent snapshot could be taken: {capture.last_error}")
-        until_s = nodes.now_s() + CAPTURE_INTERVAL_S
-        while nodes.now_s() < until_s and (size := capture.fetch_snapshot_piece()) is not None:
-            if size:
-                progress_s = nodes.now_s()
-            else:
-                nodes.sleep(COMMIT_POLL_PAUSE_S)
-        # Each attempt pauses writes, and competes with the backup for the barrier.
+        if capture.fetch_snapshots(nodes.now_s() + CAPTURE_INTERVAL_S):
+            progress_s = nodes.now_s()
+        # Each attempt pauses writes.
         is_stalled = nodes.now_s() > progress_s + QUICK_RETRY_WINDOW_S
         nodes.sleep(max(0.0, began_s + (CAPTURE_INTERVAL_S if is_stalled else RETRY_S) - nodes.now_s()))
 

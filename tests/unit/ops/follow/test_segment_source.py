@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import closing
-from copy import copy
 
 import pytest
 from msgspec.structs import replace
@@ -83,8 +82,7 @@ def restored(backup):
 
 def mirror_of(kind, directory, **settings):
     backup = start_backup(**settings)
-    nodes = copy(backup)
-    nodes._connections = {}
+    nodes = backup.other_reader()
     origin = (
         NodesOrigin(nodes, ["1"]) if kind == "nodes" else TargetOrigin(Archive(backup.shelf), backup.wall_ms)
     )

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from copy import copy
 from functools import partial
 
 import pytest
@@ -71,8 +70,7 @@ class Samples:
         }
 
     def exported(self, directory, flavor):
-        nodes = copy(self.backup)
-        nodes._connections = {}
+        nodes = self.backup.other_reader()
         with take_snapshot(nodes, ["1"], directory, lambda: None) as taken:
             return b"".join(ExportedFile(taken, flavor).parts())
 
@@ -133,8 +131,7 @@ def test_export_and_import_keep_every_type(samples, tmp_path, flavor, small_byte
 
 
 def test_export_warns_of_each_type_that_needs_a_module(tmp_path):
-    nodes = copy(Samples().backup)
-    nodes._connections = {}
+    nodes = Samples().backup.other_reader()
     with take_snapshot(nodes, ["1"], tmp_path, lambda: None) as taken:
         file = ExportedFile(taken, Flavor.REDIS)
         assert b"".join(file.parts())

@@ -6,7 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Collection
 
-from comity.backup.capture import COMMIT_POLL_PAUSE_S, BackupCapture
+from comity.backup.capture import BackupCapture
 from comity.backup.errors import BackupError
 from comity.backup.format import WHOLE, Chunk, Pack, Packer, PackName
 from comity.backup.node_client import Nodes
@@ -17,7 +17,7 @@ from comity.ops.follow.segments.inbox import Inbox
 from comity.ops.follow.source import SourceLostKeysError
 
 CAPTURE_INTERVAL_S = 0.4
-"""The usual pause between recovery points. Each one pauses the cluster's writes for a round trip."""
+"""The usual pause between recovery points. Each one may briefly pause the cluster's writes."""
 QUIET_FAILURE_S = 2.0
 """Attempts often fail, as when the backup holds the barrier. That is a problem only if it lasts this long."""
 
@@ -76,12 +76,8 @@ class NodesOrigin:
         capture.capture()
         if capture.run_cancelled:
             raise BackupError("the source's nodes run a release that cannot be followed; upgrade them first")
-        until_s = nodes.now_s() + CAPTURE_INTERVAL_S
-        while nodes.now_s() < until_s and (size := capture.fetch_snapshot_piece()) is not None:
-            if size:
-                self._progress_s = nodes.now_s()
-            else:
-                nodes.sleep(COMMIT_POLL_PAUSE_S)
+        if capture.fetch_snapshots(nodes.now_s() + CAPTURE_INTERVAL_S):
+            self._progress_s = nodes.now_s()
         now_s = nodes.now_s()
         self.problem = capture.last_error if now_s > self._progress_s + QUIET_FAILURE_S else ""
         # Only a cutover retries quickly, which takes the barrier away from the backup. Two readers that keep

@@ -12,7 +12,7 @@ import redis
 
 from comity.backup.archive import Archive
 from comity.backup.errors import BackupError
-from comity.backup.node_client import RespNodes
+from comity.backup.node_client import MAX_EXTRA_WAIT_S, RespNodes
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING, Progress
 from comity.ops.backup.common import archive_at
 from comity.ops.follow import comity_block
@@ -26,7 +26,7 @@ from comity.ops.importer.target import Target
 
 Options = Mapping[str, Any]
 """redis-py's connection options, from `source_options`."""
-TIMEOUTS = {"socket_connect_timeout": 2.0, "socket_timeout": 2.0}
+TIMEOUTS = {"socket_connect_timeout": 2.0, "socket_timeout": MAX_EXTRA_WAIT_S}
 REPORT_DELAY_MS = 100
 """An allowance for the time that the backup's status takes to reach a node."""
 
