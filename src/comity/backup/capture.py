@@ -31,6 +31,7 @@ from comity.node.runtime.backup_messages import (
     Position,
     Progress,
 )
+from comity.parsing.addresses import is_wildcard
 
 POLL_TIMEOUT_S = 0.5
 COMMIT_POLL_PAUSE_S = 0.01
@@ -125,7 +126,13 @@ class BackupCapture:
         one copy in the backup for each of those groups.
         """
         newest = max(greetings, key=lambda each: (each.version, each.groups is not None))
-        self._addresses = newest.addresses
+        # A node that began alone knows only its listen address, but the others know where it is.
+        usable = {
+            node: at for each in greetings for node, at in each.addresses.items() if not is_wildcard(at)
+        }
+        self._addresses = {
+            node: usable.get(node, at) if is_wildcard(at) else at for node, at in newest.addresses.items()
+        }
         if newest.groups is None:
             return
         known = [self._groups, *(each.groups or {} for each in greetings)]  # Not every node has each charter.

@@ -14,7 +14,19 @@ from typing import Any
 import msgspec
 import redis
 
-from comity.node.runtime.backup_messages import Changed, PauseWrites, Request, encode
+from comity.node.runtime.backup_messages import (
+    Changed,
+    Fetched,
+    Greeting,
+    KeyPage,
+    LogPosition,
+    PauseWrites,
+    Position,
+    Request,
+    Values,
+    encode,
+)
+from comity.store.persistence.snapshots import SnapshotChunkData
 
 REPLY_TIMEOUT_S = 2.0
 MAX_EXTRA_WAIT_S = 5.0
@@ -25,6 +37,12 @@ POLL_S = 0.002
 """How long a reply may go unnoticed while several connections owe one."""
 NO_REPLY = object()
 """The result of a request that failed."""
+
+_REPLY_TYPES: tuple[Any, ...] = (
+    *(bool, Greeting, dict[int, LogPosition], dict[int, LogPosition] | None, Fetched, tuple[Position, bytes]),
+    *(SnapshotChunkData | None, list[tuple[bytes, SnapshotChunkData]], list[bytes] | None, KeyPage, Values),
+)
+_DECODERS = {kind: msgspec.msgpack.Decoder(kind) for kind in _REPLY_TYPES}
 
 Exchange = tuple[Mapping[str, Request], Any]
 """Requests by address, and the type of their replies."""
@@ -170,7 +188,7 @@ class Nodes(ABC):
         call.then(reply)
 
     def _decode(self, data: bytes, kind: Any) -> Any:
-        return msgspec.msgpack.decode(data, type=kind)
+        return _DECODERS[kind].decode(data)
 
     def _disconnect(self, address: str, reason: object) -> None:
         """Fail the requests that a node has not answered."""

@@ -94,6 +94,10 @@ def test_addresses_follow_the_membership_except_for_wildcards() -> None:
     leader = cluster.hosts[cluster.elect()]
     configured = cluster.hosts[1].peers.links[2]
     for listed, own, dialled in (("two.test:1", "two.test:1", "two.test:1"), ("[::]:1", "", configured)):
-        leader.default.administer(AddMember(Member(2, listed, "two.test:2")), lambda _: None)
+        leader.default.administer(AddMember(Member(2, listed, "[::]:2")), lambda _: None)
         cluster.run(500)
         assert (cluster.hosts[2].peers.own_address, cluster.hosts[1].peers.links[2]) == (own, dialled)
+        assert cluster.hosts[1].peers.addresses()[2] == {
+            "peer": dialled,
+            "redis": dialled.replace(":1", ":2"),
+        }

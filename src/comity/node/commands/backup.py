@@ -227,7 +227,7 @@ class BackupCommands(Commands):
             session.last_request_ns = context.now_ns
             for number in session.buffer.tails:
                 session.buffer.trim(number, request.fetched.get(number, 0))
-        addresses = {member.node: member.redis for member in self.router.default.known_members()}
+        addresses = {node: each["redis"] for node, each in self.peers.addresses().items()}
         groups = (
             self.describe_groups() if version >= request.version and not self.router.unsupported else None
         )

@@ -19,7 +19,7 @@ from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
-from comity.parsing.addresses import is_wildcard
+from comity.parsing.addresses import host_in, is_wildcard, replace_wildcard
 from comity.placement import Machine, shared_labels
 from comity.replica import Codec, Contradiction, Member, NodeId
 
@@ -401,14 +401,20 @@ class Peers:
         for group in self.router.log_replicas():
             for found in group.known_members():
                 if found.node == node:
-                    return found
+                    return self._without_wildcards(found)
         return next((member for member in self.config.members if member.node == node), None)
+
+    def _without_wildcards(self, member: Member) -> Member:
+        """Return a member with the host at which this node reaches it in place of listen addresses."""
+        address = self.links.get(member.node, member.peer)
+        host = "" if is_wildcard(address) else host_in(address)
+        return Member(member.node, replace_wildcard(member.peer, host), replace_wildcard(member.redis, host))
 
     def addresses(self) -> dict[int, dict[str, str]]:
         """Return the addresses of all members, and this node's admin address, for status reports."""
         found = {
             member.node: {"redis": member.redis, "peer": member.peer}
-            for member in self.router.default.known_members()
+            for member in map(self._without_wildcards, self.router.default.known_members())
         }
         found.setdefault(self.context.node, {"redis": "", "peer": ""})["admin"] = self.config.admin
         return dict(sorted(found.items()))
