@@ -43,8 +43,8 @@ class Lane(Enum):
 def lane_of(envelope: Envelope, codec_of: Callable[[int], Codec | None]) -> Lane:
     """Return the lane of a message. `codec_of` returns the codec of a group's protocol."""
     group, kind, body = envelope
-    if kind == messages.KIND_REPORT:
-        return Lane.URGENT  # The failure detector waits for it.
+    if kind in (messages.KIND_REPORT, messages.KIND_BARRIER):
+        return Lane.URGENT  # The failure detector, or paused writes, wait for it.
     if kind != messages.KIND_CORE:
         return Lane.TRANSFER if kind in TRANSFER_KINDS else Lane.CLIENT
     if len(body) > MAX_INSPECTED_BYTES or (codec := codec_of(group)) is None:
