@@ -5,7 +5,12 @@ from __future__ import annotations
 from comity.formats.versions import WITH_REPAIR_WINDOW
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.repair_messages import KIND_CHUNK_REQUEST, ChunkRequest, ChunkResponse
+from comity.node.runtime.repair_messages import (
+    KIND_CHUNK_REQUEST,
+    KIND_CHUNK_RESPONSE,
+    ChunkRequest,
+    ChunkResponse,
+)
 from comity.replica import NodeId
 from comity.replica.logged.chunk_window import ChunkWindow
 from comity.units import SECOND_NS
@@ -31,7 +36,8 @@ class Download:
     def _request(self) -> None:
         """Send the requests that the window allows. After a timeout, start again at the first."""
         context, first = self._context, self._first
-        if context.now_ns - self._progress_ns >= self._resend_ns + 2 * self._window.rtt_ns:
+        is_late = context.now_ns - self._progress_ns >= self._resend_ns + 2 * self._window.rtt_ns
+        if is_late and not context.flow.is_arriving(self._donor, self._group, KIND_CHUNK_RESPONSE):
             self._resend_ns = min(2 * self._resend_ns, MAX_RESEND_NS)
             self._next_number = first.number
             self._window.on_timeout()

@@ -188,7 +188,9 @@ class Replicator:
             if now_ns - peer.last_contact_ns >= self.silence_timeout_ns:
                 continue
             if peer.transfer is not None:
-                if peer.transfer.overdue(now_ns):
+                since_ns = peer.transfer.progress_ns
+                if peer.transfer.overdue(now_ns) and not self.in_transit(peer.node, since_ns):
+                    peer.transfer.on_timeout()
                     self.send_chunk(now_ns, peer)
             elif peer.overdue(now_ns, options.retry_ns) and not self.in_transit(peer.node, peer.sent_ns):
                 known = peer.next if peer.state is PROBE else peer.match + 1

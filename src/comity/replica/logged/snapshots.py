@@ -128,16 +128,18 @@ class Transfer:
             self._seek(cursor)
 
     def overdue(self, now_ns: int) -> bool:
-        """Return True, and back off, if it is time to resend the chunks or retry the read."""
-        if now_ns - self.progress_ns < self.retry_ns + 2 * self.window.rtt_ns:
-            return False
+        """Return True if it is time to resend the chunks or retry the read."""
+        is_waiting = self.paused or self.inflight > 0
+        return is_waiting and now_ns - self.progress_ns >= self.retry_ns + 2 * self.window.rtt_ns
+
+    def on_timeout(self) -> None:
+        """Go back to the first unacknowledged chunk, and back off."""
         if self.inflight:
             self.retry_ns = min(2 * self.retry_ns, MAX_BACKOFF_FACTOR * self.min_retry_ns)
             self.inflight = 0
             self._passed.clear()
             self.window.on_timeout()
         self.paused = False
-        return True
 
 
 class PartialSnapshot(msgspec.Struct):
