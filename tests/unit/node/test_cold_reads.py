@@ -7,6 +7,7 @@ from tests.support.slow_disk import SlowDiskCluster
 
 from comity.node.groups.log import eviction
 from comity.node.runtime import disk_reads
+from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError
 
 KEYS = [f"k:{n}" for n in range(200)]
@@ -86,9 +87,11 @@ def test_cold_commands_do_not_read_on_the_loop(case: str) -> None:
             assert reader.fetched == reader.hold_counts == reader.reading == {}
 
 
-@pytest.mark.parametrize("command", [("MGET", *KEYS), MSET], ids=["read", "write"])
+@pytest.mark.parametrize(
+    "command", [("MGET", *KEYS), MSET, ("ZUNIONSTORE", "y", 1, "z")], ids=["read", "write", "rows"]
+)
 def test_a_slow_disk_is_noticed_within_the_first_command(command: tuple) -> None:
-    cluster = filled([], STRINGS)
+    cluster = filled([], STRINGS + ZSET)
     cluster.make_cold()
     assert not cluster.complete(command).startswith(b"-")
     assert 0 < cluster.loop_reads < 20
@@ -180,6 +183,17 @@ def test_a_write_does_not_time_out_while_its_records_keep_arriving(monkeypatch: 
         cluster.run(1000)
         cluster.finish_tasks()
     assert cluster.received(1, writer) == b"+OK\r\n"
+
+
+@pytest.mark.parametrize("command", [("LRANGE", "l", 0, -1), ("LREM", "l", 0, "x")], ids=["read", "write"])
+def test_the_rows_of_a_long_command_are_read_in_parallel(command: tuple) -> None:
+    cluster = filled([], [("RPUSH", "l", *range(12_000))], 1)
+    expected = cluster.complete(command)
+    cluster.make_cold()
+    cluster.pause_loop_reads()
+    cluster.disks[1].view = MemoryEngine().view  # A view would read them one by one.
+    assert cluster.complete(command) == expected
+    assert cluster.loop_reads == 0
 
 
 def test_damage_that_a_thread_finds_is_raised_on_the_loop() -> None:

@@ -19,7 +19,8 @@ from comity.store.search.upkeep import Upkeep
 from comity.store.state.context import CommandContext
 from comity.store.state.vector_cache import VectorJournal
 from comity.store.state.view import KeysView
-from comity.store.values.rows import STEPS_PER_REPORT
+from comity.store.values.node import ENTRY_BYTES, Node
+from comity.store.values.rows import STEPS_PER_REPORT, Rows
 from comity.store.values.tree import Tree
 from comity.store.values.value import Value
 
@@ -61,6 +62,33 @@ def missing_rows(context: CommandContext, footprint: Footprint) -> list[bytes] |
     finally:
         rows.on_progress = on_progress
     return missing
+
+
+def missing_for_long_run(context: CommandContext, footprint: Footprint) -> list[bytes]:
+    """Return rows that long commands are likely to need: all rows of collections of moderate size, and
+    otherwise those of the arguments. A thread would read them one by one. Fetching these may reveal more.
+    """
+    missing: list[bytes] = []
+    room, seen = MAX_REHEARSED_BYTES, set()
+    for args, keys in footprint.commands:
+        for key in keys:
+            if key in seen or (value := _large_value(context, key)) is None:
+                continue
+            seen.add(key)
+            if (size := value.rows.content_bytes + ENTRY_BYTES * len(value.trees[0])) <= room:
+                room -= size
+                missing += [row for tree in value.trees for row in _missing_below(context.rows, tree.root)]
+            elif len(args) > MIN_GUESSED_ARGUMENTS:
+                missing += _missing_leaves(value.trees[0], args[2:])
+    return missing
+
+
+def _missing_below(rows: Rows, node: Node) -> list[bytes]:
+    if node.counts is None:
+        return []
+    if (missing := rows.uncached(node.values)) or rows.load(node.values[0]).counts is None:
+        return missing
+    return [row for number in node.values for row in _missing_below(rows, rows.load(number))]
 
 
 def _abandon(upcoming_elements: int) -> None:

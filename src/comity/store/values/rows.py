@@ -6,7 +6,7 @@ a collection are contiguous, so one range deletion removes it whatever its size.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
@@ -184,6 +184,13 @@ class Rows:
             self.hot_bytes += node.weight
         return node
 
+    def uncached(self, numbers: Iterable[int]) -> list[bytes]:
+        """Return the engine keys of those rows that are not in memory."""
+        for layer in (self.dirty, self.sealed, self.flushing, self.hot, self.cold):
+            numbers = [number for number in numbers if number not in layer]
+        keys = [layout.row_key(self.family, number) for number in numbers]
+        return [key for key in keys if key not in self.reader.fetched]
+
     @contextmanager
     def keeping_loaded_rows(self, count: int) -> Iterator[None]:
         """Cache the about `count` rows that a block loads as one item, which may exceed the size of the
@@ -285,13 +292,14 @@ class RowsView(Rows):
     a change. The nodes that it adds to the shared caches are unchanged since now, until a flush ends.
     """
 
-    __slots__ = ("_source", "_stored")
+    __slots__ = ("_fetched", "_source", "_stored")
 
     def __init__(self, source: Rows, stored: EngineView) -> None:
         """`stored` is a view of the source's engine. It may include a part of the flush in progress."""
         super().__init__(MemoryEngine(), b"", source.cache_bytes)
         self._source, self._stored, self.family = source, stored, source.family
         self.set_inline_limit(source.max_inline_entries)
+        self._fetched = source.reader.fetched.copy()
         source.view_count += 1
         source.epoch += 1
         if source.dirty:
@@ -313,7 +321,8 @@ class RowsView(Rows):
             or self.cold.get(number)
         )
         if node is None:
-            record = self._stored.get(layout.row_key(self.family, number))
+            key = layout.row_key(self.family, number)
+            record = self._fetched.get(key) or self._stored.get(key)
             keys, values, counts = stored = _decode_row(record, number)
             if counts is None:  # Most leaves are needed only once, and only writes need their size.
                 return Node(keys, values, None, SHARED_EPOCH, 0)

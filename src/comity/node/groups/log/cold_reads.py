@@ -10,10 +10,14 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log import read_ahead
 from comity.node.runtime.disk_reads import Fetch
 from comity.store.machine.footprint import Footprint
-from comity.store.machine.rehearsal import missing_rows
+from comity.store.machine.rehearsal import missing_for_long_run, missing_rows
 
 MAX_PIPELINED_COMMANDS = 128
 """The number of commands of a pipeline whose records are fetched together."""
+
+MAX_HELD_RECORDS = 1024
+MAX_VIEWS = 2
+"""A long read fetches its rows in advance only below these limits, which bound a group's memory."""
 
 Resume = Callable[[ClientRequest, Fetch], None]
 
@@ -29,6 +33,16 @@ class ColdReads:
     def is_exhausted(fetch: Fetch | None) -> bool:
         """Return whether a command has started again so often that it should wait for the disk instead."""
         return fetch is not None and fetch.rounds >= read_ahead.MAX_ROUNDS
+
+    def missing_for_long_read(self, args: list[bytes], fetch: Fetch | None) -> list[bytes]:
+        """Return the records to fetch before a command becomes a long read."""
+        if not self._context.has_slow_disk or (fetch and fetch.rounds >= 2 * read_ahead.MAX_ROUNDS):
+            return []
+        state, footprint = self._replica.machine.context, Footprint()
+        footprint.add_commands(state, [args])
+        has_room = state.rows.view_count < MAX_VIEWS and len(state.rows.reader.hold_counts) < MAX_HELD_RECORDS
+        missing = state.missing_records(footprint.keys)
+        return missing_for_long_run(state, footprint) if has_room and not missing else missing
 
     def wait(self, request: ClientRequest, position: int, missed: list[bytes], fetch: Fetch | None) -> None:
         """Fetch what the command at `position` has missed, and what it and the next ones will need."""

@@ -12,7 +12,7 @@ from comity.node.runtime.turn import ReadTask
 from comity.replica import Committed
 from comity.replica.logged import COMMAND
 from comity.store.machine.footprint import Footprint
-from comity.store.machine.rehearsal import LongRehearsal, missing_rows
+from comity.store.machine.rehearsal import LongRehearsal, missing_for_long_run, missing_rows
 from comity.units import MILLISECOND_NS
 
 MAX_ROUNDS = 10
@@ -24,6 +24,8 @@ LONG_WAIT_NS = 500 * MILLISECOND_NS
 """A preparation that advances for longer than this postpones the deadlines of all requests to its group."""
 CHECK_INTERVAL_NS = 100 * MILLISECOND_NS
 """While the disk is fast, one entry is prepared in each such interval, in case it has become slow."""
+MAX_CHECKED_COMMANDS = 4
+"""That entry is rehearsed only if it has at most this many commands."""
 
 
 class Preparation:
@@ -49,12 +51,15 @@ class Preparation:
         context, state = self._replica.context, self._replica.machine.context
         fetch = self._fetch = context.disk_reads.fetch(state, self._fetch)
         missing: list[bytes] | None = state.missing_records(self.footprint.keys)
-        if not (missing or self._is_rehearsed) and context.has_slow_disk:
+        is_short = state.highest_evicted_hash and len(self.footprint.commands) <= MAX_CHECKED_COMMANDS
+        if not (missing or self._is_rehearsed) and (context.has_slow_disk or is_short):
             missing = missing_rows(state, self.footprint) if fetch.rounds < MAX_ROUNDS else None
+            if missing is None and context.has_slow_disk and not self.is_early:
+                missing = missing_for_long_run(state, self.footprint) or None
             self._is_rehearsed = not missing
         if self.is_early:  # It leaves long rehearsals for later, and shared records to the other entries.
             missing = [key for key in missing or () if key not in state.rows.reader.reading]
-        if missing is None:
+        if missing is None and context.has_slow_disk:
             rehearsal = LongRehearsal(state, self.footprint, lambda: fetch.hold.is_released)
             context.timeout_extension.begin_wait(rehearsal)
             context.offload(ReadTask(rehearsal.run), partial(self._on_rehearsed, rehearsal))

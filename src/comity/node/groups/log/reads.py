@@ -133,7 +133,7 @@ class ReadPipeline:
             commands = list(chain.from_iterable(map(_commands, requests)))
             budget = READ_BYTES_PER_TURN - clients.read_bytes
             replies = read_slice(machine, clients, commands, requests[0].connection.protocol, budget)
-            if machine.stopped_at_long_read and machine.missed_records:
+            if machine.stopped_at_long_read and self.context.has_slow_disk:
                 for request in requests:
                     request.connection.add_outstanding(READ, group_id)
                 self._deliver_partly(requests, replies)
@@ -322,12 +322,13 @@ class ReadPipeline:
             read = replies[position : position + run.count]
             is_long, needs_all = 0 <= long_position - position < run.count, _needs_all_replies(run)
             position += run.count
-            if is_long and missed:
+            if is_long and self.context.has_slow_disk:
                 if read and not needs_all:
                     deliver_first(self.clients, run, read)
                     read, fetch = [], None
-                if not self.cold.is_exhausted(fetch):
-                    self.cold.wait(run, len(read), missed, fetch)
+                wanted = [] if self.cold.is_exhausted(fetch) else missed
+                if wanted := wanted or self.cold.missing_for_long_read(run.commands[len(read)], fetch):
+                    self.cold.wait(run, len(read), wanted, fetch)
                     continue
             is_urgent = len(read) < run.count if needs_all else not read and run.count <= LIGHT_COMMANDS
             if has_budget and is_urgent and run is not runs[0]:
