@@ -128,7 +128,7 @@ class Nodes(ABC):
         sequence = self._sequence = self._sequence + 1
         calls = self._links[address].calls
         calls[sequence] = _Call(kind, then, self.now_s(), not calls)
-        if not self._transmit(address, sequence, request) and calls.pop(sequence, None):
+        if not self._transmit(address, sequence, request) and calls.pop(sequence, None) is not None:
             then(NO_REPLY)
         return sequence
 
