@@ -36,6 +36,8 @@ APPLY_BYTES_PER_TURN = 64 << 10
 """The bytes of log entries to apply in each of a turn's `PASSES_PER_TURN` passes over the groups. It is
 divided among the groups that had a backlog in the previous turn.
 """
+APPLY_NS_PER_TURN = 50_000_000
+"""Once applying has taken this long in a turn, further groups wait for the next."""
 MANAGED_BY_METADATA_GROUP = "the metadata group manages the replicas of this keyspace; use KEYSPACE ALTER"
 STOP_GRACE_NS = 3_000_000_000
 """How long a graceful shutdown waits for clients, requests and leadership transfers."""
@@ -81,6 +83,10 @@ class Host(Components):
         """The scheduling keys of the groups that this turn leaves with entries to apply."""
         self._apply_bytes = APPLY_BYTES_PER_TURN
         """The bytes of log entries that each group may apply in one pass of this turn."""
+        self._applying_ns = 0
+        """The time that this turn has spent on applying entries."""
+        self._skipped_groups: dict[int, None] = {}
+        """The groups for whose entries this turn had no time. They go first in the next."""
         self._stop_deadline_ns = NEVER
         self._system_ms = 0
         """The uncorrected Unix time that was last passed to `set_time`."""
@@ -304,6 +310,9 @@ class Host(Components):
             self._backlogged_groups = {}
         else:
             self._apply_bytes = APPLY_BYTES_PER_TURN
+        self._applying_ns = 0
+        if self._skipped_groups:
+            context.dirty_groups, self._skipped_groups = self._skipped_groups | context.dirty_groups, {}
         # If work is left over, ask for another turn immediately.
         if context.dirty_groups or clients.resumable or self.coordinator.has_pending_work:
             self.deadline_ns = context.now_ns
@@ -333,10 +342,7 @@ class Host(Components):
                 continue
             group.send_pending(now)
             self._apply_effects(group, now)
-            # Messages and the WAL write go first: the leader waits for those, but not for a large apply.
-            if (
-                group.committed_entries and (context.frames or self.wal.write_due) and group.defer_apply()
-            ) or group.apply(now, self._apply_bytes):
+            if self._apply_entries(group) if group.committed_entries else group.apply(now, self._apply_bytes):
                 self._backlogged_groups[key] = None
             self.scheduler.schedule(group)
         if self.jobs.needs_tick:
@@ -347,6 +353,21 @@ class Host(Components):
             self.speculator.tick()
         if self.blocked_clients.waiters:
             self.blocked_clients.tick()
+
+    def _apply_entries(self, group: LocalReplica) -> bool:
+        """Apply some of a group's committed entries if this turn has time. Return whether more are ready."""
+        context = self.context
+        if self._applying_ns >= APPLY_NS_PER_TURN:
+            self._skipped_groups[group.key] = None
+            return True
+        # Messages and the WAL write go first: the leader waits for those, but not for a large apply.
+        if (context.frames or self.wal.write_due) and group.defer_apply():
+            return True
+        read_clock_ns = context.timeout_extension.read_clock_ns
+        started_ns = read_clock_ns()
+        has_more = group.apply(context.now_ns, self._apply_bytes)
+        self._applying_ns += read_clock_ns() - started_ns
+        return has_more
 
     def _collect_background_io(self, turn: Turn) -> None:
         """Add to `turn` the I/O that components announce with `NodeContext.background_due`."""

@@ -47,6 +47,8 @@ class Pacing:
         """The number of clients in all lines."""
         self.spent_ns = 0
         """The time that clients other than light ones have taken in this turn."""
+        self.reads_per_slice = NEVER
+        """How many reads fit into `SLICE_NS`, judging by the last ones that were timed."""
         self.with_unparsed_input: set[int] = set()
         """The numbers of the connections that have `Connection.unparsed` input."""
         self._grants: dict[Connection, deque[_Grant]] = {}

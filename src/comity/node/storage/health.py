@@ -26,6 +26,8 @@ MISCONF = (
 FSYNC_SAMPLES = 32
 FSYNC_FRESH_NS = 5_000_000_000
 """The age at which a sample no longer counts towards `DiskHealth.fsync_ns`."""
+OVERDUE_WRITE_NS = 1_000_000_000
+"""An unfinished write counts from this age. A younger one may have ended unnoticed by a busy event loop."""
 
 WAL_FAILED, ENGINE_STALLED, DISK_FULL = "log", "state", "room"
 """The keys of `DiskHealth.problems`."""
@@ -46,6 +48,10 @@ class DiskHealth:
     """The (end time, duration) of the most recent WAL writes."""
     writing_since_ns: int = 0
     """The time at which the last WAL write started."""
+    measured_write_ns: int = 0
+    """The duration of the write that the I/O driver is about to report, or 0 if it has not measured that.
+    It leaves out the wait for the event loop, which would make an overloaded node's disk look slow.
+    """
 
     @property
     def wal_blocked_reason(self) -> str:
@@ -77,19 +83,21 @@ class DiskHealth:
     def fsync_ns(self) -> int:
         """The 90th percentile of recent WAL fsync latencies, or 0 if there were none.
 
-        If the current write has already taken longer, as on a full disk, its duration so far is used instead.
+        If the current write is overdue, as on a full disk, its duration so far is used instead.
         """
         now = self.context.now_ns
         # A node that the others avoid writes little, so old samples would keep it looking slow.
         fsyncs = sorted(took for ended_ns, took in self.fsyncs_ns if now - ended_ns < FSYNC_FRESH_NS)
         usual = fsyncs[len(fsyncs) * 9 // 10] if fsyncs else 0
-        waits = self.wal.write_in_flight or ENGINE_STALLED in self.problems
+        is_overdue = self.wal_blocked_reason or now - self.writing_since_ns >= OVERDUE_WRITE_NS
+        waits = (self.wal.write_in_flight and is_overdue) or ENGINE_STALLED in self.problems
         return max(usual, now - self.writing_since_ns) if waits else usual
 
     def on_wal_written(self) -> None:
         """Record the latency of a completed WAL write, and clear an earlier WAL failure."""
         context = self.context
-        took_ns = context.now_ns - self.writing_since_ns
+        took_ns = self.measured_write_ns or context.now_ns - self.writing_since_ns
+        self.measured_write_ns = 0
         self.fsyncs_ns.append((context.now_ns, took_ns))
         if took_ns >= context.latency.threshold_ns:
             context.latency.record(WAL_FSYNC_EVENT, took_ns, context.wall_ms)

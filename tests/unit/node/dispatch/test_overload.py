@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict, deque
 
 import pytest
-from tests.support.memory_cluster import MILLISECOND_NS, Cluster
+from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
 from comity.node import NodeLimits, Turn
 from comity.node.groups.proxy import GroupProxy
@@ -199,3 +199,19 @@ def test_costly_reads_leave_turns_to_a_light_client(level: str, monkeypatch: pyt
     assert not cluster.load(node, [("GET", "k:b")])[1]
     assert executed.index([b"GET", b"k:b"]) < 1000
     assert not cluster.finish(node, heavy, 2001)[1]
+
+
+def test_busy_event_loop_is_not_taken_for_a_slow_disk() -> None:
+    cluster = Cluster(1)
+    cluster.elect()
+    host, client = cluster.hosts[1], cluster.connect(1)
+    for _ in range(10):
+        host.client_input.on_data(client, encode(SET))
+        write = host.turn().wal_write
+        cluster.now_ns += 200 * MILLISECOND_NS
+        host.set_time(cluster.now_ns, cluster.wall_ms + cluster.now_ns // MILLISECOND_NS)
+        assert host.disk.fsync_ns <= MILLISECOND_NS
+        host.disk.measured_write_ns = MILLISECOND_NS
+        host.on_wal_written(write.sequence)
+        host.turn()
+    assert host.disk.fsync_ns == MILLISECOND_NS

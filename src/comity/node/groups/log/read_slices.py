@@ -7,7 +7,7 @@ from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.store.machine.state_machine import StateMachine
 
 FIRST_STEP_COMMANDS = 32
-"""The number of reads that run before the time is first checked."""
+"""The most reads that run before the time is first checked."""
 MAX_STEP_COMMANDS = 256
 SLICES_PER_TURN = 5
 """Reads that take this many slices of time use up a turn's `READ_BYTES_PER_TURN`."""
@@ -26,7 +26,8 @@ def read_slice(
     Add the time and the scan work to `clients.read_bytes`. The caller adds the size of the replies.
     """
     read_clock_ns = clients.context.timeout_extension.read_clock_ns
-    started_ns, max_ns, end = read_clock_ns(), slices * pacing.SLICE_NS, FIRST_STEP_COMMANDS
+    started_ns, max_ns = read_clock_ns(), slices * pacing.SLICE_NS
+    end = min(FIRST_STEP_COMMANDS, clients.pacing.reads_per_slice)
     replies = step = machine.read(commands[:end], protocol, None, max_bytes, True)
     while True:
         took_ns = read_clock_ns() - started_ns
@@ -40,4 +41,5 @@ def read_slice(
         step = machine.read(commands[len(replies) : end], protocol, None, max_bytes, True)
         replies += step
     clients.read_bytes += READ_BYTES_PER_TURN * took_ns // (SLICES_PER_TURN * pacing.SLICE_NS)
+    clients.pacing.reads_per_slice = len(replies) * pacing.SLICE_NS // (took_ns + 1) + 1
     return replies

@@ -21,7 +21,7 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.cold_reads import ColdReads
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.long_reads import deliver_first, start_long_read
-from comity.node.groups.log.read_slices import FIRST_STEP_COMMANDS, SLICES_PER_TURN, read_slice
+from comity.node.groups.log.read_slices import SLICES_PER_TURN, read_slice
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import OVERLOADED
@@ -291,7 +291,7 @@ class ReadPipeline:
             return
         commands = list(chain.from_iterable(map(_commands, runs)))
         protocol = runs[0].connection.protocol
-        if len(commands) > FIRST_STEP_COMMANDS and not _needs_all_replies(runs[0]):
+        if len(commands) > LIGHT_COMMANDS and not _needs_all_replies(runs[0]):
             # What is left of a proxied request or a sub-request needs another round, so it gets more time.
             slices = 1 if runs[0].connection.number > 0 else SLICES_PER_TURN - 1
             replies = read_slice(machine, clients, commands, protocol, READ_BYTES_PER_TURN, slices)

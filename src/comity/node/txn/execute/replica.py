@@ -44,6 +44,8 @@ from comity.units import MILLISECOND_NS
 NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
+MAX_PIPELINING_NS = 40 * MILLISECOND_NS
+"""The time after which no further pipelined script joins a batch, unless a round trip takes longer."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
 """How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
 DIVERSIONS = (NEEDS_OTHER_DATABASE, NEEDS_CATALOGUE, NEEDS_CURRENT_REPLICA)
@@ -239,6 +241,8 @@ class ReplicaExecutor(Stage):
         waiting = deque(txns)
         # The first scripts of all connections go first, so that one pipeline cannot fill the batch.
         pipelines: deque[Transaction] = deque()
+        read_clock_ns = self.context.timeout_extension.read_clock_ns
+        until_ns = read_clock_ns() + max((MAX_PIPELINING_NS, *self.context.round_trip_ns.values()))
         # An overlay that holds the writes of an aborted script is unusable.
         while not overlay.abort_reason and size <= max_size and self.runner.work <= max_work:
             if waiting:
@@ -247,7 +251,7 @@ class ReplicaExecutor(Stage):
                 ):
                     break
                 txn = waiting.popleft()
-            elif not pipelines:
+            elif not pipelines or read_clock_ns() >= until_ns:
                 break
             elif (following := self._take_pipelined(group, pipelines.pop())) is not None:
                 txn = following
