@@ -196,6 +196,15 @@ def test_the_rows_of_a_long_command_are_read_in_parallel(command: tuple) -> None
     assert cluster.loop_reads == 0
 
 
+def test_one_run_of_a_script_finds_many_undeclared_keys() -> None:
+    cluster = cold_node()
+    script = "for i = 0, 9 do redis.call('SETNX', 'k:' .. i, 'x') end return redis.call('STRLEN', 'k:9')"
+    client = cluster.begin(("EVAL", script, 0))
+    assert len(cluster.tasks) == 10
+    cluster.complete()
+    assert cluster.received(1, client) == b":120\r\n"
+
+
 def test_damage_that_a_thread_finds_is_raised_on_the_loop() -> None:
     cluster = cold_node()
     cluster.disks[1].is_damaged = True

@@ -36,8 +36,8 @@ class RecordReader:
         self.on_wait: Callable[[], object] = int
         """Called after a slow read that could not be left to a thread."""
         self.is_attempt = False
-        self.missed: Uncached | None = None
-        """The first miss of the current attempt. A script can catch the exception itself."""
+        self.missed: list[bytes] = []
+        """What the current attempt has lacked. A script continues after a miss."""
         self.fetched: dict[bytes, bytes | None] = {}
         self.hold_counts: dict[bytes, int] = {}
         """The number of holds on each record, whether it has arrived or not."""
@@ -46,24 +46,24 @@ class RecordReader:
 
     def attempt(self, work: Callable[[], object]) -> list[bytes]:
         """Run `work`. Return the records for whose lack it was abandoned, or none if it has finished."""
-        self.is_attempt, self.missed = True, None
+        outer, missed = (self.is_attempt, self.missed), list[bytes]()
+        self.is_attempt, self.missed = True, missed
         try:
             work()
         except Uncached:
             pass
         finally:
-            self.is_attempt = False
-        return self.take_missed()
+            self.is_attempt, self.missed = outer
+        return missed
 
     def take_missed(self) -> list[bytes]:
-        """Return and clear the records that the last attempt lacked."""
-        missed, self.missed = self.missed, None
-        return [] if missed is None else missed.records
+        """Return and clear the records that were missed since the caller has set `is_attempt`."""
+        missed, self.missed = self.missed, []
+        return missed
 
     def _miss(self, keys: list[bytes]) -> Uncached:
-        miss = Uncached(keys)
-        self.missed = self.missed or miss
-        return miss
+        self.missed += keys
+        return Uncached(self.missed)
 
     def get(self, engine: Engine, key: bytes) -> bytes | None:
         """Return a record, or None if there is none."""

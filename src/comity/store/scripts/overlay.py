@@ -22,7 +22,7 @@ from comity.store.commands.keys import scan_options
 from comity.store.compat.cursors import parse_cursor
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
-from comity.store.errors import CommandError, LimitError
+from comity.store.errors import CommandError, LimitError, Uncached
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.limits import MIN_COUNTED_REPLY_BYTES
 from comity.store.script_forms import Draft
@@ -107,6 +107,7 @@ class Overlay(CommandContext):
         "revalidates",
         "script_flushed_all",
         "script_flushes",
+        "skips_uncached",
         "touched_keys",
         "underlying",
         "written_bytes",
@@ -152,6 +153,10 @@ class Overlay(CommandContext):
         self.abort_reason = b""
         """Empty while the overlay is usable. Otherwise the error reply that says why the run was aborted,
         such as `STALE`; the overlay may then hold partial writes.
+        """
+        self.skips_uncached = False
+        """Whether a key on a slow disk counts as missing, so that one run finds many. The caller must then
+        discard a run that has missed any; see `RecordReader.attempt`.
         """
         self.revalidates = False
         """Whether `expect_changes` has been called."""
@@ -228,7 +233,12 @@ class Overlay(CommandContext):
 
     def _read_through(self, key: bytes) -> Cell:
         below = self.underlying
-        self.reads[key] = (key, *below.version(key))
+        try:
+            self.reads[key] = (key, *below.version(key))
+        except Uncached:
+            if self.skips_uncached:
+                return ABSENT
+            raise
         cell = below.dirty.get(key) or below.load(key)
         if self.revalidates and self.now_ms < cell[2] <= below.now_ms:
             self.abort_reason = STALE  # The key has expired since the run began.
@@ -245,7 +255,12 @@ class Overlay(CommandContext):
         cell = self.dirty.get(key) or self.hot.get(key)
         if cell is None:
             below = self.underlying
-            cell = below.dirty.get(key) or below.load(key)
+            try:
+                cell = below.dirty.get(key) or below.load(key)
+            except Uncached:
+                if self.skips_uncached:
+                    return self.drafts.setdefault(key, Draft(None, self.now_ms, [], self.format))
+                raise
             is_missing = cell[0] is None or 0 < cell[2] <= below.now_ms
             self.reads[key] = (key, 0, ANY_DELETION) if is_missing else (key, cell[1], 0)
             if self.all_keys_deleted:

@@ -493,7 +493,7 @@ class Tree:
                 child = self.nodes.rows.load(node.values[place])
             except Uncached as miss:  # Have the next children of the range fetched together with this one.
                 more = bisect_left(list(accumulate(node.counts[place : place + READ_AHEAD_ROWS])), stop)
-                family = miss.records[0][:-ROW_NUMBER_BYTES]
+                family = miss.records[-1][:-ROW_NUMBER_BYTES]
                 miss.records += [row_key(family, row) for row in node.values[place + 1 : place + 1 + more]]
                 raise
             yield from self._spans(child, below, min(stop, count))

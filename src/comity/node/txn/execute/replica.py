@@ -232,6 +232,7 @@ class ReplicaExecutor(Stage):
             txns = [txn for txn in txns if not self._awaits_declared_keys(group, txn)]
             self._schedule(group.number)
         overlay = self._new_overlay(group)
+        overlay.skips_uncached = True
         # Normally the batch is one log command. After a conflict, split it by keys, so that a retried request
         # cannot keep aborting unrelated ones.
         split = any(txn.conflicts for txn in txns)

@@ -42,15 +42,15 @@ def fetch_records(
     txn.fetch.start(missed + state.missing_records(pipelined.keys), again)
 
 
-def with_preparation(group: LogReplicaBase, script: LongScript, call: Call) -> Call:
-    """Wrap the function that executes a long script's commands."""
+def with_preparation(group: LogReplicaBase, script: LongScript, wake: Callable[[], None], call: Call) -> Call:
+    """Wrap the function that executes a long script's commands. `wake` schedules its next slice."""
 
     def prepare_and_call(words: list[bytes]) -> Reply:
         if not group.context.has_slow_disk:
             return call(words)
         footprint = Footprint()
         footprint.add_commands(group.machine.context, [words])
-        preparation = Preparation(group, footprint, lambda: None)
+        preparation = Preparation(group, footprint, wake)
         try:
             while not (script.interruption or preparation.advance()):
                 script.end_slice()

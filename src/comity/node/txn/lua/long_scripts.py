@@ -100,6 +100,10 @@ class LongScripts:
         self.context.timeout_extension.expect_request(MIN_EXPECTED_ARGUMENTS, 0)
         self._timer.advance(self.context.now_ns + MILLISECOND_NS)
 
+    def wake(self) -> None:
+        """Run the next slice without the usual delay."""
+        self._timer.advance(self.context.now_ns)
+
     def interrupt(self, number: int, reason: bytes) -> None:
         """Abort the script of a group, if it has one."""
         for script in self._scripts:

@@ -304,7 +304,7 @@ class ScriptRunner(Commands):
             max_bytes = 0 if read_only or oom_check else limit
             run_command = with_fast_path(call, overlay, max_bytes, owns_key, long_script is not None)
             if long_script is not None and isinstance(group, LogReplicaBase):
-                run_command = with_preparation(group, long_script, run_command)
+                run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
         gate = self.admission.access.gate
         if (gate.state.since or connection.follower) and (reason := gate.reason(connection)):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
