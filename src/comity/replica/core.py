@@ -76,6 +76,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     - `in_transit`: given a peer and the time at which a message was sent to it, returns whether the message
       or its answer may still be under way. A timer must then not resend it, but ask again later.
     - `is_arriving`: returns whether a large message from a peer is partly here, and advancing.
+    - `backlog_room_bytes`: returns how much more the node may keep on disk for replicas that catch up.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -94,6 +95,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     newest_format: int = NEVER
     in_transit: Callable[[NodeId, int], bool] = never_in_transit
     is_arriving: Callable[[NodeId], bool] = never_in_transit
+    backlog_room_bytes: Callable[[], int] = int
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):
@@ -150,6 +152,10 @@ class BaseCore(abc.ABC):
         """
         taken, self.effects = self.effects, Effects()
         return taken
+
+    def stored_backlog_bytes(self) -> int:
+        """Return the size of what this core keeps on disk for replicas that catch up."""
+        return 0
 
     def shared_buffers(self) -> Sequence[SharedBuffer]:
         """Return the logs that this core keeps in memory for replicas that are behind."""

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
+from comity.formats.versions import WITH_BACKLOG
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.memory_shares import share_expiry_indexes, share_logs
 from comity.node.runtime.context import NodeContext
@@ -50,6 +51,8 @@ LARGE_FLUSH_BYTES, FLUSH_SLOTS = 1 << 20, 5
 into `FLUSH_SLOTS` wall-clock slots, and each node flushes in the slot that its ID selects. The other replicas
 can form a quorum meanwhile.
 """
+FREE_DISK_DIVISOR = 4
+"""Backlogs take at most the disk space that is free without them, divided by this."""
 MAX_JOINED_JOBS = 16
 """How many jobs for snapshot chunks may run as one. Each waits for a turn, which is long on a busy node."""
 READ_BURST_NS = 100_000_000
@@ -510,6 +513,16 @@ class StorageJobs:
         self._finished = True
 
     # -- snapshots
+
+    def backlog_room_bytes(self) -> int:
+        """Return by how much the backlogs of all groups may grow. It is negative if they must shrink."""
+        used = sum(group.core.stored_backlog_bytes() for group in self.replicas.values())
+        if self.context.format < WITH_BACKLOG or self.disk.write_rejection_reason:
+            return -used
+        return (
+            min(self.context.bounds.backlog_bytes, (self.free_disk_bytes() + used) // FREE_DISK_DIVISOR)
+            - used
+        )
 
     def queue_snapshot_job(self, group: LogReplicaBase, request: SnapshotRead | SnapshotWrite) -> None:
         """Queue a job that reads a snapshot chunk to send, or stores a received one, on behalf of a replica's

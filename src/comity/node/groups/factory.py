@@ -354,5 +354,6 @@ class ReplicaFactory:
             timeout_extension_ns=lambda: context.timeout_extension.ns,
             in_transit=lambda peer, sent_ns: context.flow.in_transit(peer, number, KIND_CORE, sent_ns),
             is_arriving=lambda peer: context.flow.is_arriving(peer, number, KIND_CORE),
+            backlog_room_bytes=self.jobs.backlog_room_bytes,
             silent=None if name == DEFAULT else self.peers.silent,
         )

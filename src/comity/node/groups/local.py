@@ -115,11 +115,6 @@ class LocalReplica(ActiveGroup):
         """Read or stage a chunk of a snapshot on behalf of the core."""
         raise AssertionError(f"keyspace {self.name} has no snapshots")
 
-    @property
-    def backlog_bytes(self) -> int:
-        """The size of the compacted entries that are kept on disk for replicas that catch up."""
-        return 0
-
     # -- compaction of the WAL
 
     @abc.abstractmethod

@@ -201,7 +201,7 @@ class SpaceReclaimer:
         before, self._usage = self._usage, {}
         for number, group in self.jobs.replicas.items():
             size = group.machine.context.weight if group.has_log else group.machine.growth_bytes
-            size += group.backlog_bytes
+            size += group.core.stored_backlog_bytes() if group.has_log else 0
             peak = max(size, before[number].peak if number in before else 0)
             self._usage[number] = _GroupUsage(size, peak, group.has_log)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from comity.protocols.gossip.backlog import DeltaBacklog
 from comity.protocols.gossip.broadcast import CausalBroadcast
 from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.clock import Clock
@@ -72,7 +73,8 @@ class GossipCore(RegisterCore):
         self.pending_acks = PendingAcks(self.disk, metadata.vector)
         self.states = States(self.disk, self.pending_acks, semantics)
         """The CRDT state of each key."""
-        self.logs = DeltaLogs(metadata, self.disk, self.states)
+        backlog = DeltaBacklog(self.disk, options.max_message_bytes // 8, context.backlog_room_bytes)
+        self.logs = DeltaLogs(metadata, self.disk, self.states, backlog)
         self.buffer = CausalBuffer(options.max_buffer_bytes)
         self.membership = Membership(self.node, metadata)
         self.stability = Stability(metadata, self.membership, self.logs)
@@ -89,6 +91,9 @@ class GossipCore(RegisterCore):
         """When a new replica gives up waiting for a peer with state, and starts empty."""
 
     # -- lifecycle
+
+    def stored_backlog_bytes(self) -> int:
+        return self.logs.backlog.size_bytes
 
     def shared_buffers(self) -> Sequence[SharedBuffer]:
         return list(self.logs.by_origin.values())
@@ -226,6 +231,7 @@ class GossipCore(RegisterCore):
         if message.part is not None:
             self.on_chunk(now_ns, peer, message.part)
         peer.reported_vector = dict(message.vector)
+        self.logs.backlog.on_peer_status(now_ns, message.ready, peer.reported_vector)
         # Stability counts only reports made in the current view, which include all of its members' writes.
         if same_view:
             self.stability.on_report(peer, peer.reported_vector)
@@ -369,6 +375,7 @@ class GossipCore(RegisterCore):
         The replica is reset if its state transfer can never complete.
         """
         self.states.scan_for_tombstones(self.options.scan_keys)
+        self.logs.backlog.on_round(now_ns)
         if self.is_transfer_stuck():
             self.reset_replica(now_ns)
         self.exchange.pull_from_some(now_ns)

@@ -5,9 +5,12 @@ received them.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Iterable
 from heapq import merge
+from itertools import chain
 from typing import Any
 
+from comity.protocols.gossip.backlog import DeltaBacklog
 from comity.protocols.gossip.messages import Batch
 from comity.protocols.gossip.records import Bookkeeping, Logged, decode_logged, delta_key, encode
 from comity.protocols.gossip.states import States
@@ -75,7 +78,10 @@ class DeltaLog:
 class DeltaLogs:
     """The delta logs of all origins. Each log ends at its origin's entry in the version vector."""
 
-    def __init__(self, metadata: Bookkeeping, disk: DurabilityTracker, states: States) -> None:
+    def __init__(
+        self, metadata: Bookkeeping, disk: DurabilityTracker, states: States, backlog: DeltaBacklog
+    ) -> None:
+        self.backlog = backlog
         self.metadata = metadata
         self.disk = disk
         self.states = states
@@ -111,6 +117,7 @@ class DeltaLogs:
         self.disk.put(delta_key(origin, batch.last), encode(Logged(metadata.position, batch)))
         metadata.vector[origin] = batch.last
         while log.size_bytes > min(max_bytes, log.share_bytes) and len(log.entries) > 1:
+            self.backlog.add(now_ns, Logged(log.entries[0].position, log.entries[0].batch))
             self.forget_oldest(log)
 
     def forget_oldest(self, log: DeltaLog) -> None:
@@ -125,6 +132,7 @@ class DeltaLogs:
             while log.entries:
                 self.forget_oldest(log)
         self.by_origin.clear()
+        self.backlog.clear()
 
     def forget_stable(self) -> None:
         """Remove the causally stable batches, which every replica has."""
@@ -153,13 +161,18 @@ class DeltaLogs:
         The batches are in a valid delivery order. `more` means that `max_bytes` cut the list short. `behind`
         means that the peer needs batches that are no longer logged; the list is then empty.
         """
-        found: list[list[LogEntry]] = []
+        found: list[Iterable[LogEntry]] = []
         for origin in sorted(self.by_origin):
             log = self.by_origin[origin]
             have = reported.get(origin, 0)
             if have < log.floor:
-                return [], False, True
-            if have < log.last:
+                if have < self.metadata.stable.get(origin, 0) or not self.backlog.covers(
+                    origin, have, log.floor
+                ):
+                    return [], False, True
+                evicted = self.backlog.batches_after(origin, have)
+                found.append(chain((LogEntry(each.position, each.batch, 0) for each in evicted), log.entries))
+            elif have < log.last:
                 found.append(log.entries_after(have))
         batches: list[Batch] = []
         size_bytes = 0
@@ -187,6 +200,7 @@ class DeltaLogs:
         """Return the total size and length of the logs, for status output."""
         return {
             "log_bytes": sum(log.size_bytes for log in self.by_origin.values()),
+            "backlog_bytes": self.backlog.size_bytes,
             "unstable_deltas": sum(len(log.entries) for log in self.by_origin.values()),
         }
 

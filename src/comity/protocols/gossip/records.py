@@ -11,6 +11,8 @@ BOOKKEEPING_KEY = b"m"
 """The storage key of the `Bookkeeping` record."""
 DELTA_KEY_PREFIX = b"d"
 """The prefix of the storage keys of logged batches."""
+BACKLOG_KEY = b"b"
+"""The storage key of the range of the backlog's block numbers, and the prefix of the blocks' keys."""
 NODE_BITS = 24
 """The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
 NODE_MASK = (1 << NODE_BITS) - 1
@@ -79,3 +81,8 @@ decode_logged = msgspec.msgpack.Decoder(Logged).decode
 def delta_key(origin: NodeId, last: int) -> bytes:
     """Return the storage key of the batch of `origin` that ends at counter `last`."""
     return DELTA_KEY_PREFIX + origin.to_bytes(8, "big") + last.to_bytes(8, "big")
+
+
+def backlog_key(number: int) -> bytes:
+    """Return the storage key of a block of the backlog."""
+    return BACKLOG_KEY + number.to_bytes(8, "big")

@@ -114,6 +114,9 @@ class LoggedCore(Core):
             self.followers.backlog.clear()
             self.log.shorten(index, index, 0, 0)
 
+    def stored_backlog_bytes(self) -> int:
+        return self.followers.backlog.size_bytes
+
     def compaction_index(self) -> int:
         """Return the highest index whose compaction record is durable."""
         return self.log.compacted

@@ -148,3 +148,28 @@ def test_status_shows_the_progress_and_an_alert_says_when_the_backlog_is_too_sma
     run.cluster.run(6000)
     run.assert_converges()
     assert "catch" not in notes()
+
+
+def test_gossip_replica_needs_only_one_transfer_under_writes() -> None:
+    cluster, rng = DelayedCluster(), random.Random(1)
+    settled_cluster(cluster)
+    create = "KEYSPACE CREATE k REPLICATION gossip OPTION max_message_bytes 8000 OPTION max_log_bytes 8000"
+    assert cluster.call(1, tuple(create.split()), within_ms=5000) == b"+OK\r\n"
+    cluster.run(1000)
+    cluster.kill(3)
+    for key in range(60):
+        assert cluster.call(1, ("SET", f"k:{key}", rng.randbytes(4000))) == b"+OK\r\n"
+    cluster.distant = {3}
+    cluster.start(3)
+    for _ in range(150):
+        assert cluster.call(1, ("SET", "k:0", rng.randbytes(1200))) == b"+OK\r\n"
+        cluster.run(100)
+    assert [event for _, event, _ in cluster.notes].count("gossip.transfer") == 1
+    replicas = [
+        each for host in cluster.hosts.values() for each in host.router.replicas.values() if each.number
+    ]
+    assert not any(each.health() for each in replicas)
+    assert replicas[0].core.stored_backlog_bytes() > 32_000
+    cluster.run(40_000)
+    assert not any(each.core.stored_backlog_bytes() for each in replicas)
+    assert cluster.call(3, ("MGET", "k:0", "k:59")) == cluster.call(1, ("MGET", "k:0", "k:59"))

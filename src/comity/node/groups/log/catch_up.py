@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from comity.formats.versions import WITH_BACKLOG
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
 from comity.replica.effects import BacklogRead, BacklogWrite
@@ -16,18 +15,13 @@ MAX_UNAPPLIED_CHUNKS = 32
 """A follower delays its acknowledgements while its unapplied entries exceed this many snapshot chunks. A
 backlog can arrive much faster than it is applied, and would otherwise pile up in memory.
 """
-FREE_DISK_DIVISOR = 4
-"""Backlogs take at most the disk space that is free without them, divided by this."""
 
 
 def limit_backlog(jobs: StorageJobs, core: LoggedCore) -> None:
     """Let a core's backlog use what the other groups leave of the node's limit."""
-    backlog, context = core.followers.backlog, jobs.context
-    backlog.block_bytes, backlog.max_bytes = context.bounds.snapshot_chunk_bytes, 0
-    if context.format >= WITH_BACKLOG and core.followers.peers and not jobs.disk.write_rejection_reason:
-        used = sum(group.backlog_bytes for group in jobs.replicas.values())
-        limit = min(context.bounds.backlog_bytes, (jobs.free_disk_bytes() + used) // FREE_DISK_DIVISOR)
-        backlog.max_bytes = max(0, limit - used + backlog.size_bytes)
+    backlog = core.followers.backlog
+    backlog.block_bytes = jobs.context.bounds.snapshot_chunk_bytes
+    backlog.max_bytes = max(0, backlog.size_bytes + jobs.backlog_room_bytes()) if core.followers.peers else 0
 
 
 def queue_backlog_job(jobs: StorageJobs, group: LogReplicaBase, request: BacklogRead | BacklogWrite) -> None:

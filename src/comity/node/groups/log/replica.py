@@ -505,10 +505,6 @@ class LogReplica(LogReplicaBase):
         else:
             self.jobs.queue_snapshot_job(self, request)
 
-    @property
-    def backlog_bytes(self) -> int:
-        return self.core.followers.backlog.size_bytes if isinstance(self.core, LoggedCore) else 0
-
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
 
