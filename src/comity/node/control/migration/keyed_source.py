@@ -52,8 +52,6 @@ class DirtyKeyFeed:
         """The last response, which is sent again if the request is retransmitted."""
         self.dirty_keys = group.machine.track_writes()
         self._scan_position: int | None = 0
-        self._excess_changes = 0
-        """How many more changed keys than scanned keys the replicas have listed."""
         self._scan_restarted = False
 
     def page(self, number: int, since: int, rewound: bool = False) -> DirtyKeysResponse:
@@ -220,6 +218,8 @@ class KeyedSource(MigrationSource):
         """
         self._ready_copies: KeyCopies = []
         self._changed_key_count = 0
+        self._excess_changes = 0
+        """How many more changed keys than scanned keys the replicas have listed."""
         self._scan_restarted = False
         self._request_pages()
 
