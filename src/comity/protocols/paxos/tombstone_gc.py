@@ -103,7 +103,7 @@ class TombstoneCollector:
         """Dequeue and yield the keys whose tombstones are due for collection, within the limit on concurrent
         collections.
         """
-        room = self.window - len(self.collections)
+        room = min(self.window - len(self.collections), self._max_window // 4)  # Keeps the turn short.
         due = [key for key, due_ns in self.tombstones.items() if due_ns <= now_ns][: max(room, 0)]
         for key in due:
             del self.tombstones[key]

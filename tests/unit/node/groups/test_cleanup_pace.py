@@ -8,6 +8,7 @@ from tests.support.memory_client import OK, Client
 from tests.support.replies import parse_replies
 from tests.support.settled_cluster import settled_cluster
 
+from comity.node.control import memory_limits
 from comity.node.groups.keyed import deadline_index, eviction, expiry
 
 pytestmark = pytest.mark.slow
@@ -116,9 +117,22 @@ def test_leaderless_eviction_outgrows_its_smallest_step(mode, monkeypatch):
     assert 300 < replica.count_keys()[0] < 1200  # About 430 fit.
 
 
-@pytest.mark.parametrize("mode", ["paxos OPTION collect_window 2", "gossip OPTION collect_keys 1"])
-def test_tombstones_do_not_pile_up(mode):
+@pytest.mark.parametrize(
+    ("mode", "keys_per_round"), [("paxos OPTION collect_window 2", 25), ("gossip OPTION collect_keys 1", 60)]
+)
+def test_tombstones_do_not_pile_up(mode, keys_per_round):
     cluster, replica = leaderless(mode)
-    for _ in write(cluster, 1, lambda keys: sets()(keys) + [("DEL", key) for key in keys], 100, 25):
+
+    def set_and_delete(keys):
+        return sets()(keys) + [("DEL", key) for key in keys]
+
+    for _ in write(cluster, 1, set_and_delete, 100, keys_per_round):
         pass
-    assert len(replica.machine) < 800
+    assert len(replica.machine) < 30 * keys_per_round
+
+
+def test_eviction_continues_when_every_turn_outlasts_the_catalogue_lease(monkeypatch):
+    monkeypatch.setattr(memory_limits, "LEASE_NS", 0)
+    cluster, leader = started("CONFIG SET maxmemory 100kb maxmemory-policy allkeys-lru")
+    for _ in write(cluster, leader, sets(), 40, 100):
+        assert cluster.hosts[leader].default.machine.context.weight < 250_000

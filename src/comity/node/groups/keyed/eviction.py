@@ -91,6 +91,8 @@ class LeaderlessEviction:
             self._position, self._counted_bytes, self._began_ns = 0, 0, now_ns
             self._measured_at_record = replica.machine.applied
         start = self._position
+        if not self._share_of_excess(1, reachable):
+            self._speedup = 1  # Another replica evicts.
         weights, self._position = self._scan(start)
         # Hashes are uniform, so one step estimates the current size long before the pass has measured it.
         estimate = self._of_all_nodes(sum(weights.values())) * HASHES // ((self._position or HASHES) - start)
@@ -156,6 +158,7 @@ class LeaderlessEviction:
             victims.append(key)
             bytes_to_evict -= weights[key]
         while victims:
+            replica.context.timeout_extension.on_progress(0)
             self._deleting += 1
             accepted = submit_one_batch(replica, [[b"DEL", key] for key in victims], self._on_deleted)
             if not accepted:

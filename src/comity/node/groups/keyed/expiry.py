@@ -244,7 +244,9 @@ class ExpiryReclaimer:
     def _reclaim(self, before_ms: int) -> bool:
         """Reclaim a batch of keys that expired by `before_ms`, and return True if more are due."""
         index, size = self.index, sum(self._in_flight_sizes.values())
-        for _ in range(max(0, MIN_KEYS_PER_STEP - len(self._in_flight_sizes)) + self._extra_keys):
+        for done in range(max(0, MIN_KEYS_PER_STEP - len(self._in_flight_sizes)) + self._extra_keys):
+            if done and not done % MIN_KEYS_PER_STEP:
+                self.context.timeout_extension.on_progress(0)
             is_full = size >= MAX_BYTES_PER_STEP or len(self._in_flight_sizes) >= MAX_IN_FLIGHT
             if is_full or not index.has_due(before_ms):
                 break
