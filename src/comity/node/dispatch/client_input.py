@@ -217,7 +217,8 @@ class ClientInput:
             return
         if not connection.unparsed and self.pacing.is_light(connection):
             self._dispatch_or_defer(connection)
-        elif self.pacing.is_loop_busy():
+        # A backup has its own rate limit, and writes may be waiting for its barrier.
+        elif self.pacing.is_loop_busy() and connection.last_command != "comity.backup":
             self.pacing.wait_for_loop(connection)
         else:
             self._take_turn(connection)

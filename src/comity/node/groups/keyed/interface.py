@@ -12,6 +12,7 @@ from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.deadlines import Deadlines
 from comity.replica import KeyedCore, KeyedProtocol, KeyOperation, Outcome
 from comity.store.leaderless.keyed_store import KeyedStore
 from comity.store.leaderless.semantics import Semantics
@@ -46,6 +47,7 @@ class DirectReplica(KeyedReplica, Protocol):
 
     keyspace_name: str
     bounds: NodeLimits
+    deadlines: Deadlines
     access_tracker: AccessTracker | None
     core_callbacks: dict[int, Callable[[Outcome], None]]
     pending_requests: dict[int, KeyedRequest]
