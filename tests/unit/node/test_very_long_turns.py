@@ -1,6 +1,6 @@
 """A node that reports progress is not suspected, even after the longest estimate."""
 
-from tests.support.memory_client import started
+from tests.support.memory_client import OK, Client, started
 
 from comity.node.runtime.timeout_extension import MAX_EXTENSION_NS, TimeoutExtension
 from comity.node.runtime.timers import TimerQueue
@@ -27,3 +27,14 @@ def test_leader_is_kept_while_its_turn_reports_progress_and_replaced_once_that_s
         announce(2 * SECOND_NS)  # Large requests keep arriving.
         cluster.run(1000)
     assert any(host.default.is_leader for host in others)
+
+
+def test_walk_over_a_leaderless_keyspace_is_announced():
+    cluster = started(1)
+    client, host = Client(cluster), cluster.hosts[1]
+    assert client("KEYSPACE CREATE q REPLICATION quorum") == OK
+    client.pipeline(*[f"SET q:{number} 1" for number in range(300)])
+    host.context.timeout_extension.read_clock_ns = lambda: cluster.now_ns + SECOND_NS
+    (replica,) = [each for each in host.router.replicas.values() if not each.has_log]
+    assert len(list(replica.machine.walk())) >= 300
+    assert host.context.timeout_extension.ns > SECOND_NS

@@ -320,6 +320,7 @@ class ReplicaFactory:
         space: str,
     ) -> KeyedReplica:
         machine = KeyedStore(number, self.engine, self.limits)
+        machine.cache.rows.on_progress = self.context.timeout_extension.on_progress
         machine.restore((record.index, record.data) for record in self.wal.take_recovered(number))
         semantics = Semantics(protocol.semantics, lambda: self.context.format, self.limits.encodings)
         settings = msgspec.convert(options, protocol.options)

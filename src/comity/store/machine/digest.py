@@ -42,6 +42,7 @@ def digest_of(context: CommandContext, origins: BatchDedupTable, stamp_ms: int) 
     state.update(encode(context.clients.expired.periods()))
     state.update(context.feed.header())
     for events in context.feed.records_after(context.feed.trimmed_through):
+        context.rows.step()
         state.update(encode(events))
     if context.search_indexes.version:
         state.update(encode(context.search_indexes.version))

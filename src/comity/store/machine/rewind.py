@@ -8,6 +8,8 @@ from comity.store.state.expiry import Entry, ExpiryIndex
 from comity.store.values.field_ttl import deadline_of, expired_fields, set_deadline
 
 NO_LIMIT = 1 << 62
+ELEMENTS_PER_KEY = 4
+"""Changing a key takes as long as a command takes for this many elements; see `Rows.on_progress`."""
 
 
 def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
@@ -21,6 +23,7 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
     by_ms, until_ms = context.now_ms - to_ms, context.now_ms + short_ttl_ms
     if by_ms <= 0:
         return
+    context.rows.expect(ELEMENTS_PER_KEY * context.keys)
     context.reclaim_expired_keys(NO_LIMIT)
     context.reclaim_expired_fields(NO_LIMIT)
     context.changes.end_command(EXPIRED)
@@ -32,11 +35,13 @@ def rewind(context: CommandContext, to_ms: int, short_ttl_ms: int) -> None:
         return
     context.now_ms = to_ms
     for _, key in hashes:
+        context.rows.step()
         value = (context.dirty.get(key) or context.load(key))[0].writable()
         for place in expired_fields(value, until_ms):
             set_deadline(value, place, deadline_of(value, place) - by_ms)
         context.save(key, value)
     for expires_ms, key in keys:
+        context.rows.step()
         context.put(key, (context.dirty.get(key) or context.load(key))[0], expires_ms - by_ms)
     context.changes.on_rewind()
 
