@@ -44,6 +44,10 @@ class RecordReader:
         self.reading: dict[bytes, list[Hold]] = {}
         """The holds whose reads in flight will return the current version of each record."""
 
+    def measure(self, speed: DiskSpeed, on_wait: Callable[[], object]) -> None:
+        """Report the duration of reads to `speed` from now on, and follow its decisions."""
+        self.speed, self.on_wait = speed, on_wait
+
     def attempt(self, work: Callable[[], object]) -> list[bytes]:
         """Run `work`. Return the records for whose lack it was abandoned, or none if it has finished."""
         outer, missed = (self.is_attempt, self.missed), list[bytes]()

@@ -78,11 +78,6 @@ class KeyedStore:
         self._flush_job: FlushJob | None = None
         self._sender = SnapshotSender(engine, group, 0)
 
-    @property
-    def cache(self) -> WriteBackCache:
-        """The cache of the records, into which the node fetches keys ahead of their use."""
-        return self._cells
-
     # -- replica.Cells
 
     def get(self, key: bytes) -> bytes | None:

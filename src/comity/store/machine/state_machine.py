@@ -179,7 +179,7 @@ class StateMachine:
         context.vector_cache = self._vector_cache
         context.flush_all = self._flush_all
         context.rows.on_progress = self._report_progress
-        context.rows.reader.speed, context.rows.reader.on_wait = self._disk_speed, self._on_disk_wait
+        context.rows.reader.measure(self._disk_speed, self._on_disk_wait)
         context.blocked_keys = self.blocked_keys
         context.configure_feed = self._configure_feed
         context.configure_indexes = self._configure_indexes

@@ -32,8 +32,7 @@ class ColdKeys:
 
     def __init__(self, context: NodeContext, cache: WriteBackCache, deadlines: Deadlines) -> None:
         self._context, self._cache, self._deadlines = context, cache, deadlines
-        reader = cache.rows.reader
-        reader.speed, reader.on_wait = context.disk_speed, partial(context.timeout_extension.on_progress, 0)
+        cache.rows.reader.measure(context.disk_speed, partial(context.timeout_extension.on_progress, 0))
         self.requests: dict[Fetch, ClientRequest] = {}
         self._messages: dict[int, deque[_Message]] = {}
         """The waiting messages of each peer, in order of arrival."""
