@@ -66,6 +66,7 @@ SMALL_NODE_LIMITS: dict[str, int] = {
     "flush_bytes": 4 << 10,
     "flush_interval_ns": 500 * MILLISECOND_NS,
     "snapshot_chunk_bytes": 1 << 10,
+    "backlog_bytes": 32 << 10,
     "request_deadline_ns": 2_500 * MILLISECOND_NS,
 }
 """Node limits small enough that flushes, compaction and snapshots happen constantly."""

@@ -110,7 +110,9 @@ def test_group_that_was_retired_while_the_clock_was_ahead_is_removed_in_time():
 
 @pytest.mark.slow
 def test_blocked_reader_gets_the_events_that_its_replica_receives_in_a_snapshot():
-    cluster = started(bounds=NodeLimits(segment_bytes=4096, log_bytes=16_384, flush_interval_ns=1_000_000))
+    cluster = started(
+        bounds=NodeLimits(segment_bytes=4096, log_bytes=16_384, flush_interval_ns=1_000_000, backlog_bytes=1)
+    )
     admin = Client(cluster)
     assert admin("KEYSPACE CREATE o OPTION keep_log_bytes 1000 OPTION max_log_bytes 1000") == OK
     assert admin("CONFIG SET o:comity-changes yes") == OK

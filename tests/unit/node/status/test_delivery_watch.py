@@ -160,7 +160,9 @@ def test_failover_disturbs_nobody(mode):
 @pytest.mark.slow
 def test_snapshot_disconnects_subscribers_and_serves_blocked_clients():
     mode = "raft OPTION keep_log_bytes 1000 OPTION max_log_bytes 1000"
-    cluster = cluster_with(mode, log_bytes=1 << 14, segment_bytes=1 << 12, flush_interval_ns=MILLISECOND_NS)
+    cluster = cluster_with(
+        mode, backlog_bytes=1, log_bytes=1 << 14, segment_bytes=1 << 12, flush_interval_ns=MILLISECOND_NS
+    )
     node = follower(cluster)
     client, subscriber = waiting(cluster, node, "BLPOP q:l 0"), waiting(cluster, node, "PSUBSCRIBE __key*")
     both = waiting(cluster, node, "HELLO 3", "PSUBSCRIBE __key*", "BLPOP nothing 0")

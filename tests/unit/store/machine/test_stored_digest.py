@@ -50,6 +50,7 @@ def digest_of(engine):
 
 def test_every_family_is_covered():
     families = {number for name, number in vars(layout).items() if name.startswith("FAMILY_")}
+    families.remove(layout.FAMILY_BACKLOG)  # It is no part of the state, and differs between replicas.
     assert families == CONTENT_BY_FAMILY.keys() | COVERED_INDIRECTLY
 
 
