@@ -13,7 +13,7 @@ import msgspec
 
 from comity.formats.versions import UNANNOUNCED_FORMATS, UNNUMBERED, WITH_FLOW_CONTROL, Formats
 from comity.node.groups.disk_jobs import StorageJobs
-from comity.node.groups.local import LocalReplica
+from comity.node.groups.local import Replica
 from comity.node.groups.router import KeyRouter
 from comity.node.groups.scheduler import GroupScheduler
 from comity.node.runtime import messages
@@ -454,12 +454,12 @@ class Peers:
             return True
         return self._pass_to_core(group, peer, message)
 
-    def _on_delayed_message(self, group: LocalReplica, peer: NodeId, message: object) -> None:
+    def _on_delayed_message(self, group: Replica, peer: NodeId, message: object) -> None:
         is_heard = not (self.context.withdrawn or self.own_state_loss_report or peer in self.rejected)
         if is_heard and self.router.replicas.get(group.number) is group:
             self._pass_to_core(group, peer, message)
 
-    def _pass_to_core(self, group: LocalReplica, peer: NodeId, message: object) -> bool:
+    def _pass_to_core(self, group: Replica, peer: NodeId, message: object) -> bool:
         try:
             group.core.receive(self.context.now_ns, peer, message)
         except Contradiction as error:

@@ -16,7 +16,8 @@ from comity.node.groups.log.read_ahead import Preparation
 from comity.node.txn.lua.long_scripts import LongScript
 from comity.node.txn.transaction import Transaction
 from comity.store.machine.footprint import Footprint
-from comity.store.scripts.lua import Call, Reply
+from comity.store.script_forms import Reply
+from comity.store.scripts.lua import Call
 
 UNCACHED = b"-TRYAGAIN the script needs data from the disk\r\n"
 """The `Overlay.abort_reason` of a run that lacked a record."""
