@@ -234,6 +234,7 @@ class Load(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     theme: str
     traffic: tuple[Traffic, ...] = ()
+    shards: int = 1
     stored_keys: int = 0
     stored_hashes: int = 0
     maxmemory: int = 0

@@ -31,12 +31,17 @@ CATCH_UP_FACTOR = 3
 
 
 def load_case(seed: int, protocol: str = "raft", theme: str = "") -> Case:
-    """Return the load part of a seed. Consecutive seeds take the `THEMES` in turn, unless one is given."""
+    """Return the load part of a seed. Consecutive seeds take the `THEMES` in turn, unless one is given, as
+    for a mutant. Only the former may have several shards, or a partition in place of a crash.
+    """
+    is_varied = not theme
     theme = theme or list(THEMES)[seed % len(THEMES)]
     settings = _draw_settings(SeededRng(seed, "load hardware"), protocol)
     case = Case(seed=seed, protocol=protocol, nodes=NODES, duration_ms=DURATION_MS, settings=settings)
     planner = _Planner(case, theme)
     THEMES[theme](planner)
+    if is_varied:
+        planner.vary(SeededRng(seed, "load variations"))
     return replace(planner.case, load=planner.load)
 
 
@@ -94,6 +99,13 @@ class _Planner:
 
     def _store(self, keys: int, hashes: int = 0) -> None:
         self.load = replace(self.load, stored_keys=keys, stored_hashes=hashes)
+
+    def vary(self, stream: SeededRng) -> None:
+        self.load = replace(self.load, shards=stream.pick((1, 1, 1, 3)))
+        if stream.chance(0.3):
+            node = self.load.traffic[-1].node % NODES + 1  # The writer must stay with the majority.
+            partitions = tuple(replace(fault, kind="isolate", nodes=(node,)) for fault in self.case.faults)
+            self.case = replace(self.case, faults=partitions)
 
     def catch_up(self) -> None:
         """A node misses more writes than the log keeps, and as many arrive while it gets a snapshot."""

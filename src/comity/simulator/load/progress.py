@@ -2,24 +2,32 @@
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Sequence
+from functools import reduce
+from operator import or_
 
+from comity.node import Host
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.turn import Envelope
 from comity.protocols.raft import RaftCore
+from comity.replica.logged import LoggedCore
 from comity.simulator.errors import ViolationFound
 from comity.simulator.load.client import LoadClient
 from comity.simulator.load.ledger import VALUE_LABEL
+from comity.simulator.load.scale import SCALE
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.settings import Load
-from comity.simulator.sim_profiles import NAME
-from comity.units import MILLISECOND_NS, SECOND_NS
+from comity.simulator.sim_profiles import NAME, RAFT
+from comity.units import MIB, MILLISECOND_NS, SECOND_NS
 
 SAMPLE_NS = 100 * MILLISECOND_NS
+HANDOVER_NS = 2 * SECOND_NS
 MAX_LINK_DELAY_NS = 2 * SECOND_NS
 MAX_QUEUED_WORK_US = 5_000_000
 """The most CPU time that the writes may need which one node has admitted and not yet answered."""
+MAX_EXTRA_LOG_BYTES = 32 * MIB // SCALE
+"""What a log may hold in memory beyond `max_log_bytes`: the entries that are not yet applied and synced."""
 MAX_LIGHT_WAIT_NS = 3 * SECOND_NS
 MAX_LAG_NS = 5 * SECOND_NS
 CAUGHT_UP_LAG_NS = 500 * MILLISECOND_NS
@@ -43,8 +51,8 @@ class ProgressChecks:
         self.is_recovering = bool(self._faults)
         """Whether a replica has yet to catch up after the faults."""
         self._terms = self._current_terms()
-        self._applied: deque[int] = deque(maxlen=MAX_LAG_NS // SAMPLE_NS)
-        """The highest applied index at each recent sample, the latest first."""
+        self._applied: deque[Counter[str]] = deque(maxlen=MAX_LAG_NS // SAMPLE_NS)
+        """Each group's highest applied index at each recent sample, the latest first."""
         self._sent_values: set[tuple[int, int, bytes]] = set()
         self._first_bytes = self._repeated_bytes = 0
         self._other_observer = cluster.network.on_frame
@@ -76,20 +84,21 @@ class ProgressChecks:
 
     def sample(self, light_clients: Sequence[LoadClient]) -> None:
         """Check the cluster's state. Call this every `SAMPLE_NS`."""
-        now_ns, replicas = self._world.now_ns, self._replicas()
-        self._applied.appendleft(max(each.machine.applied for each in replicas.values()))
+        now_ns, hosts = self._world.now_ns, self._hosts()
+        self._applied.appendleft(reduce(or_, map(_applied_indexes, hosts)))
         before, self._terms = self._terms, self._current_terms()
         if now_ns <= self._healthy_from_ns:
             return
-        if before != self._terms:
-            self._fail("election", f"the terms or views have changed from {before} to {self._terms}")
+        for name, term in self._terms.items():
+            if term != before.get(name) and not self._is_being_balanced(name):
+                self._fail("election", f"{name} has entered term or view {term}")
         if self.is_recovering:
             self.is_recovering = bool(self._straggler(CAUGHT_UP_LAG_NS))
         elif straggler := self._straggler(MAX_LAG_NS):
             self._fail("backlog", straggler)
-        for node, replica in replicas.items():
-            self._check_queue(node, replica)
-            self._check_clean_up(node, replica)
+        for host in hosts:
+            self._check_queues(host.context.node, _replicas_of(host))
+            self._check_clean_up(host.context.node, _replicas_of(host))
         for client in filter(lambda each: each.unanswered, light_clients):
             sent_ns, request = client.unanswered[0]
             if now_ns - max(sent_ns, self._healthy_from_ns) > MAX_LIGHT_WAIT_NS:
@@ -107,50 +116,65 @@ class ProgressChecks:
         if not self._faults and self._repeated_bytes > MAX_REPEATED_SHARE * self._first_bytes:
             self._fail("resends", f"{self._first_bytes} bytes were sent, and {self._repeated_bytes} again")
 
-    def _replicas(self) -> dict[int, LogReplica]:
-        """Return the running replicas of the keyspace under test, by node."""
-        name = NAME if self._cluster.trial.prefix else "default"
-        return {
-            node: replica
-            for node, process in self._cluster.processes.items()
-            for replica in (process.host.router.replicas.values() if process.host else ())
-            if isinstance(replica, LogReplica) and replica.name.partition(":")[0] == name
-        }
+    def _hosts(self) -> list[Host]:
+        return [process.host for process in self._cluster.processes.values() if process.host]
 
     def _current_terms(self) -> dict[str, int]:
-        """Return the highest Raft term and view number. A replica that returns needs new views."""
-        hosts = [process.host for process in self._cluster.processes.values() if process.host]
-        cores = [host.default.core for host in hosts]
-        terms = {"term": max(core.term for core in cores if isinstance(core, RaftCore))}
-        groups = [group for host in hosts for group in host.metadata_group.catalogue.groups_of(NAME)]
-        if groups and not self._faults:
-            terms["view"] = max(group.view.epoch for group in groups)
+        """Return each group's highest Raft term or view number. A replica that returns needs new views."""
+        terms: dict[str, int] = {}
+        for host in self._hosts():
+            for replica in _replicas_of(host):
+                if isinstance(replica.core, RaftCore):
+                    terms[replica.name] = max(terms.get(replica.name, 0), replica.core.term)
+            for group in () if self._faults else host.metadata_group.catalogue.groups_of(NAME):
+                if group.replication != RAFT:
+                    terms[group.name] = max(terms.get(group.name, 0), group.view.epoch)
         return terms
+
+    def _is_being_balanced(self, name: str) -> bool:
+        """Return whether a shard's leader is handing over, as leaders do to spread over the nodes."""
+        since_ns = self._cluster.handovers_ns.get(name, -HANDOVER_NS)
+        return self._load.shards > 1 and name != "default" and self._world.now_ns - since_ns < HANDOVER_NS
 
     def _straggler(self, lag_ns: int) -> str:
         """Describe a replica that lacks what another had applied `lag_ns` ago, or return ""."""
-        replicas, samples = self._replicas(), lag_ns // SAMPLE_NS
-        wanted = self._applied[samples - 1] if len(self._applied) >= samples else 0
+        samples = lag_ns // SAMPLE_NS
+        wanted = self._applied[samples - 1] if len(self._applied) >= samples else {}
         for node, process in self._cluster.processes.items():
-            if process.host is None or node not in replicas:
-                return f"node {node} has no replica"
-            if (applied := replicas[node].machine.applied) < wanted:
-                return f"node {node} has applied only {applied} of {self._applied[0]} entries"
+            if process.host is None:
+                return f"node {node} is not running"
+            applied = _applied_indexes(process.host)
+            for name, index in wanted.items():
+                if applied[name] < index:
+                    return f"node {node} has applied only {applied[name]} of {index} entries of {name}"
             for group in process.host.metadata_group.catalogue.groups_of(NAME):
-                if len(group.view.nodes) < len(replicas):
-                    return f"the view has only the nodes {group.view.nodes}"
+                if group.replication != RAFT and len(group.view.nodes) < len(self._cluster.processes):
+                    return f"the view of {group.name} has only the nodes {group.view.nodes}"
         return ""
 
-    def _check_queue(self, node: int, replica: LogReplica) -> None:
-        hardware, waiting = self._cluster.case.settings.hardware, replica.writes.queue.waiting_commands
+    def _check_queues(self, node: int, replicas: Sequence[LogReplica]) -> None:
+        hardware = self._cluster.case.settings.hardware
+        waiting = sum(replica.writes.queue.waiting_commands for replica in replicas)
         if hardware is not None and waiting * hardware.command_us > MAX_QUEUED_WORK_US:
             work_ms = waiting * hardware.command_us // 1000
             self._fail("backlog", f"node {node} has admitted {waiting} writes, which take {work_ms} ms", node)
+        for core in (replica.core for replica in replicas if isinstance(replica.core, LoggedCore)):
+            if core.log.size_bytes > core.options.max_log_bytes + MAX_EXTRA_LOG_BYTES:
+                self._fail("backlog", f"node {node} has a log of {core.log.size_bytes} bytes in memory", node)
 
-    def _check_clean_up(self, node: int, replica: LogReplica) -> None:
-        machine, limit = replica.machine, self._load.maxmemory
-        first_ms = machine.next_expiry_ms()
-        if first_ms is not None and machine.stamp_ms - first_ms > MAX_OVERDUE_MS:
-            self._fail("clean-up", f"a key that expired {machine.stamp_ms - first_ms} ms ago is stored", node)
-        if limit and machine.context.weight > MAX_MEMORY_FACTOR * limit:
-            self._fail("clean-up", f"{machine.context.weight} bytes are stored; maxmemory is {limit}", node)
+    def _check_clean_up(self, node: int, replicas: Sequence[LogReplica]) -> None:
+        for machine in (replica.machine for replica in replicas):
+            overdue_ms = machine.stamp_ms - (machine.next_expiry_ms() or machine.stamp_ms)
+            if overdue_ms > MAX_OVERDUE_MS:
+                self._fail("clean-up", f"a key that expired {overdue_ms} ms ago is stored", node)
+        limit, stored = self._load.maxmemory, sum(replica.machine.context.weight for replica in replicas)
+        if limit and stored > MAX_MEMORY_FACTOR * limit:
+            self._fail("clean-up", f"{stored} bytes are stored; maxmemory is {limit}", node)
+
+
+def _replicas_of(host: Host) -> list[LogReplica]:
+    return [replica for replica in host.router.replicas.values() if isinstance(replica, LogReplica)]
+
+
+def _applied_indexes(host: Host) -> Counter[str]:
+    return Counter({replica.name: replica.machine.applied for replica in _replicas_of(host)})

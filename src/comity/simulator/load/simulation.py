@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
@@ -14,6 +14,7 @@ from comity.simulator.load.ledger import Ledger
 from comity.simulator.load.plan import STORED_VALUE_BYTES
 from comity.simulator.load.progress import SAMPLE_NS, ProgressChecks
 from comity.simulator.settings import Case, Traffic
+from comity.simulator.sim_profiles import NAME
 from comity.simulator.simulation import Result, Simulation
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -32,6 +33,8 @@ class LoadSimulation(Simulation):
         super().__init__(case)
         assert case.load is not None
         self._load = case.load
+        # The shards of `default` cannot be given options.
+        self._prefix = f"{NAME}:" if case.load.shards > 1 else self.cluster.trial.prefix
         self._ledger = Ledger()
         self._operator = LoadClient(self.cluster, 1, _fail_when_idle)
         self._load_clients: list[LoadClient] = []
@@ -43,6 +46,8 @@ class LoadSimulation(Simulation):
             process.boot()
         self._prepare()
         self.world.run_until(self.world.now_ns + SECOND_NS)
+        if self._load.shards > 1:
+            self._reshard()
         self._send_in_turn(self._setup())
         self.began_ns = self.world.now_ns
         self._end_ns = self.began_ns + self.case.duration_ms * MILLISECOND_NS
@@ -71,7 +76,7 @@ class LoadSimulation(Simulation):
             raise ViolationFound("liveness", f"{problem} after {self.case.recovery_ms} ms")
 
     def _commands(self, name: str) -> Commands:
-        return Commands(self._load, self._ledger, self.cluster.trial.prefix, name, self.case.seed)
+        return Commands(self._load, self._ledger, self._prefix, name, self.case.seed)
 
     def _add_client(self, traffic: Traffic, checks: ProgressChecks) -> None:
         client = LoadClient(self.cluster, traffic.node, checks.on_error)
@@ -91,7 +96,7 @@ class LoadSimulation(Simulation):
 
         self.world.after(traffic.from_ms * MILLISECOND_NS, offer)
 
-    def _send_in_turn(self, requests: Iterator[Request]) -> None:
+    def _send_in_turn(self, requests: Iterable[Request]) -> None:
         for request in requests:
             sent_ns = self.world.now_ns
             self._operator.send([request])
@@ -99,8 +104,19 @@ class LoadSimulation(Simulation):
                 self.world.run_until(self.world.now_ns + 5 * MILLISECOND_NS)
                 self._check_deadline(sent_ns, f"{request.words[0]} has no reply")
 
+    def _reshard(self) -> None:
+        trial, began_ns = self.cluster.trial, self.world.now_ns
+        definition = trial.create_command(NAME, self.case.settings.options)[2:]
+        verb = "ALTER" if trial.prefix else "CREATE"
+        self._send_in_turn([Request(["KEYSPACE", verb, *definition, "SHARDS", self._load.shards])])
+        while True:
+            self.world.run_until(self.world.now_ns + SECOND_NS)
+            if (reason := self._convergence_blocker()) is None:
+                return
+            self._check_deadline(began_ns, reason)
+
     def _setup(self) -> Iterator[Request]:
-        load, commands, prefix = self._load, self._commands("setup"), self.cluster.trial.prefix
+        load, commands, prefix = self._load, self._commands("setup"), self._prefix
         if load.maxmemory:
             yield Request(["CONFIG", "SET", f"{prefix}maxmemory-policy", load.policy])
             yield Request(["CONFIG", "SET", f"{prefix}maxmemory", load.maxmemory])

@@ -102,6 +102,8 @@ class Environment(ABC):
         """Callbacks invoked whenever a node starts a replica of a group under test."""
         self.migration_failure = ""
         """Why the controller last restarted or abandoned a migration, such as a keyspace's creation."""
+        self.handovers_ns: dict[str, int] = {}
+        """When each group last lost its leader by a planned transfer."""
         self._connections: dict[int, ClientEndpoint] = {}
         self._next_connection = 0
 
@@ -124,6 +126,8 @@ class Environment(ABC):
             self.damaged_nodes.update(cast("list[int]", fields["differing"]))
         if event == "repair needed" or (event == "scrub found damage" and fields["kind"] == "shard"):
             self.check_damage_was_injected(node, f"{event}: {fields}")
+        if event == "keyspace has no leader" and fields.get("planned"):
+            self.handovers_ns[str(fields["keyspace"])] = self.world.now_ns
         if event in ("move begins anew", "move given up"):
             self.migration_failure = str(fields["reason"])
 
