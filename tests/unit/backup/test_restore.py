@@ -85,8 +85,11 @@ def test_verify_writes_no_plaintext_of_an_encrypted_backup_to_disk(
     cluster.elect()
     cluster.call(1, ("SET", "a", "a secret"))
     backup = BackupHarness(cluster, bytes(32))
-    backup.taker.capture()
-    backup.do("SET", "b", "a secret that waits for the snapshot")
+    with monkeypatch.context() as patch:
+        patch.setattr(backup.taker.transfer, "is_blocked", lambda: True)
+        backup.taker.capture()
+        backup.do("SET", "b", "a secret that waits for the snapshot")
+        backup.taker.capture()
     backup.moment()
     for name, data in backup.shelf.objects.items():
         (tmp_path / name).write_bytes(data)
