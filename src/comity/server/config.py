@@ -13,6 +13,7 @@ from typing import Any
 import msgspec
 
 from comity.node import ConfigError, HostConfig, KeyspaceConfig, NodeLimits
+from comity.node.groups.memory_shares import TAILS_DIVISOR
 from comity.node.runtime.dynamic_config import SETTINGS
 from comity.parsing import MAX_LIST_FILE_BYTES, read_utf8
 from comity.parsing.addresses import host_in, is_loopback
@@ -145,7 +146,7 @@ class ServerConfig(msgspec.Struct, frozen=True, kw_only=True):
             )  # A joining node must be able to advertise its addresses.
         charters, signing_key = charters_in(Path(self.charters), self.node) if self.charters else ((), b"")
         bounds = self.budget.default_bounds()
-        explicit = [self.raft.get(name, 0) for name in ("keep_log_bytes", "max_log_bytes")]
+        explicit = self.raft.get("max_log_bytes", 0), TAILS_DIVISOR * self.raft.get("keep_log_bytes", 0)
         bounds["retained_log_bytes"] = max(bounds["retained_log_bytes"], *explicit)
         try:
             return HostConfig(

@@ -3,12 +3,16 @@
 import gc
 import random
 import tracemalloc
+from unittest.mock import Mock
 
 import pytest
 from tests.support.memory_client import OK, Client, started
 from tests.support.state_machines import Log, Replica, words
 
 from comity.node import NodeLimits
+from comity.node.groups.memory_shares import divide
+from comity.replica.logged.log import ENTRY_OVERHEAD_BYTES
+from comity.replica.logged.log import Log as ReplicatedLog
 from comity.store.limits import StoreLimits
 
 POOL_BYTES = 200_000
@@ -94,12 +98,19 @@ def test_unique_scripts_are_evicted_before_those_that_are_called_by_name():
     assert first(f"EVALSHA {sha} 0") == second(f"EVALSHA {sha} 0") == -1
 
 
-def test_logs_of_all_shards_have_one_limit_and_a_busy_one_gets_more():
-    host, client = node_with_keyspaces(retained_log_bytes=100_000)
-    for shards, least_bytes in ((1, 40_000), (8, 3000)):
-        for step in range(200):
-            client(f"SET s{step % shards}:k {step:01000}")
-        host.jobs.sync_soon()
-        client.cluster.run(100)
-        sizes = [replica.core.log.size_bytes for replica in host.router.replicas.values()]
-        assert least_bytes < max(sizes) <= sum(sizes) <= 100_000
+def test_logs_of_all_shards_have_one_limit():
+    host, client = node_with_keyspaces(retained_log_bytes=400_000)
+    for step in range(200):
+        client(f"SET s{step % 8}:k {step:01000}")
+    host.jobs.sync_soon()
+    client.cluster.run(100)
+    assert 20_000 < sum(replica.core.log.size_bytes for replica in host.router.replicas.values()) <= 50_000
+
+
+def test_logs_that_followers_need_get_what_short_logs_leave():
+    logs = [ReplicatedLog() for _ in range(4)]
+    for log, count in zip(logs, (0, 10, 60, 200), strict=True):
+        for _ in range(count):
+            log.append(Mock(term=1, payload=bytes(1000 - ENTRY_OVERHEAD_BYTES)))
+    divide(100_000, logs)
+    assert [log.last - log.compactable(log.last, 0, 0, 1 << 30) for log in logs] == [0, 10, 45, 45]

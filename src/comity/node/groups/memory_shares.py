@@ -7,11 +7,20 @@ from collections.abc import Collection, Sequence
 from comity.node.groups.local import Replica
 from comity.node.runtime.config import NodeLimits
 from comity.replica.core import SharedBuffer
+from comity.replica.logged.core import LoggedCore
+
+TAILS_DIVISOR = 8
+"""The entries that no live replica needs get the limit divided by this. New WAL segments repeat them, which
+briefly takes several times their size.
+"""
 
 
 def share_logs(replicas: Collection[Replica], bounds: NodeLimits) -> None:
     """Limit the entries that the groups keep in memory for replicas that are behind."""
     divide(bounds.retained_log_bytes, [log for each in replicas for log in each.core.shared_buffers()])
+    for each in replicas:
+        if isinstance(each.core, LoggedCore):
+            each.core.log.tail_bytes = bounds.retained_log_bytes // TAILS_DIVISOR // len(replicas)
 
 
 def share_expiry_indexes(replicas: Collection[Replica], bounds: NodeLimits) -> None:

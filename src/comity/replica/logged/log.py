@@ -29,10 +29,19 @@ class Log:
     In an empty log, `last` and `last_term` equal `base` and `base_term`.
     """
 
-    __slots__ = ("base", "base_term", "entries", "last", "last_term", "share_bytes", "size_bytes")
+    __slots__ = (
+        "base",
+        "base_term",
+        "entries",
+        "last",
+        "last_term",
+        "share_bytes",
+        "size_bytes",
+        "tail_bytes",
+    )
 
     def __init__(self, base: int = 0, base_term: int = 0) -> None:
-        self.share_bytes = UNSHARED_BYTES
+        self.share_bytes = self.tail_bytes = UNSHARED_BYTES
         self.reset(base, base_term)
 
     def reset(self, base: int, base_term: int) -> None:
@@ -115,14 +124,15 @@ class Log:
         """Return the highest index, at most `index`, up to which the log may be compacted.
 
         At least `keep_bytes` of entries are kept. Entries after index `held`, which followers still need, are
-        dropped only while the log exceeds `most_bytes`. `share_bytes` limits both sizes.
+        dropped only while the log exceeds `most_bytes`. The host caps the two sizes with `tail_bytes` and
+        `share_bytes`.
         """
         most_bytes = min(most_bytes, self.share_bytes)
         floor = self.base
         size_bytes = self.size_bytes
         for entry in self.entries[: index - self.base]:
             left = size_bytes - size_of(entry)
-            if (left < keep_bytes and size_bytes <= self.share_bytes) or (
+            if (left < keep_bytes and size_bytes <= self.tail_bytes) or (
                 floor >= held and size_bytes <= most_bytes
             ):
                 break
