@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from pathlib import Path
+from queue import SimpleQueue
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -17,6 +20,8 @@ from comity.formats.versions import SUPPORTED, WITH_DISTANT_BACKUPS, Formats
 from comity.node import NodeLimits
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.runtime.backup_messages import MAX_HOLD_MS, BarrierPlan, ContinueSnapshot, JoinBarrier
+from comity.ops.export.node_process import RelayedNodes
+from comity.ops.export.snapshot import take_snapshot
 
 KEYS = ((1, b"n1:a"), (2, b"n2:a"), (3, b"n3:a")) * 3 + ((1, b"shared:a"),)
 """The node and the key of each write of `Clients`, in turn. A write to `nN` needs no other node."""
@@ -200,3 +205,32 @@ def test_distant_backup_works_before_the_upgrade_is_finalized() -> None:
     backup = start(("KEYSPACE", "CREATE", "k"), ("SET", "k:a", 1), large_values(20), formats=older)
     assert len(image_contents(backup.image(backup.moment()))) == 21
     assert backup.cluster.longest_pause_ms <= 51
+
+
+def test_node_exports_through_distant_members(tmp_path: Path) -> None:
+    backup = with_a_leader_on_each_node()
+    backup.do("SET", "n3:large", bytes(200_000))
+    cluster, inbox = backup.cluster, SimpleQueue[Any]()
+    cluster.delay_ms = lambda *_: 100
+    cluster.clients.append(Clients(cluster))
+    exports, pipes, process = cluster.hosts[1].exports, [], SimpleNamespace(send=inbox.put)
+    exports.launcher = SimpleNamespace(launch=lambda pipe: pipes.append(pipe) or process)
+    exports.start("SAVE", print)
+    inbox.get()
+
+    def send(message: Any) -> None:
+        cluster.turn(1)
+        pipes[0](message)
+        cluster.turn(1)
+
+    class VirtualTimeNodes(RelayedNodes):
+        now_s, wall_ms = backup.now_s, backup.wall_ms
+
+        def _receive(self, within_s: float) -> None:
+            cluster.run(bool(within_s) and inbox.empty())
+            super()._receive(0.0)
+
+    began_s = backup.now_s()
+    with take_snapshot(VirtualTimeNodes(send, inbox), ["1"], tmp_path, lambda: None) as taken:
+        assert b"n3:large" in image_contents(taken.image)
+    assert backup.now_s() - began_s < 8

@@ -209,6 +209,8 @@ class BackupSession:
         found: list[tuple[bytes, SnapshotChunkData]] = []
 
         def read() -> None:
+            if found:
+                return  # A job that was joined to this one is being retried.
             snapshot.following = start or snapshot.following
             found.extend(snapshot.read(count, context.bounds.snapshot_chunk_bytes))
 
