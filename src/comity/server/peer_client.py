@@ -3,6 +3,9 @@
 Each TCP connection carries frames in one direction, after mutual authentication (see
 `comity.formats.handshake`). It reconnects forever, with backoff. A frame that cannot be sent is dropped and
 counted: the protocols tolerate loss, and a queue would only deliver stale messages.
+
+The node paces and splits its messages itself (`comity.node.runtime.flow`). The buffer limits and the
+splitting here matter only for peers that do not read format 11.
 """
 
 from __future__ import annotations

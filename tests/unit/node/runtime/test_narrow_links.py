@@ -94,6 +94,17 @@ def test_burst_of_small_publications_arrives_in_order_without_an_election() -> N
     assert not lost_leaders(cluster)
 
 
+def test_forwarded_writes_fill_a_long_link() -> None:
+    cluster, _, follower = started()
+    cluster.shape(200, 200)
+    connections = [cluster.connect(follower) for _ in range(60)]
+    for connection in connections:
+        cluster.send(follower, connection, ("SET", "a", bytes(MB)))
+    cluster.run(6000)
+    assert [cluster.received(follower, each) for each in connections] == [OK] * 60
+    assert cluster.carried_bytes < 3 * 61 * MB
+
+
 def test_catch_up_from_the_log_fills_a_long_link() -> None:
     cluster, leader, follower = started()
     cluster.kill(follower)

@@ -14,7 +14,7 @@ from typing import NamedTuple, cast
 from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES, UNLIMITED_KINDS, Lane
 from comity.node.runtime.flow.window import Sample, Window
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_PART, Mark, Part, Receipt, Serial
-from comity.node.runtime.messages import KIND_PUBLICATION, KIND_RELAYED, encode
+from comity.node.runtime.messages import KIND_CORE, KIND_PUBLICATION, KIND_RELAYED, encode
 from comity.node.runtime.outgoing_frames import ENVELOPE_OVERHEAD_BYTES
 from comity.node.runtime.turn import Envelope
 from comity.replica import NEVER
@@ -26,8 +26,8 @@ PARTS_PER_WINDOW = 8
 MIN_PART_BYTES, MAX_PART_BYTES = 4 * KIB, 256 * KIB
 TRANSFER_SHARE = 8
 """Transfers get one in this many parts even if clients could use the whole link."""
-MAX_PUBLICATION_BYTES, MAX_QUEUED_BYTES = 64 * MIB, 320 * MIB
-"""The limits on the queued publications, and on all queued messages. Further ones are dropped."""
+MAX_UNAWAITED_BYTES, MAX_QUEUED_BYTES = 64 * MIB, 320 * MIB
+"""The limits on one stream whose sender need not wait for this peer, and on all streams of a link."""
 FIRST_PROBE_NS, MAX_PROBE_NS = 100 * MILLISECOND_NS, 400 * MILLISECOND_NS
 """The backoff with which another mark is sent while no receipt arrives."""
 REPLY_NS, REPLY_NS_PER_MIB = 50 * MILLISECOND_NS, 60 * MILLISECOND_NS
@@ -147,11 +147,9 @@ class Link:
     def _enqueue(self, message: Queued) -> None:
         group, kind, body = message.envelope
         stream, size = self._stream((group, kind)), len(body)
-        if size > BULK_BYTES and kind != KIND_PUBLICATION and self._is_repeated(stream, body):
+        if size > BULK_BYTES and kind != KIND_PUBLICATION and body in stream.bulk:
             return
-        if (self.queued_bytes + size > MAX_QUEUED_BYTES and stream.queue) or (
-            kind == KIND_PUBLICATION and stream.queued_bytes > MAX_PUBLICATION_BYTES and len(stream.queue) > 1
-        ):
+        if stream.queue and self._is_full(stream, kind, size):
             self.dropped += 1
             return
         if size > BULK_BYTES:
@@ -161,8 +159,13 @@ class Link:
         self.queued_bytes += size
         self.waiting[group, kind] = stream
 
-    def _is_repeated(self, stream: Stream, body: bytes | memoryview) -> bool:
-        return body in stream.bulk
+    def _is_full(self, stream: Stream, kind: int, size: int) -> bool:
+        """Return whether a message must be dropped. The first one of a stream may have any size."""
+        first = stream.queue[0]
+        behind_first = stream.queued_bytes - (len(first.envelope[2]) - first.offset)
+        if kind in (KIND_CORE, KIND_PUBLICATION) and behind_first > MAX_UNAWAITED_BYTES:
+            return True
+        return self.queued_bytes + size > MAX_QUEUED_BYTES
 
     def _stream(self, key: StreamId) -> Stream:
         return self._streams.get(key) or self._streams.setdefault(key, Stream(self._opened_ns))
