@@ -22,7 +22,8 @@ from comity.units import KIB, MIB, MILLISECOND_NS
 
 BULK_BYTES = 32 * KIB
 """A larger message always passes through the queues, and is not sent twice at a time."""
-PARTS_PER_WINDOW = 8
+PARTS_PER_WINDOW, PART_NS = 8, 5 * MILLISECOND_NS
+"""A window has this many parts, and one more for each `PART_NS` of the round trip."""
 MIN_PART_BYTES, MAX_PART_BYTES = 4 * KIB, 256 * KIB
 TRANSFER_SHARE = 8
 """Transfers get one in this many parts even if clients could use the whole link."""
@@ -180,7 +181,8 @@ class Link:
             if self.waiting:
                 self._baseline = (self._sent, now_ns)
         while self.waiting and (room := window.bulk_bytes - (self._sent - self._confirmed)) > 0:
-            part_bytes = min(max(MIN_PART_BYTES, window.size_bytes // PARTS_PER_WINDOW), MAX_PART_BYTES)
+            parts = PARTS_PER_WINDOW + window.round_trip_ns // PART_NS
+            part_bytes = min(max(MIN_PART_BYTES, window.size_bytes // parts), MAX_PART_BYTES)
             if self.queued_bytes <= min(room, MAX_PART_BYTES):
                 part_bytes = room
             frames.append([*self._take(now_ns, part_bytes), self._mark(now_ns)])

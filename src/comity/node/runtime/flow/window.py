@@ -24,8 +24,8 @@ TARGET_DELAY_NS = 20 * MILLISECOND_NS
 MAX_PAUSE_NS = 100 * MILLISECOND_NS
 """The longest pause between receipts that the window bridges. Busy nodes confirm in bursts."""
 MAX_GROWTH = 4
-IDLE_NS = SECOND_NS
-"""A window that has not been needed for this long is measured afresh."""
+IDLE_NS, IDLE_ROUNDS = SECOND_NS, 50
+"""A window that has not been needed for this long, plus this many round trips, is measured afresh."""
 PROBE_INTERVAL_ROUNDS, PROBE_ROUNDS = 24, 3
 """The round trips between measurements of the minimum delay, and the most that one may take."""
 
@@ -65,7 +65,7 @@ class Window:
 
     def restart_if_idle(self, now_ns: int) -> None:
         """Forget the measurements if they are old. Call it only while no mark is unconfirmed."""
-        if now_ns - self._needed_ns >= IDLE_NS:
+        if now_ns - self._needed_ns >= IDLE_NS + IDLE_ROUNDS * min(self.round_trip_ns, DISTANT_NS):
             self.size_bytes, self._needed_ns, self._rounds = INITIAL_WINDOW_BYTES, now_ns, 0
             self._min_delay_ns = self._min_round_trip_ns = NEVER
 
