@@ -52,7 +52,9 @@ class AdmissionWindow:
         if now_ns >= self._base_expires_ns:
             # A follower's write takes two round trips.
             self._base_ns, self._base_expires_ns = 2 * round_trip_ns, now_ns + BASE_LIFETIME_NS
-        if self.size == self.min_size or delay_ns < self._base_ns:
+        # Two large commands exceed a small window, so shrinking it further would change nothing.
+        is_smallest = self.size == self.min_size or (self.requests <= 2 and self.used > MAX_STEP * self.size)
+        if is_smallest or delay_ns < self._base_ns:
             self._base_ns = delay_ns  # A delay that the smallest window leaves is not due to a queue.
         target_ns = TARGET_DELAY_NS + BASE_DELAYS * self._base_ns
         fitting = self.used * target_ns // max(1, delay_ns)

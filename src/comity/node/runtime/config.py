@@ -81,7 +81,9 @@ class NodeLimits(msgspec.Struct, frozen=True, kw_only=True):
     frame_bytes: int = 8 << 20
     """The size limit of a frame to a peer, and of a log entry that combines several batches."""
     forwarded_bytes: int = 256 << 20
-    """The limit on the batches from other nodes that a leader queues for its next proposal."""
+    """The limit on the batches from other nodes that a leader queues for its next proposal, and on the
+    messages that wait for the link to one peer.
+    """
     segment_bytes: int = 64 << 20
     """The size at which a new WAL segment is started."""
     log_bytes: int = 128 << 20

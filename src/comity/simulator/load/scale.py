@@ -46,7 +46,6 @@ SCALED = (
     "node.groups.log.writes.SLOW_BATCH_BYTES",
     "node.runtime.flow.link.BULK_BYTES",
     "node.runtime.flow.link.MAX_PART_BYTES",
-    "node.runtime.flow.link.MAX_QUEUED_BYTES",
     "node.runtime.flow.window.MIN_WINDOW_BYTES",
     "node.runtime.flow.window.INITIAL_WINDOW_BYTES",
     "node.runtime.flow.window.LOCAL_WINDOW_BYTES",

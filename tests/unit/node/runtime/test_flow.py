@@ -9,7 +9,7 @@ import pytest
 
 from comity.node.runtime import messages
 from comity.node.runtime.flow.lanes import Lane, lane_of
-from comity.node.runtime.flow.link import MAX_UNAWAITED_BYTES, Link
+from comity.node.runtime.flow.link import Link
 from comity.node.runtime.flow.reassembly import Reassembly
 from comity.node.runtime.flow_messages import Mark, Part, Receipt
 from comity.protocols.raft.messages import CODEC, Append, Heartbeat, InstallSnapshot
@@ -18,6 +18,7 @@ from comity.units import MIB
 from comity.units import MILLISECOND_NS as MS
 
 CLIENTS, TRANSFERS = 1, 2
+LIMIT = 64 * MIB
 
 
 class Wire:
@@ -26,7 +27,10 @@ class Wire:
     def __init__(self, *groups: int) -> None:
         serials = count()
         self.link = Link(
-            0, lambda: (1, next(serials)), lambda each: Lane.CLIENT if each[0] == CLIENTS else Lane.TRANSFER
+            0,
+            lambda: (1, next(serials)),
+            lambda each: Lane.CLIENT if each[0] == CLIENTS else Lane.TRANSFER,
+            LIMIT,
         )
         self.groups, self.now_ns, self.free_ns = groups, 0, 0
         self.receipts: deque[tuple[int, Receipt]] = deque()
@@ -88,7 +92,7 @@ def test_queue_to_a_peer_that_confirms_nothing_is_bounded() -> None:
     link, body = Wire().link, bytes(MIB)
     for _ in range(100):
         link.admit(0, (0, messages.KIND_PUBLICATION, body))
-    assert MAX_UNAWAITED_BYTES < link.queued_bytes <= MAX_UNAWAITED_BYTES + 2 * MIB
+    assert LIMIT < link.queued_bytes <= LIMIT + 2 * MIB
     assert link.dropped == 100 - link.queued_bytes // MIB
 
 

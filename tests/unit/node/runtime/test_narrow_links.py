@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
+
 import pytest
 from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.narrow_cluster import NarrowCluster
@@ -11,6 +13,8 @@ from comity.node.runtime import messages
 from comity.node.runtime.flow.control import FLOW_KINDS
 from comity.node.runtime.turn import Turn
 from comity.store.payloads.batches import encode_batch
+
+pytestmark = pytest.mark.slow
 
 OK = b"+OK\r\n"
 MB = 1_000_000
@@ -97,12 +101,15 @@ def test_burst_of_small_publications_arrives_in_order_without_an_election() -> N
 def test_forwarded_writes_fill_a_long_link() -> None:
     cluster, _, follower = started()
     cluster.shape(200, 200)
-    connections = [cluster.connect(follower) for _ in range(60)]
-    for connection in connections:
-        cluster.send(follower, connection, ("SET", "a", bytes(MB)))
-    cluster.run(6000)
-    assert [cluster.received(follower, each) for each in connections] == [OK] * 60
-    assert cluster.carried_bytes < 3 * 61 * MB
+    for _ in range(70):
+        cluster.send(follower, cluster.connect(follower), ("SET", "a", bytes(MB)))
+    answered = [0]
+    while answered[-1] < 70 and len(answered) < 15:
+        cluster.run(1000)
+        answered.append(len(cluster.replies))
+    assert list(cluster.replies.values()) == [OK] * 70
+    assert max(after - before for before, after in pairwise(answered)) >= 14
+    assert cluster.carried_bytes < 3 * 71 * MB
 
 
 def test_catch_up_from_the_log_fills_a_long_link() -> None:

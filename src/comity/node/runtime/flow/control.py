@@ -67,7 +67,12 @@ class FlowControl:
 
     def open(self, peer: NodeId, codec_of: Callable[[int], Codec | None]) -> None:
         """Control a new connection to a peer. `codec_of` returns the codec of a group's protocol."""
-        self.links[peer] = Link(self._node.now_ns, self._next_serial, partial(lane_of, codec_of=codec_of))
+        self.links[peer] = Link(
+            self._node.now_ns,
+            self._next_serial,
+            partial(lane_of, codec_of=codec_of),
+            self._node.bounds.forwarded_bytes,
+        )
 
     def close(self, peer: NodeId) -> None:
         """Drop what is queued for a peer, because the connection has closed."""

@@ -14,7 +14,7 @@ from typing import NamedTuple, cast
 from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES, UNLIMITED_KINDS, Lane
 from comity.node.runtime.flow.window import Sample, Window
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_PART, Mark, Part, Receipt, Serial
-from comity.node.runtime.messages import KIND_CORE, KIND_PUBLICATION, KIND_RELAYED, encode
+from comity.node.runtime.messages import KIND_PUBLICATION, KIND_RELAYED, encode
 from comity.node.runtime.outgoing_frames import ENVELOPE_OVERHEAD_BYTES
 from comity.node.runtime.turn import Envelope
 from comity.replica import NEVER
@@ -27,8 +27,6 @@ PARTS_PER_WINDOW, PART_NS = 8, 5 * MILLISECOND_NS
 MIN_PART_BYTES, MAX_PART_BYTES = 4 * KIB, 256 * KIB
 TRANSFER_SHARE = 8
 """Transfers get one in this many parts even if clients could use the whole link."""
-MAX_UNAWAITED_BYTES, MAX_QUEUED_BYTES = 64 * MIB, 320 * MIB
-"""The limits on one stream whose sender need not wait for this peer, and on all streams of a link."""
 FIRST_PROBE_NS, MAX_PROBE_NS = 100 * MILLISECOND_NS, 400 * MILLISECOND_NS
 """The backoff with which another mark is sent while no receipt arrives."""
 REPLY_NS, REPLY_NS_PER_MIB = 50 * MILLISECOND_NS, 60 * MILLISECOND_NS
@@ -61,7 +59,6 @@ class Stream:
     settled_ns: int
     """The messages from before this time have been answered or lost."""
     queue: deque[Queued] = field(default_factory=deque)
-    queued_bytes: int = 0
     bulk: deque[bytes | memoryview] = field(default_factory=deque)
     """The bulk messages that are queued or unconfirmed."""
     check_ns: int = NEVER
@@ -97,8 +94,13 @@ class Link:
     """Schedules the messages to one peer. It is discarded, with its queues, when the connection closes."""
 
     def __init__(
-        self, now_ns: int, next_serial: Callable[[], Serial], lane_of: Callable[[Envelope], Lane]
+        self,
+        now_ns: int,
+        next_serial: Callable[[], Serial],
+        lane_of: Callable[[Envelope], Lane],
+        max_queued_bytes: int,
     ) -> None:
+        self._max_queued_bytes = max_queued_bytes
         self._opened_ns, self._next_serial, self._lane_of = now_ns, next_serial, lane_of
         self.window = Window()
         self._streams: dict[StreamId, Stream] = {}
@@ -150,23 +152,22 @@ class Link:
         stream, size = self._stream((group, kind)), len(body)
         if size > BULK_BYTES and kind != KIND_PUBLICATION and body in stream.bulk:
             return
-        if stream.queue and self._is_full(stream, kind, size):
+        if stream.queue and self._is_full():
             self.dropped += 1
             return
         if size > BULK_BYTES:
             stream.bulk.append(body)
         stream.queue.append(message)
-        stream.queued_bytes += size
         self.queued_bytes += size
         self.waiting[group, kind] = stream
 
-    def _is_full(self, stream: Stream, kind: int, size: int) -> bool:
-        """Return whether a message must be dropped. The first one of a stream may have any size."""
-        first = stream.queue[0]
-        behind_first = stream.queued_bytes - (len(first.envelope[2]) - first.offset)
-        if kind in (KIND_CORE, KIND_PUBLICATION) and behind_first > MAX_UNAWAITED_BYTES:
-            return True
-        return self.queued_bytes + size > MAX_QUEUED_BYTES
+    def _is_full(self) -> bool:
+        """Return whether the queues exceed their limit, apart from the largest message that is being sent."""
+        if self.queued_bytes <= self._max_queued_bytes:
+            return False
+        firsts = [stream.queue[0] for stream in self.waiting.values()]
+        largest = max(len(first.envelope[2]) - first.offset for first in firsts)
+        return self.queued_bytes - largest > self._max_queued_bytes
 
     def _stream(self, key: StreamId) -> Stream:
         return self._streams.get(key) or self._streams.setdefault(key, Stream(self._opened_ns))
@@ -241,7 +242,6 @@ class Link:
         group, kind, body = message.envelope
         self.count(size)
         message.offset += size
-        stream.queued_bytes -= size
         self.queued_bytes -= size
         is_slow = now_ns - message.queued_ns >= SLOW_NS and kind != KIND_PUBLICATION
         if is_slow and self._lane(message) is Lane.CLIENT:
