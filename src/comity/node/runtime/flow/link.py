@@ -14,7 +14,7 @@ from typing import NamedTuple, cast
 from comity.node.runtime.flow.lanes import MAX_CONTROL_BYTES, UNLIMITED_KINDS, Lane
 from comity.node.runtime.flow.window import Sample, Window
 from comity.node.runtime.flow_messages import KIND_MARK, KIND_PART, Mark, Part, Receipt, Serial
-from comity.node.runtime.messages import KIND_PUBLICATION, KIND_RELAYED, encode
+from comity.node.runtime.messages import KIND_FORWARD, KIND_PUBLICATION, KIND_RELAYED, encode
 from comity.node.runtime.outgoing_frames import ENVELOPE_OVERHEAD_BYTES
 from comity.node.runtime.turn import Envelope
 from comity.replica import NEVER
@@ -33,6 +33,8 @@ REPLY_NS, REPLY_NS_PER_MIB = 50 * MILLISECOND_NS, 60 * MILLISECOND_NS
 """The time that a peer gets to store and answer a message that has arrived."""
 SLOW_NS = 250 * MILLISECOND_NS
 """The progress of a message is reported once it has been under way for this long."""
+ONWARD_HOPS = 4
+"""The links that a forwarded batch may still cross. Only slow ones report its progress."""
 MAX_JOURNEY_NS_PER_BYTE = 10_000
 """The longest that a write is assumed to take over all its links: to a replica, the leader and onwards."""
 
@@ -74,8 +76,8 @@ class Stream:
 class Cargo:
     """What the receipt of a mark proves."""
 
-    delivered: list[Stream] = field(default_factory=list)
-    """The stream of each bulk message that is complete."""
+    delivered: list[tuple[Stream, Queued]] = field(default_factory=list)
+    """The bulk messages that are complete."""
     checked: list[Stream] = field(default_factory=list)
     slow_groups: dict[int, int] = field(default_factory=dict)
     """The groups whose slow messages have advanced, each with `Moving.age_ns`."""
@@ -249,7 +251,7 @@ class Link:
         if message.offset == len(body):
             stream.queue.popleft()
             if len(body) > BULK_BYTES:
-                self._cargo.delivered.append(stream)
+                self._cargo.delivered.append((stream, message))
             if message is stream.checked:
                 stream.checked = None
                 self._cargo.checked.append(stream)
@@ -272,8 +274,10 @@ class Link:
             serial, self._confirmed, sample, cargo = self._marks.popleft()
             self._baseline, self._probe_wait_ns = (self._confirmed, now_ns), FIRST_PROBE_NS
             self.probe_ns = now_ns + FIRST_PROBE_NS if self._marks else NEVER
-            for stream in cargo.delivered:
+            for stream, message in cargo.delivered:
                 due_ns = now_ns + len(stream.bulk.popleft()) * REPLY_NS_PER_MIB // MIB
+                if message.envelope[1] == KIND_FORWARD:
+                    due_ns += ONWARD_HOPS * min(now_ns - message.queued_ns, 2 * SLOW_NS)
                 stream.reply_due_ns = max(stream.reply_due_ns, due_ns)
             for stream in cargo.checked:
                 stream.check_end_ns = max(stream.reply_due_ns, now_ns) + REPLY_NS
