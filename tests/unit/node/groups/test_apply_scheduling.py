@@ -92,7 +92,7 @@ def test_second_batch_is_pipelined_only_when_it_is_large() -> None:
             cluster.send(leader, connection, ("SET", "key", connection))
         assert len(host.default.writes.inflight_batches) == expected_batches
         cluster.cut.clear()
-        cluster.run(300)
+        cluster.run(400)  # The timeout, and a heartbeat interval in which the loss is confirmed.
         assert all(cluster.received(leader, connection) == b"+OK\r\n" for connection in connections)
 
 
@@ -161,7 +161,7 @@ def test_forwarded_batches_are_resent_only_if_one_was_lost() -> None:
         assert metrics.forwarded_batches - before == 2
         assert metrics.resent_batches == 0
         cluster.cut.clear()
-        cluster.run(450)
+        cluster.run(550)  # The timeout, and 100 ms in which the loss is confirmed.
         assert [cluster.received(node, each) for each in (first, second)] == [b":1\r\n", b":2\r\n"]
         assert metrics.resent_batches == (2 if lost else 0)
         assert cluster.call(leader, ("GET", f"key{lost}")) == b"$2\r\nab\r\n"
