@@ -157,6 +157,8 @@ class PartialSnapshot(msgspec.Struct):
     """The encoded membership at `index`."""
     cursor: bytes = b""
     received_bytes: int = 0
+    early: dict[bytes, SnapshotChunk] = {}
+    """The latest chunks that arrived out of order, by cursor."""
 
 
 class IncomingSnapshot:
@@ -181,7 +183,7 @@ class IncomingSnapshot:
         return has_room and now_ns >= self.pause_until_ns
 
     def stage(self, now_ns: int, sender: NodeId, message: InstallSnapshot) -> None:
-        """Pass a chunk to the host for storage if it is the expected one, and ask the sender for the next.
+        """Pass chunks to the host for storage in their order, and ask the sender for the next.
 
         The last chunk starts the installation. Chunks are ignored during an installation and while `ready` is
         False.
@@ -191,16 +193,20 @@ class IncomingSnapshot:
         arriving = self.partial
         if arriving is None or (arriving.sender_term, arriving.index) != (message.term, message.index):
             arriving = PartialSnapshot(message.term, message.index, message.last_term, message.members)
-        if message.cursor == arriving.cursor:
+        early = arriving.early
+        early[message.cursor] = message.chunk()
+        while (chunk := early.pop(arriving.cursor, None)) is not None:
             self.partial = arriving
-            arriving.cursor = message.next_cursor
-            arriving.received_bytes += len(message.data)
+            arriving.cursor = chunk.next_cursor
+            arriving.received_bytes += len(chunk.data)
             self.chunks_being_staged += 1
-            if not message.next_cursor:
-                self.installing = message.index
-                self.install(arriving, message.chunk())
+            if not chunk.next_cursor:
+                self.installing = chunk.index
+                self.install(arriving, chunk)
                 return
-            self.disk.effects.snapshot.append(SnapshotWrite(message.chunk()))
+            self.disk.effects.snapshot.append(SnapshotWrite(chunk))
+        if len(early) > MAX_WINDOW_CHUNKS:
+            del early[next(iter(early))]
         if self.chunks_being_staged < MAX_STAGING_CHUNKS:
             self.disk.send(sender, self.reply(message.term, message.index, arriving.cursor))
 
