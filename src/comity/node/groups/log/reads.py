@@ -32,6 +32,7 @@ from comity.store.machine.long_read import can_read_view
 from comity.units import MILLISECOND_NS
 
 ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
+LATE_READ_NS = 100 * MILLISECOND_NS
 ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
 
 _protocol_and_kind = attrgetter("connection.protocol", "info.kind")
@@ -259,6 +260,8 @@ class ReadPipeline:
         if self.wave is None or self.wave.closed_ns == NEVER:
             waiting = len(self.awaiting_round)
             self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), waiting)
+        if self.clients.read_bytes >= READ_BYTES_PER_TURN and (own := list(filter(_needs_all_replies, runs))):
+            runs = own + [run for run in runs if not _needs_all_replies(run)]  # Such as a lease's renewal.
         if len(runs) == 1 or len(set(map(_protocol_and_kind, runs))) == 1:
             self._execute_alike(runs)
             return
@@ -289,6 +292,15 @@ class ReadPipeline:
                 versions = machine.versions(run.commands[0][1:])
                 clients.deliver([run], [resp.bulk(msgspec.msgpack.encode(versions))])
             return
+        if (
+            len(runs) > LIGHT_COMMANDS
+            and _needs_all_replies(runs[0])
+            and not all(map(_needs_all_replies, runs))
+        ):
+            self._execute_alike(list(filter(_needs_all_replies, runs)))  # Only the others can be sliced.
+            runs = [run for run in runs if not (run.done or _needs_all_replies(run))]
+            if not runs:
+                return
         commands = list(chain.from_iterable(map(_commands, runs)))
         protocol = runs[0].connection.protocol
         if len(commands) > LIGHT_COMMANDS and not _needs_all_replies(runs[0]):
@@ -344,6 +356,7 @@ class ReadPipeline:
                     # The replies exceed the budget even on their own.
                     self.clients.deliver_error([run], OVERLOADED)
                     continue
+                self.replica.deadlines.on_progress(run.arrived_ns)
                 self.awaiting_round.append(run)
                 self.context.dirty_groups[self.replica.key] = None
                 continue
@@ -354,12 +367,20 @@ class ReadPipeline:
         if overtaking:
             self._execute_alike(overtaking)
 
+    def _take_turn(self, arrived_ns: int) -> bool:
+        """Return whether reads that wait only for the event loop may run now. That wait is no failure.
+
+        Requeued reads run earlier in a turn and may use up every budget, so late reads get a second one.
+        """
+        self.replica.deadlines.on_progress(arrived_ns)
+        is_late = self.context.now_ns - arrived_ns >= LATE_READ_NS
+        return self._has_reply_budget() or (is_late and self.clients.read_bytes < 2 * READ_BYTES_PER_TURN)
+
     def execute_ready_reads(self) -> None:
         """Execute the reads whose index has been applied."""
         at, self.awaiting_apply = self.awaiting_apply, []
         for index, requested_ms, runs in at:
-            if self._has_reply_budget() and self._is_readable(index, requested_ms):
-                self.replica.deadlines.on_progress(runs[0].arrived_ns)
+            if self._is_readable(index, requested_ms) and self._take_turn(runs[0].arrived_ns):
                 self._execute(runs)
             else:
                 self.awaiting_apply.append((index, requested_ms, runs))

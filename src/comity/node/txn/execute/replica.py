@@ -44,7 +44,7 @@ from comity.units import MILLISECOND_NS
 NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
-MAX_PIPELINING_NS = 40 * MILLISECOND_NS
+MAX_PIPELINING_NS = 150 * MILLISECOND_NS
 """The time after which no further pipelined script joins a batch, unless a round trip takes longer."""
 HOLD_DELAY_NS = 20 * MILLISECOND_NS
 """How long a long script waits after it has asked for a hold, so that the writes in flight are applied."""
