@@ -2,7 +2,8 @@
 
 The leader chooses the victims from random samples and writes them to the log, so all replicas evict the same
 keys. One eviction is in flight at a time, and it frees up to twice what was written since the previous one.
-Choosing that many victims can take several turns, during which the leader proposes no writes.
+Choosing that many victims can take several turns, during which the leader proposes no writes. Nor does it
+while writes are far ahead and the next eviction waits for the previous one, or for the limit to be confirmed.
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from comity.node.clients.connection import ClientRequest
 from comity.node.groups.internal_requests import COMMAND_INFO_BY_NAME, anonymous_session, size_of
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
+from comity.replica import NEVER
 from comity.store.commands.eviction import NAME
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.state.expiry import ExpiryIndex
@@ -35,6 +37,10 @@ MAX_SPARE_VICTIMS = 16_384
 """The limit on the victims of one eviction beyond those for new keys. A huge value displaces small ones in
 several rounds.
 """
+MAX_LEAD = 1 / 8
+"""The part of a shard's size by which writes may run ahead of eviction before they wait."""
+MAX_HOLD_NS = 500 * MILLISECOND_NS
+"""The longest such wait for one eviction, since the metadata group may be unavailable."""
 EVICT_ONE_IN = 4
 """At most one in this many keys of a sample is evicted, rounded up."""
 MAX_PROBE_KEYS = 1000
@@ -48,8 +54,18 @@ OUT_OF_MEMORY = b"-OOM command not allowed when used memory > 'maxmemory'.\r\n"
 class Eviction:
     """The evictor that keeps one log-replicated shard near its share of the keyspace's `maxmemory`."""
 
-    def __init__(self, log: LogReplicaBase, submit_first: Callable[[ClientRequest], None]) -> None:
-        self._submit_first = submit_first
+    def __init__(
+        self,
+        log: LogReplicaBase,
+        submit_first: Callable[[ClientRequest], None],
+        expedite: Callable[[ClientRequest], bool],
+    ) -> None:
+        self._submit_first, self._expedite = submit_first, expedite
+        self._request: ClientRequest | None = None
+        """The eviction that is submitted and not answered yet."""
+        self.hold_until_ns = NEVER
+        """While writes wait for the next eviction, the time at which they continue in any case."""
+        self._has_held_too_long = False
         self.replica = log
         self.context = log.context
         self.machine = log.machine
@@ -68,7 +84,7 @@ class Eviction:
         if a long turn or the previous eviction has outlasted the lease.
         """
         self._in_flight_bytes = 0
-        """The size of the victims of the eviction that is submitted and not answered yet, if any."""
+        """The size of the victims of `_request`."""
         self._awaits_disk = self._is_out_of_time = False
 
     def configure(self, budget: MemoryBudget | None) -> None:
@@ -83,6 +99,7 @@ class Eviction:
         """Forget the chosen victims, and measure the shard's growth from now on."""
         context = self.machine.context
         self._victims, self._victim_bytes, self._confirmed_bytes = {}, 0, 0
+        self.hold_until_ns, self._has_held_too_long = NEVER, False
         self._settled_weight, self._settled_keys = context.weight, context.keys
 
     @property
@@ -123,7 +140,7 @@ class Eviction:
 
     def tick(self) -> bool:
         """Choose some victims if the shard is over its budget, and submit them once there are enough. Return
-        whether writes must wait for another step. Only the leader calls this.
+        whether writes must wait. Only the leader calls this.
         """
         if self._awaits_disk:
             return False
@@ -132,8 +149,9 @@ class Eviction:
             return False
         if excess > self._in_flight_bytes and self.budget is not None and self.budget.is_current():
             self._confirmed_bytes = excess - self._in_flight_bytes
-        if self._in_flight_bytes or (excess := min(excess, self._confirmed_bytes)) <= 0:
-            return False
+        if self._request is not None or self._confirmed_bytes <= 0:
+            return self._holds_writes(excess - self._in_flight_bytes)
+        excess, self.hold_until_ns = min(excess, self._confirmed_bytes), NEVER
         if indexes := self.machine.context.search_indexes:  # An evicted key also frees its share of these.
             excess -= excess * sum([index.weight for index in indexes.values()]) // max(1, self.weight)
         self._is_out_of_time = False
@@ -148,6 +166,19 @@ class Eviction:
             return True
         self._submit()
         return False
+
+    def _holds_writes(self, excess: int) -> bool:
+        """Return whether writes must wait until an eviction of `excess` bytes can begin."""
+        now_ns = self.context.now_ns
+        self._has_held_too_long |= now_ns >= self.hold_until_ns
+        growth = self.weight - self._in_flight_bytes - self._settled_weight
+        holds = (
+            min(excess, growth) > MAX_LEAD * (self.weight - self._in_flight_bytes - excess)
+            and not self._has_held_too_long
+            and (self._request is None or self._expedite(self._request))
+        )
+        self.hold_until_ns = min(self.hold_until_ns, now_ns + MAX_HOLD_NS) if holds else NEVER
+        return holds
 
     def _is_behind_writes(self) -> bool:
         """Return whether the victims are too few for what was written since the previous eviction."""
@@ -180,6 +211,7 @@ class Eviction:
         info, now_ns = COMMAND_INFO_BY_NAME[NAME], self.context.now_ns
         request = ClientRequest(anonymous_session(), replica, info, LOG, replica.level, commands, now_ns)
         request.size, request.finish = size_of(commands), self._on_evicted
+        self._request = request
         self._submit_first(request)
 
     def _sampled_candidates(self) -> Iterator[tuple[bytes, Cell]]:
@@ -243,7 +275,7 @@ class Eviction:
         return found[: -(-len(found) // EVICT_ONE_IN)]
 
     def _on_evicted(self, replies: list[bytes]) -> None:
-        self._in_flight_bytes = 0
+        self._request, self._in_flight_bytes = None, 0
         self.context.dirty_groups[self.replica.key] = None  # More may have to be evicted.
 
 

@@ -111,7 +111,7 @@ class LogReplica(LogReplicaBase):
         self.reads = ReadPipeline(self, clients, jobs.disk)
         self.read_ahead = ReadAhead(self, self.footprint_of)
         self.clients = clients
-        self.eviction = Eviction(self, self._submit_first)
+        self.eviction = Eviction(self, self._submit_first, self.writes.expedite)
         self.committed_entries: deque[Committed] = deque()
         self.committed_bytes = 0
         """The total payload size of `committed_entries`."""
@@ -296,6 +296,8 @@ class LogReplica(LogReplicaBase):
             self._leader_changed(leader)
         if self.eviction.budget is None or leader != self.context.node or not self.eviction.tick():
             self.writes.send_batches(now_ns, leader)
+        else:
+            self.writes.linger.tick(now_ns, self.writes.queue.waiting_commands)
         reads = self.reads
         if reads.awaiting_round or reads.linger.until_ns != NEVER:
             reads.start_round(now_ns)
@@ -560,6 +562,8 @@ class LogReplica(LogReplicaBase):
         if self.leader == self.context.node:
             if self.machine.context.txns.has_pending:
                 deadline = min(deadline, self._undecided_checked_ns + UNDECIDED_CHECK_NS)
+            if self.eviction.hold_until_ns != NEVER:  # Nothing is proposed until then.
+                return min(deadline, self.eviction.hold_until_ns)
             deadline = min(deadline, self.expiry_deadline_ns(), writes.proposer.gathering.until_ns)
         return deadline
 

@@ -187,6 +187,29 @@ class WritePipeline:
     def _inflight_bytes(self) -> int:
         return sum(len(pending.payload) for pending in self.inflight_batches.values())
 
+    def expedite(self, request: ClientRequest) -> bool:
+        """Put the batch with an internal request in flight without waiting for earlier ones. Return
+        whether it has been sent.
+        """
+
+        def has_request(builder: BatchBuilder) -> bool:
+            return any(run.connection is request.connection for run in builder.requests)
+
+        for pending in self.inflight_batches.values():
+            if has_request(pending.builder):
+                return pending.sent
+        if (
+            self.replica.has_locks
+            or len(self.inflight_batches) >= MAX_DISTANCE_FACTOR * self.bounds.batches_in_flight
+        ):
+            return False
+        queue = self.queue
+        if has_request(builder := queue.builders[request.connection.protocol]):
+            queue.close_batch(builder)
+        if queue.closed_batches and has_request(queue.closed_batches[0]):
+            self._put_in_flight(queue.closed_batches.popleft())
+        return False
+
     def _put_in_flight(self, builder: BatchBuilder) -> InflightBatch:
         """Give a batch that has left the queue its place in this node's sequence, and encode it."""
         context, inflight, commands = self.context, self.inflight_batches, builder.commands
