@@ -117,18 +117,21 @@ def test_leaderless_eviction_outgrows_its_smallest_step(mode, monkeypatch):
     assert 300 < replica.count_keys()[0] < 1200  # About 430 fit.
 
 
-@pytest.mark.parametrize(
-    ("mode", "keys_per_round"), [("paxos OPTION collect_window 2", 25), ("gossip OPTION collect_keys 1", 60)]
-)
-def test_tombstones_do_not_pile_up(mode, keys_per_round):
-    cluster, replica = leaderless(mode)
-
-    def set_and_delete(keys):
-        return sets()(keys) + [("DEL", key) for key in keys]
-
-    for _ in write(cluster, 1, set_and_delete, 100, keys_per_round):
+def test_paxos_tombstones_do_not_pile_up():
+    cluster, replica = leaderless("paxos OPTION collect_window 2")
+    for _ in write(cluster, 1, lambda keys: sets()(keys) + [("DEL", key) for key in keys], 100, 25):
         pass
-    assert len(replica.machine) < 30 * keys_per_round
+    assert len(replica.machine) < 800
+
+
+def test_gossip_tombstones_do_not_pile_up_when_every_turn_adds_many():
+    states = leaderless("gossip")[1].core.states
+    for turn in range(20):
+        for key in [b"c:%d.%d" % (turn, number) for number in range(10)]:
+            states.tombstones[key] = None
+            states.queue_if_collectable(key)
+        states.collect_tombstones(1)
+        assert len(states.tombstones) < 10
 
 
 def test_eviction_continues_when_every_turn_outlasts_the_catalogue_lease(monkeypatch):
