@@ -239,7 +239,8 @@ class AsyncioDriver(HostLoop):
 
     def _on_appended(self, write: WalWrite) -> None:
         """Record the latency of a durable write, check the disk space if that is due, and tell the node."""
-        took_ns = self.host.disk.measured_write_ns = self.files.sync_ns
+        took_ns = self.files.sync_ns
+        self.host.disk.on_write_measured(took_ns)
         self._record_fsync(took_ns)
         self._unchecked_bytes += len(write.data)
         if write.creates:

@@ -93,6 +93,10 @@ class DiskHealth:
         waits = (self.wal.write_in_flight and is_overdue) or ENGINE_STALLED in self.problems
         return max(usual, now - self.writing_since_ns) if waits else usual
 
+    def on_write_measured(self, took_ns: int) -> None:
+        """Set `measured_write_ns`."""
+        self.measured_write_ns = took_ns
+
     def on_wal_written(self) -> None:
         """Record the latency of a completed WAL write, and clear an earlier WAL failure."""
         context = self.context

@@ -703,7 +703,7 @@ class Process:
         self.disk.begin(write)
         delay = self._duration_ns("sync", self.case.settings.fsync_us, self.disk.slowdown_factor)
         if self.case.settings.hardware is not None:
-            self.host.disk.measured_write_ns = delay
+            self.host.disk.on_write_measured(delay)
         self.world.after(delay, self._on_write_finished, self.generation)
 
     def _retry_write(self, generation: int, write: WalWrite) -> None:

@@ -212,7 +212,7 @@ def test_busy_event_loop_is_not_taken_for_a_slow_disk() -> None:
         cluster.now_ns += 200 * MILLISECOND_NS
         host.set_time(cluster.now_ns, cluster.wall_ms + cluster.now_ns // MILLISECOND_NS)
         assert host.disk.fsync_ns <= MILLISECOND_NS
-        host.disk.measured_write_ns = MILLISECOND_NS
+        host.disk.on_write_measured(MILLISECOND_NS)
         host.on_wal_written(write.sequence)
         host.turn()
     assert host.disk.fsync_ns == MILLISECOND_NS
