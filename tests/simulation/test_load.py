@@ -1,0 +1,80 @@
+"""A sample of the load workload, which checks progress on limited hardware."""
+
+from __future__ import annotations
+
+import pytest
+from msgspec.structs import replace
+
+from comity.simulator.campaign import LOAD_EVERY_SEEDS, Plan
+from comity.simulator.errors import Violation
+from comity.simulator.generate import run_case
+from comity.simulator.load.plan import THEMES, load_case
+from comity.simulator.mutants.mutation import patched_attributes
+from comity.simulator.rounds.plan import PROTOCOLS
+from comity.simulator.scenario import Choice
+from comity.simulator.settings import Case, decode_case, encode_case
+from comity.simulator.simulation import Simulation
+from comity.store.state.context import CommandContext
+from comity.units import SECOND_NS
+
+
+@pytest.mark.parametrize("protocol", PROTOCOLS)
+@pytest.mark.parametrize("seed", range(len(THEMES)), ids=list(THEMES))
+def test_loaded_cluster_makes_progress(protocol: str, seed: int) -> None:
+    result = run_case(load_case(seed, protocol))
+    assert result.violation is None
+    assert result.operations["ok"] > 100
+
+
+def test_saved_load_case_replays_exactly() -> None:
+    case = load_case(1)
+    assert run_case(decode_case(encode_case(case))).trace_hash == run_case(case).trace_hash
+
+
+def test_default_seeds_include_every_theme() -> None:
+    seeds = range(LOAD_EVERY_SEEDS * len(THEMES))
+    cases = [case for seed in seeds for case in Plan(load="also").further_cases(seed)]
+    assert sorted(case.load.theme for case in cases if case.load) == sorted(THEMES)
+
+
+def test_violation_under_load_leads_to_the_load_case() -> None:
+    violation = Violation(kind="election", detail="", is_load=True)
+    assert Plan(load="also").failing_case(3, violation) == load_case(3)
+
+
+def test_choice_of_no_faults_removes_the_crash() -> None:
+    assert Plan(load="only").case(0).faults
+    assert not Plan(load="only", choice=Choice(only=frozenset())).case(0).faults
+
+
+def _failed_check(case: Case, paused_nodes: tuple[int, ...] = ()) -> str:
+    def attach(simulation: Simulation) -> None:
+        for node in paused_nodes:
+            simulation.world.at(2 * SECOND_NS, simulation.cluster.processes[node].pause)
+
+    violation = run_case(case, attach).violation
+    return violation.kind if violation else ""
+
+
+@pytest.mark.parametrize(("nodes", "kind"), [((1,), "election"), ((1, 2, 3), "starved")])
+def test_unplanned_stall_fails_a_progress_check(nodes: tuple[int, ...], kind: str) -> None:
+    assert _failed_check(load_case(3, theme="expiry"), nodes) == kind
+
+
+def test_replica_that_falls_behind_fails_the_backlog_check() -> None:
+    case = load_case(3, theme="expiry")
+    assert case.load is not None
+    traffic = tuple(replace(each, node=1) for each in case.load.traffic)
+    case = replace(case, duration_ms=8000, load=replace(case.load, traffic=traffic))
+    assert _failed_check(case, (3,)) == "backlog"
+
+
+def test_write_that_all_replicas_lose_fails_the_data_check() -> None:
+    put = CommandContext.put
+
+    def put_only_new(self: CommandContext, key: bytes, data: bytes, expires_ms: int = 0) -> None:
+        if not key.startswith(b"light") or self.cell(key) is None:
+            put(self, key, data, expires_ms)
+
+    with patched_attributes(((CommandContext, "put", put_only_new),)):
+        assert _failed_check(load_case(3, theme="expiry")) == "data"
