@@ -131,6 +131,14 @@ def test_check_catches_leaders_that_do_not_wait_for_each_other(monkeypatch: pyte
         list(map(capture_with_jitter, range(5)))
 
 
+def test_pause_that_expires_gives_no_recovery_point_and_the_next_one_is_longer() -> None:
+    backup = with_a_leader_on_each_node()
+    cluster = backup.cluster
+    cluster.delay_ms, port = lambda *_: 200, cluster.connect(2)
+    cluster.clients.append(lambda: cluster.wall_ms % 20 or cluster.send(2, port, ("INCR", "n2:a")))
+    assert [backup.once(), backup.once()] == [False, True]
+
+
 def test_barriers_that_never_complete_do_not_starve_writes() -> None:
     backup = start(count=1)
     cluster, paused = backup.cluster, 0

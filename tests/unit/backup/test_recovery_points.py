@@ -14,7 +14,7 @@ from tests.support.byzantine_cluster import ByzantineCluster
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_replies
 
-from comity.backup import capture
+from comity.backup import barrier, capture
 from comity.backup.archive import expired_packs, restorable_spans
 from comity.backup.errors import DamageError
 from comity.backup.format import PARTIAL, WHOLE
@@ -298,6 +298,8 @@ def test_recovery_points_are_consistent_during_migrations_transactions_and_crash
 
 
 def _trust_any_replica(patch: pytest.MonkeyPatch) -> None:
+    # Only a pause that the backup ends can expire here. test_distance.py covers pauses among the leaders.
+    patch.setattr(barrier, "_connected", lambda _: {})
     patch.setattr(
         capture,
         "barrier_position",
