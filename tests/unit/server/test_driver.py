@@ -54,6 +54,7 @@ class FakeHost:
         self.jobs = SimpleNamespace(disk_full=False)
         self.client_input = self
         self.disk = SimpleNamespace(
+            on_write_measured=lambda _: None,
             on_space_low=lambda reason: self.calls.append(("low", reason)),
         )
 
