@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from collections import deque
 from collections.abc import Callable
 from queue import SimpleQueue
 
@@ -79,18 +80,33 @@ class WorkerPool:
     ) -> None:
         self._loop, self._name, self._on_started = loop, name, on_started
         self._workers: list[Worker] = []
+        self._waiting: deque[tuple[Work, Done]] = deque()
 
     def submit(self, work: Work, done: Done) -> None:
         """Start a task. Call this only on the loop's thread."""
-        for worker in self._workers:
-            if not worker.pending_tasks:
-                break
-        else:
+        if worker := self._idle_worker():
+            worker.submit(work, done)
+            return
+        if not self._waiting:
+            self._loop.call_soon(self._grow)
+        self._waiting.append((work, done))
+
+    def _idle_worker(self) -> Worker | None:
+        return next((worker for worker in self._workers if not worker.pending_tasks), None)
+
+    def _grow(self) -> None:
+        """Start one waiting task in each iteration of the loop, which waits until a new thread has run."""
+        if not self._waiting:
+            return
+        if (worker := self._idle_worker()) is None:
             worker = Worker(self._loop, self._name)
             self._workers.append(worker)
             self._on_started(worker)
-        worker.submit(work, done)
+        worker.submit(*self._waiting.popleft())
+        if self._waiting:
+            self._loop.call_soon(self._grow)
 
     def stop(self, timeout_s: float) -> bool:
-        """Finish the tasks and stop the threads. Return False as soon as one of them times out."""
+        """Finish the running tasks and stop the threads. Return False as soon as one of them times out."""
+        self._waiting.clear()
         return all(worker.stop(timeout_s) for worker in self._workers)
