@@ -49,6 +49,7 @@ class LoadSimulation(Simulation):
         if self._load.shards > 1:
             self._reshard()
         self._send_in_turn(self._setup())
+        self._settle()  # The data was stored at the pace of the fastest majority.
         self.began_ns = self.world.now_ns
         self._end_ns = self.began_ns + self.case.duration_ms * MILLISECOND_NS
         checks = ProgressChecks(self.cluster, self._load)
@@ -105,14 +106,17 @@ class LoadSimulation(Simulation):
                 self._check_deadline(sent_ns, f"{request.words[0]} has no reply")
 
     def _reshard(self) -> None:
-        trial, began_ns = self.cluster.trial, self.world.now_ns
+        trial = self.cluster.trial
         definition = trial.create_command(NAME, self.case.settings.options)[2:]
         verb = "ALTER" if trial.prefix else "CREATE"
         self._send_in_turn([Request(["KEYSPACE", verb, *definition, "SHARDS", self._load.shards])])
-        while True:
+        self.world.run_until(self.world.now_ns + SECOND_NS)
+        self._settle()
+
+    def _settle(self) -> None:
+        began_ns = self.world.now_ns
+        while (reason := self._convergence_blocker()) is not None:
             self.world.run_until(self.world.now_ns + SECOND_NS)
-            if (reason := self._convergence_blocker()) is None:
-                return
             self._check_deadline(began_ns, reason)
 
     def _setup(self) -> Iterator[Request]:
