@@ -403,7 +403,7 @@ class CommandContext(WriteBackCache):
         """
         if expires_ms and expires_ms <= self.now_ms and not self.keeps_expired_copies:
             old = self._remove(key)
-            if data.__class__ is not bytes and data is not old[0]:
+            if data.__class__ is not bytes and not _is_same_value(data, old[0]):
                 self.discard(data)
             self.deletions.record(key, self.index, self.index, self.format)
             return
@@ -414,11 +414,11 @@ class CommandContext(WriteBackCache):
             self.ordered_index.put(key, expires_ms)
         if before is None:
             self.keys += 1
-        elif before.__class__ is not bytes and before is not data:
+        elif before.__class__ is not bytes and not _is_same_value(before, data):
             self._free_value(key, before)
             if before.kind.may_be_empty:
                 self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
-        if data.__class__ is not bytes and before is not data:
+        if data.__class__ is not bytes and not _is_same_value(data, before):
             if data.kind.has_field_ttls and data.metadata:
                 self.field_expiry.add(data.metadata, key)
                 self.field_ttls_set += len(data.trees[2])
@@ -710,3 +710,12 @@ def check_length(size: int, limit: int = MAX_STRING_BYTES) -> None:
     """Raise `CommandError` if a string of `size` bytes would exceed `limit`."""
     if size > limit:
         raise CommandError(TOO_LONG)
+
+
+def _is_same_value(value: Value, other: object) -> bool:
+    """Return whether two objects are one stored value. Loading a value's rows can evict its key from the
+    cache, and the same command then decodes it a second time.
+    """
+    return value is other or (
+        isinstance(other, Value) and 0 != value.rows.collection_id == other.rows.collection_id
+    )
