@@ -204,6 +204,7 @@ class Host(Components):
         group = self.router.active_groups()
         waiting = any(log.is_leader and log.can_transfer_leadership for log in self.router.log_replicas())
         busy = not self.context.drained or not all(each.idle for each in group)
+        busy = busy or self.context.flow.has_queued_client_data()
         if (waiting or busy) and self.context.now_ns < self._stop_deadline_ns:
             return
         if self.jobs.sync_for_shutdown():

@@ -17,6 +17,8 @@ from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from comity.keyspaces.write_state import state_of
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.connection import Connection
@@ -32,6 +34,8 @@ from comity.units import MILLISECOND_NS
 QUIET, SETTLED, DURABLE = 1, 2, 4
 """The facts, as bits."""
 POLL_NS = 10 * MILLISECOND_NS
+WRITE_KINDS = frozenset({messages.KIND_RELAY, messages.KIND_FORWARD, messages.KIND_CORE})
+"""The messages that may carry a write, even one that has timed out. `QUIET` must not overtake them."""
 
 
 class _Waiter(NamedTuple):
@@ -56,7 +60,7 @@ class WriteDrain:
     """The clients whose earlier commands may still write, each with its count of replies after those."""
     _locked: set[int] = field(default_factory=set)
     """The groups that have had locks at every check since all members were quiet."""
-    _adopted_ns = _adopted_index = 0
+    _adopted_ns = _adopted_index = _quiet_ns = 0
     _all_quiet_ns = NEVER
 
     def __post_init__(self) -> None:
@@ -120,13 +124,16 @@ class WriteDrain:
         facts.setdefault(context.node, 0)
         if not facts[context.node] & QUIET and self._is_quiet():
             facts[context.node] |= QUIET
+            self._quiet_ns = context.now_ns
         if not facts[context.node] & SETTLED and self._is_settled():
             facts[context.node] |= SETTLED
         if self.metadata.router.default.machine.durable >= self._adopted_index:
             facts[context.node] |= DURABLE
         report = messages.WriteDrainReport(self.access.gate.state.since, facts[context.node], is_query)
         for peer in sorted(context.connected_peers):
-            context.send(peer, 0, messages.KIND_WRITE_DRAIN, messages.encode(report))
+            is_early = context.flow.has_queued(peer, WRITE_KINDS, self._quiet_ns)
+            told = replace(report, facts=report.facts & DURABLE) if is_early else report
+            context.send(peer, 0, messages.KIND_WRITE_DRAIN, messages.encode(told))
 
     def _is_quiet(self) -> bool:
         now_ns, timeout_ns = self.context.now_ns, self.context.request_timeout_ns

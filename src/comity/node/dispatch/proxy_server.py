@@ -28,7 +28,7 @@ from comity.replica import LINEARIZABLE, NEVER
 from comity.store.commands.two_phase import REFUSED
 
 DUPLICATE_WINDOW_REQUESTS = 4096
-"""The number of request IDs remembered for each peer. Peer connections do not reorder messages that far."""
+"""The number of request IDs remembered for each peer. One group's requests are not reordered that far."""
 PARTIAL_AFTER_BYTES = 1 << 20
 """Once the replies to a client's pipeline have this size, its further commands are left to a new request. The
 client's backpressure then applies to them.
@@ -86,7 +86,7 @@ class ProxyServer(Commands):
         """Execute a peer's proxied commands. The replies are sent back in one message when all are ready."""
         if relay.importing and not are_valid_group_commands(relay.commands):
             raise msgspec.ValidationError("a migration cannot contain these commands")
-        if not self._duplicate_filter_by_peer.setdefault(peer, DuplicateFilter()).is_new(relay):
+        if not self._duplicate_filter_by_peer.setdefault(peer, DuplicateFilter()).is_new(number, relay):
             return
         if self.context.groups_with_postponed_entries:
             self.router.apply_postponed()
@@ -235,24 +235,28 @@ class DuplicateFilter(msgspec.Struct, eq=False):
 
     incarnation: int = 0
     """The peer's start count in its newest request. Request IDs repeat after a restart."""
-    max_evicted_id: int = 0
-    """The highest request ID that was evicted from `request_ids`. All IDs up to it count as duplicates."""
-    request_ids: OrderedDict[int, None] = msgspec.field(default_factory=OrderedDict)
+    max_evicted_ids: dict[int, int] = {}
+    """Each group's highest request ID that was evicted from `request_ids`. Its IDs up to that count as
+    duplicates. Any number of requests to other groups may overtake a large one.
+    """
+    request_ids: OrderedDict[int, int] = msgspec.field(default_factory=OrderedDict)
+    """The group of each recent request."""
 
-    def is_new(self, relay: messages.Relay) -> bool:
+    def is_new(self, group: int, relay: messages.Relay) -> bool:
         """Record a request and return whether it is new. One that is too old to tell counts as a
         duplicate.
         """
         if relay.incarnation > self.incarnation:
-            self.incarnation, self.max_evicted_id, self.request_ids = relay.incarnation, 0, OrderedDict()
+            self.incarnation, self.max_evicted_ids, self.request_ids = relay.incarnation, {}, OrderedDict()
         request = relay.request
         if (
             relay.incarnation < self.incarnation
-            or request <= self.max_evicted_id
+            or request <= self.max_evicted_ids.get(group, 0)
             or request in self.request_ids
         ):
             return False
-        self.request_ids[request] = None
+        self.request_ids[request] = group
         if len(self.request_ids) > DUPLICATE_WINDOW_REQUESTS:
-            self.max_evicted_id = max(self.max_evicted_id, self.request_ids.popitem(last=False)[0])
+            evicted, owner = self.request_ids.popitem(last=False)
+            self.max_evicted_ids[owner] = max(self.max_evicted_ids.get(owner, 0), evicted)
         return True

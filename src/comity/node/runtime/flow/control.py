@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -202,6 +202,17 @@ class FlowControl:
     def is_arriving(self, peer: NodeId, group: int, kind: int) -> bool:
         """Return whether a large message from a peer is partly here, and advancing."""
         return peer in self._incoming and self._incoming[peer].is_arriving(self._node.now_ns, (group, kind))
+
+    def has_queued(self, peer: NodeId, kinds: Container[int], until_ns: int = NEVER) -> bool:
+        """Return whether a message of these kinds, from `until_ns` or earlier, still waits to be sent."""
+        waiting = self.links[peer].waiting if peer in self.links else {}
+        return any(
+            kind in kinds and stream.queue[0].queued_ns <= until_ns for (_, kind), stream in waiting.items()
+        )
+
+    def has_queued_client_data(self) -> bool:
+        """Return whether publications, proxied requests or replies wait to be sent. Nobody repeats those."""
+        return any(self.has_queued(peer, UNLIMITED_KINDS) for peer in self.busy)
 
     def longest_link(self) -> tuple[int, int]:
         """Return the round trip in nanoseconds, and the window in bytes, of the longest measured link."""
