@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 import pytest
@@ -191,7 +192,7 @@ class BusyCluster(Cluster):
     def __init__(self, seed: int) -> None:
         self.draw = random.Random(seed)
         self.flying: list[tuple[int, int, Any]] = []
-        self.counter = self.banker = self.owed = 0
+        self.counter = self.banker = self.owed = self.isolated = 0
         self.acknowledged_ms: list[int] = []
         super().__init__()
 
@@ -223,7 +224,9 @@ class BusyCluster(Cluster):
     def _step(self) -> None:
         flying, self.flying = self.flying, []
         for sender, peer, envelopes in flying:
-            if peer in self.hosts:
+            if peer == self.isolated:
+                self.flying.append((sender, peer, envelopes))
+            elif peer in self.hosts:
                 self.hosts[peer].set_time(self.now_ns, self.wall_ms)
                 self.hosts[peer].peer_input.on_frame(sender, envelopes)
                 self.turn(peer)
@@ -237,10 +240,11 @@ class BusyCluster(Cluster):
             self.send(1, self.banker, ("MULTI",), ("INCR", one + b"$"), ("DECR", other + b"$"), ("EXEC",))
 
 
-def check_seed(seed: int) -> Counter[str]:
+def check_seed(seed: int, isolates: bool = False) -> Counter[str]:
     """Run one seed, and assert that every complete recovery point is a state that the cluster had.
 
     Return the number of recovery points checked, and how many had a migration or an undecided transaction.
+    With `isolates`, every other capture reaches only node 3, and the frames to that node are held meanwhile.
     """
     cluster = BusyCluster(seed)
     cluster.elect()
@@ -259,8 +263,11 @@ def check_seed(seed: int) -> Counter[str]:
             cluster.kill(victim)
 
     backup.between = between
-    for _ in range(12):
+    for attempt in range(12):
         backup.unreached = set(rng.sample((1, 2, 3), rng.choice((0, 0, 0, 1, 2))))
+        cluster.isolated = 3 if isolates and attempt % 2 else 0
+        if cluster.isolated:
+            backup.unreached = {1, 2}
         if rng.random() < 0.2:
             cluster.send(1, cluster.connect(1), ("KEYSPACE", "ALTER", "a", "SHARDS", rng.randint(1, 4)))
         if rng.random() < 0.1:
@@ -297,6 +304,11 @@ def test_recovery_points_are_consistent_during_migrations_transactions_and_crash
     assert seen["votes"]
 
 
+@pytest.mark.soak
+def test_recovery_points_are_consistent_if_the_backup_reaches_only_a_lagging_node() -> None:
+    assert check_seed(0, isolates=True)["moments"] > 1
+
+
 def _trust_any_replica(patch: pytest.MonkeyPatch) -> None:
     # Only a pause that the backup ends can expire here. test_distance.py covers pauses among the leaders.
     patch.setattr(barrier, "_connected", lambda _: {})
@@ -312,13 +324,15 @@ def _skip_transaction_resolution(patch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("mutate", [_trust_any_replica, _skip_transaction_resolution])
+@pytest.mark.parametrize(
+    ("mutate", "isolates"), [(_trust_any_replica, True), (_skip_transaction_resolution, False)]
+)
 def test_consistency_check_catches_injected_bugs(
-    mutate: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch
+    mutate: Callable[[pytest.MonkeyPatch], None], isolates: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     mutate(monkeypatch)
     with pytest.raises(AssertionError, match="inconsistent"):
-        list(map(check_seed, range(20)))
+        list(map(partial(check_seed, isolates=isolates), range(20)))
 
 
 def test_stopped_backup_exits_although_the_cluster_is_unreachable() -> None:
