@@ -233,8 +233,8 @@ class StorageJobs:
         self._reschedule()
 
     def _recover_engine(self) -> bool:
-        """Try to make the engine writable again. This runs on the event loop, so there are no concurrent
-        reads.
+        """Try to make the engine writable again. This runs on the event loop, which later repeats the
+        reads that fail on other threads meanwhile.
         """
         for group in self.replicas.values():
             group.machine.close()  # Snapshots in progress have to restart.

@@ -184,6 +184,8 @@ class RocksEngine:
         self._views: list[RocksView] = []
         self._readers: list[None] = []
         """One item for each `get_many` in progress. Unlike a counter, a list needs no lock."""
+        self._is_reopening = False
+        """Whether other threads must not read, because the unsynced writes have yet to be replayed."""
         self.view_was_scanned = False
         """Whether a view has been read since the last call of `is_busy`."""
         self.is_bulk_loading = False
@@ -232,6 +234,8 @@ class RocksEngine:
     def get_many(self, keys: Sequence[bytes]) -> list[bytes | None]:
         self._readers.append(None)
         try:
+            if self._is_reopening:
+                raise EngineError("the engine is being reopened", self.path, "read again")
             found: list[bytes | None] = self._require_database().get(list(keys))  # type: ignore[assignment]
         except EngineError:
             raise
@@ -314,6 +318,13 @@ class RocksEngine:
             _check_free_space(self.path, self._opening_bytes + sum(map(len, self._unsynced_writes)))
         except OSError as error:
             raise _engine_error(error, self.path) from error
+        self._is_reopening = True
+        try:
+            self._reopen()
+        finally:
+            self._is_reopening = False
+
+    def _reopen(self) -> None:
         self._close_database()
         for attempt in range(REOPEN_ATTEMPTS):
             try:

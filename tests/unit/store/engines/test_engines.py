@@ -294,6 +294,31 @@ def test_failed_large_write_is_discarded_and_can_be_retried(tmp_path: Path) -> N
     engine.close()
 
 
+def test_reader_thread_gets_no_old_record_while_the_engine_is_reopened(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    engine = RocksEngine(str(tmp_path))
+    engine.write([(b"key", b"old")])
+    engine.sync()
+    engine.write([(b"key", b"new"), (b"padding", os.urandom(500_000))])
+    with file_size_exhausted(), pytest.raises(EngineError):
+        engine.sync()
+    write, seen = engine._write, []
+
+    def read_and_write(batch) -> None:
+        try:
+            seen.extend(engine.get_many([b"key"]))
+        except EngineError:
+            seen.append("rejected")
+        write(batch)
+
+    monkeypatch.setattr(engine, "_write", read_and_write)
+    engine.recover()
+    assert set(seen) == {"rejected"}
+    assert engine.get_many([b"key"]) == [b"new"]
+    engine.close()
+
+
 def test_checkpoint_opens_as_independent_database(tmp_path: Path) -> None:
     engine = RocksEngine(str(tmp_path / "state"))
     engine.write([(b"a", b"1")])
