@@ -26,6 +26,14 @@ def test_loaded_cluster_makes_progress(protocol: str, seed: int) -> None:
     assert result.operations["ok"] > 100
 
 
+@pytest.mark.parametrize("seed", [96, 208])
+def test_first_burst_on_several_shards_starves_no_client(seed: int) -> None:
+    case = load_case(seed)
+    assert case.load is not None
+    assert (case.load.theme, case.load.shards) == ("overload", 3)
+    assert run_case(case).violation is None
+
+
 def test_saved_load_case_replays_exactly() -> None:
     case = load_case(1)
     assert run_case(decode_case(encode_case(case))).trace_hash == run_case(case).trace_hash

@@ -73,7 +73,7 @@ class Pacing:
     def allowance(self, connection: Connection, group_key: int) -> int:
         """Return how many queued commands a client may start in a group. If none, put it in line."""
         if (window := self.windows.get(group_key)) is None:
-            window = self.windows[group_key] = AdmissionWindow(self._context.bounds.batch_commands)
+            window = self._add_window(group_key)
         others = len(self._window_lines.get(window, ()))
         if self._has_room(window) and (not others or connection is self._called):
             self._called, count = None, len(connection.queue)
@@ -85,6 +85,15 @@ class Pacing:
             connection.is_in_line = connection.has_waited = True
             self._timer.advance(self._context.now_ns + SWEEP_INTERVAL_NS)
         return 0
+
+    def _add_window(self, group_key: int) -> AdmissionWindow:
+        """Create a group's window. Those without a measurement share one initial size, as they do the CPU."""
+        window = self.windows[group_key] = AdmissionWindow(self._context.bounds.batch_commands)
+        unmeasured = [each for each in self.windows.values() if not each.adjusted_ns]
+        size = max(window.min_size, window.size // len(unmeasured))
+        for each in unmeasured:
+            each.size = min(each.size, size)
+        return window
 
     def _has_room(self, window: AdmissionWindow) -> bool:
         is_node_full = self._admitted_bytes >= self._context.bounds.input_bytes // 4
