@@ -106,7 +106,7 @@ def test_pipelined_session_writes_execute_in_order() -> None:
     cluster.send(1, connection, ("COMITY.CONSISTENCY", "session"), ("SET", "k:a", 1), ("SET", "k:b", 2))
     assert len(_group(cluster).core_callbacks) == 1
     cluster.cut.clear()
-    cluster.run(300)
+    cluster.run(500)  # One retry interval to suspect the loss, and one to confirm it.
     assert cluster.received(1, connection) == b"+OK\r\n" * 3
 
 

@@ -254,7 +254,7 @@ def test_late_reply_from_a_removed_local_replica_updates_the_session() -> None:
     # The view that removes this replica arrives before the reply.
     host.factory.serve_by_proxy(keyspace(cluster))
     cluster.cut = set()
-    cluster.run(300)
+    cluster.run(400)  # The timeout, and a heartbeat interval in which the loss is confirmed.
     assert cluster.received(node, connection) == OK
     seen = session_of(cluster, node, connection)[keyspace(cluster).number]
     assert int.from_bytes(seen, "big") >= log(cluster, node).machine.applied

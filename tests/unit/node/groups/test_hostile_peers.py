@@ -28,7 +28,7 @@ from comity.protocols.raft import messages as raft
 from comity.protocols.raft.core import RaftCore
 from comity.protocols.raft.messages import Append, Entry, InstallSnapshot, SnapshotReply
 from comity.replica import EntryKind, Member, Members
-from comity.replica.logged.snapshots import MAX_STAGING_CHUNKS, REJECTED_PAUSE_NS
+from comity.replica.logged.snapshots import MAX_STAGING_CHUNKS, MAX_WINDOW_CHUNKS, REJECTED_PAUSE_NS
 from comity.replica.members import encode_members
 from comity.store.payloads.batches import encode_batch
 
@@ -76,14 +76,14 @@ def test_snapshot_transfer_pauses_for_a_slow_disk_and_resumes() -> None:
         return [each.cursor for body in bodies if isinstance(each := codec.decode(body), SnapshotReply)]
 
     assert offer(0, 1000) == [b"%d" % number for number in range(1, MAX_STAGING_CHUNKS)]
-    host.on_job_done(jobs[-1].number)
-    assert acknowledged_cursors(host.turn()) == [b"%d" % MAX_STAGING_CHUNKS]
-    assert offer(MAX_STAGING_CHUNKS, 10) == []
+    following = MAX_STAGING_CHUNKS + MAX_WINDOW_CHUNKS  # One window may have been under way.
+    assert offer(following, 10) == []
+    assert core.incoming.chunks_being_staged == following
     cursors_seen = []
     while core.incoming.chunks_being_staged:
         host.on_job_done(jobs[-1].number)
         cursors_seen += acknowledged_cursors(host.turn())
-    following = MAX_STAGING_CHUNKS + 1
+        assert bool(cursors_seen) == (core.incoming.chunks_being_staged < MAX_STAGING_CHUNKS)
     assert cursors_seen == [b"%d" % following]
     assert offer(following, 2) == [b"%d" % (following + 1), b"%d" % (following + 2)]
 
