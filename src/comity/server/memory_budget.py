@@ -7,6 +7,7 @@ estimated. So `CacheGovernor` also measures the process, and shrinks the caches 
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import IntFlag
 
 from comity.node import NodeLimits
 from comity.store.cache_pool import UNLIMITED_BYTES
@@ -39,8 +40,14 @@ DIVISOR_BY_BOUND = {
 """The default of each of these `NodeLimits` is at most the budget divided by its number."""
 
 
-class DefaultBytes(int):
-    """A size that the operator has not set, and that therefore follows the budget."""
+class DefaultBytes(IntFlag):
+    """A size that the operator has not set, and that therefore follows the budget.
+
+    Enums are the only subclasses of `int` that msgspec encodes, and a flag can have any value.
+    """
+
+    ZERO = 0
+    __repr__ = int.__repr__
 
 
 @dataclass(frozen=True, slots=True)

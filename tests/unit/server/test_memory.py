@@ -5,10 +5,11 @@ from __future__ import annotations
 import gc
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 
 from comity.server import memory
-from comity.server.config import load
+from comity.server.config import ServerConfig, load
 from comity.server.errors import SettingsError
 from comity.server.memory import RECLAIM_INTERVAL_S, MemoryReclaimer
 from comity.store.cache_pool import UNLIMITED_BYTES, CachePool
@@ -76,3 +77,9 @@ def test_bounds_follow_the_budget_unless_they_are_set() -> None:
     assert (bounds.backup_bytes, bounds.log_bytes) == (64 * MIB, 1024 * MIB)
     with pytest.raises(SettingsError, match="128mb or more"):
         load(None, {"memory_bytes": "512"}, {})
+
+
+def test_default_sizes_are_encoded_as_numbers() -> None:
+    settings = ServerConfig()
+    assert msgspec.json.decode(msgspec.json.encode(settings))["cache_bytes"] == settings.cache_bytes
+    assert type(msgspec.to_builtins(settings)["cache_bytes"]) is int
