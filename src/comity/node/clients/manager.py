@@ -121,7 +121,7 @@ class ClientManager:
         self._connections_to_unpause: list[int] = []
         self.by_client_id: dict[int, Connection] = {}
         self._departed: deque[tuple[int, Connection]] = deque()
-        """The `indirect_writers` that have disconnected, each with the deadline of its command."""
+        """The `indirect_writers` that have disconnected, each with the time at which it did."""
 
     # -- connections
 
@@ -160,8 +160,8 @@ class ClientManager:
             connection.closed = True
             self.by_client_id.pop(connection.client_id, None)
             if connection.outstanding and self._writes_indirectly(connection):
-                self._departed.append((self.context.now_ns + self.context.request_timeout_ns, connection))
-                while self._departed[0][0] < self.context.now_ns:
+                self._departed.append((self.context.now_ns, connection))
+                while self._departed[0][0] < self.context.deadlines.late_ns():
                     self._departed.popleft()
             self.rate_limiter.on_disconnect(connection.address)
             self.idle_reaper.cancel_login_timeout(number)
@@ -182,9 +182,10 @@ class ClientManager:
 
     def indirect_writers(self) -> list[Connection]:
         """Return the clients with a command in progress that may write in several steps, such as a
-        transaction. They include those that have just disconnected.
+        transaction. They include those that have disconnected, until the deadline of their command.
         """
-        departed = [each for until_ns, each in self._departed if until_ns >= self.context.now_ns]
+        late_ns = self.context.deadlines.late_ns()
+        departed = [each for left_ns, each in self._departed if left_ns >= late_ns]
         connections = (*self.connections.values(), *departed)
         return [each for each in connections if each.outstanding and self._writes_indirectly(each)]
 

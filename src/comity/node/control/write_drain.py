@@ -136,13 +136,11 @@ class WriteDrain:
             context.send(peer, 0, messages.KIND_WRITE_DRAIN, messages.encode(told))
 
     def _is_quiet(self) -> bool:
-        now_ns, timeout_ns = self.context.now_ns, self.context.request_timeout_ns
+        is_late = self._adopted_ns < self.context.deadlines.late_ns()
         self._unfinished = [
             (each, count)
             for each, count in self._unfinished
-            if each.outstanding
-            and each.answered_commands < count
-            and not (each.closed and now_ns > self._adopted_ns + timeout_ns)
+            if each.outstanding and each.answered_commands < count and not (each.closed and is_late)
         ]
         return not self._unfinished and self._has_answered(self._adopted_ns)
 

@@ -18,6 +18,7 @@ from comity.keyspaces import write_state
 from comity.keyspaces.write_state import OPEN, state_of
 from comity.node.auth.write_gate import BLOCKED, FENCED, STANDBY
 from comity.node.groups.internal_requests import new_session
+from comity.node.txn.commit.wait_queue import TxnWaitQueue
 from comity.replica import AddMember, Member
 from comity.store.engines.memory import MemoryEngine
 
@@ -354,3 +355,28 @@ def test_standby_is_promoted_while_a_node_is_down():
     admin.cluster.kill(other_node(admin))
     assert admin.pipeline("COMITY.WRITES CLAIM a east", "SET k 1") == [OK, STANDBY]
     assert admin.pipeline("COMITY.WRITES PROMOTE", "SET k 1") == [OK, OK]
+
+
+def test_block_waits_for_a_departed_client_whose_deadline_has_restarted():
+    admin = with_keyspaces(slow="REPLICAS 3")
+    cluster, writer = admin.cluster, Client(admin.cluster, other_node(admin))
+    host = cluster.hosts[writer.node]
+    queued_ns = host.context.now_ns
+
+    def let_earlier_work_advance(seconds):
+        for _ in range(seconds):
+            cluster.run(1000)
+            host.context.deadlines.on_progress(queued_ns)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(TxnWaitQueue, "pop_ready", lambda *_: [])
+        writer.send("MSET k 1 slow:k 1")
+        cluster.run(20)
+        host.client_input.on_disconnect(writer.connection)
+        let_earlier_work_advance(6)
+        admin.send(BLOCK)
+        let_earlier_work_advance(6)
+        assert str(admin.receive()[0]).startswith("INDETERMINATE")
+        assert not host.reconciler.write_drain._is_quiet()
+    assert admin(BLOCK) == OK
+    assert admin("GET slow:k") == b"1"
