@@ -19,10 +19,8 @@ from comity.replica import LINEARIZABLE
 MAX_PENDING_KEYS = 1_000_000
 """With more keys than this waiting to be read, the copy starts over with a scan of all keys."""
 MAX_RECENT_KEYS = MAX_PENDING_KEYS // 4
-"""The maximum number of changed keys that are remembered for reading again."""
-RECENT_CHANGE_WINDOW_S = 10.0
-"""How long a changed key is remembered for reading again. A write that one replica has reported may reach its
-quorum this much later: twice the request deadline.
+"""The maximum number of changed keys that are remembered for reading again. Their age does not count, because
+a write that one replica has reported may wait for its quorum as long as its queue advances.
 """
 KEY_COST_BYTES = 1024
 """The cost of reading one key for rate limiting, expressed in snapshot bytes."""
@@ -101,8 +99,8 @@ class RegisterCopy:
         """The responding replicas whose list of changed keys was complete."""
         self._last_changed_keys: set[bytes] = set()
         """The changed keys reported in the last poll."""
-        self._recent_changed_keys: deque[tuple[float, set[bytes]]] = deque()
-        """The time and the changed keys of each recent poll."""
+        self._recent_changed_keys: OrderedDict[bytes, None] = OrderedDict()
+        """The latest changed keys, in the order of their last reports."""
 
     def copy_changed_keys(self, group: Group, replicas: Sequence[str], until_s: float) -> Steps:
         """Poll the replicas for changed keys, and add their values to the backup until the time `until_s`.
@@ -156,21 +154,19 @@ class RegisterCopy:
         C. Then B accepts, the write is acknowledged, and B fails before it reports. A and C are a majority
         and have nothing to report, so the key has to be read again unprompted.
         """
-        now_s, recent = self.nodes.now_s(), self._recent_changed_keys
+        recent = self._recent_changed_keys
         if self._replicas_with_full_changes - known:
-            again = [keys for _, keys in recent]
+            again = [set(recent)]
         else:  # A holder that this process cannot reach may still serve its peers.
             again = [self._last_changed_keys] if len(known) < replica_count else []
         for keys in (reported, *again):
             self._pending_keys.update(dict.fromkeys(sorted(keys)))
         self._replicas_with_full_changes, self._last_changed_keys = known, reported
-        if reported:
-            recent.append((now_s, reported))
-        while recent and (
-            recent[0][0] < now_s - RECENT_CHANGE_WINDOW_S
-            or sum(len(keys) for _, keys in recent) > MAX_RECENT_KEYS
-        ):
-            recent.popleft()
+        for key in sorted(reported):
+            recent[key] = None
+            recent.move_to_end(key)
+        while len(recent) > MAX_RECENT_KEYS:
+            recent.popitem(last=False)
 
     def _reads(self) -> list[Exchange]:
         """Return the requests that read the next queued keys through one replica."""

@@ -37,8 +37,11 @@ def group_record(backup, name):
     )
 
 
-@pytest.mark.parametrize("fate", ["stays down", "restarts", "unreachable for the backup"])
-def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lost(fate):
+@pytest.mark.parametrize(
+    ("fate", "delay_s"),
+    [("stays down", 0), ("stays down", 12), ("restarts", 0), ("unreachable for the backup", 0)],
+)
+def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lost(fate, delay_s):
     backup = with_keyspace("paxos")
     cluster = backup.cluster
     (copy,) = backup.taker._leaderless_copies.values()
@@ -48,6 +51,11 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
     client = cluster.connect(1)
     cluster.send(1, client, ("INCR", "k:n"))  # Only node 1 accepts it, and reports the key.
     assert image_contents(backup.image(backup.moment())) == {b"k:n": b"2"}
+    group = cluster.hosts[1].router.replicas[copy.number]
+    for _ in range(delay_s):
+        group.deadlines.on_progress(group.oldest_ns())  # As for a large value on a narrow link.
+        cluster.run(1000)
+        backup.once()
     cluster.cut = cut((1, 3), (2, 3))
     for _ in range(3000):
         cluster.run(1)
