@@ -176,8 +176,15 @@ class CatalogueLease(Commands):
             else:  # A command of a committed transaction cannot be requeued.
                 self.clients.deliver([request], [PARK_TIMEOUT if reply is HELD else cast(bytes, reply)])
 
+        def on_patience_over() -> None:
+            if is_waiting and self.router.default.reads.awaiting_apply:
+                # A majority has answered, and the resend of a lost entry may take this much longer.
+                self._delay(self.context.now_ns + PATIENCE_NS, partial(resume, None))
+            else:
+                resume(None)
+
         if not is_required:
-            self._delay(self.context.now_ns + PATIENCE_NS, partial(resume, None))
+            self._delay(self.context.now_ns + PATIENCE_NS, on_patience_over)
         self.catch_up(resume)
 
     def guard(self, handlers: dict[str, Handler]) -> None:
