@@ -34,6 +34,13 @@ def test_first_burst_on_several_shards_starves_no_client(seed: int) -> None:
     assert run_case(case).violation is None
 
 
+@pytest.mark.parametrize("seed", [119, 154])
+def test_short_partition_starves_no_client(seed: int) -> None:
+    case = load_case(seed)
+    assert [fault.kind for fault in case.faults] == ["isolate"]
+    assert run_case(case).violation is None
+
+
 def test_saved_load_case_replays_exactly() -> None:
     case = load_case(1)
     assert run_case(decode_case(encode_case(case))).trace_hash == run_case(case).trace_hash

@@ -62,6 +62,7 @@ class Quiescence:
             rounds.had_reads, self.last_index_at_activity, self.last_activity_ns = False, log.last, now_ns
         idle = (
             self.allowed
+            and not self.followers.backlog.size_bytes  # A later heartbeat must release it.
             and now_ns - self.last_activity_ns >= options.quiet_ns
             and all(peer.match == log.last or not self.must_agree(peer.node) for peer in self.followers.peers)
         )

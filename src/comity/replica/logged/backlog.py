@@ -40,6 +40,8 @@ class Backlog:
     def __init__(self, log: DurableLog) -> None:
         self.log = log
         self.max_bytes = self.block_bytes = self.size_bytes = 0
+        self.max_missed_bytes = 0
+        """How much an absent follower may miss before a snapshot is the cheaper way. The host sets it."""
         self._blocks: list[Block] = []
         self._pages: dict[NodeId, Log] = {}
         self._reads: dict[NodeId, BacklogRead] = {}

@@ -17,7 +17,7 @@ EAGER_COMMIT_NS = 1_000_000_000
 """How long a follower is sent each new commit index at once, after it last forwarded a client request."""
 
 BACKLOG_SILENCE_NS = 60_000_000_000
-"""How long the backlog is kept for a follower that has fallen silent while catching up."""
+"""How long the backlog is kept for a follower that has fallen silent."""
 
 BuiltAppend = tuple[Append, int, int]
 """An Append, the index of its last entry, and the bytes of its entries."""
@@ -222,7 +222,8 @@ class Replicator:
         far_behind = [peer for peer in served if self.is_far_behind(peer)]
         held = self.min_retained_index(now_ns)
         if backlog.max_bytes > most_bytes:
-            held = min((peer.match for peer in served if peer not in far_behind), default=log.commit)
+            live = [peer for peer in served if now_ns - peer.last_contact_ns < self.silence_timeout_ns]
+            held = min((peer.match for peer in live if peer not in far_behind), default=log.commit)
         needed = min((peer.retain_after for peer in served), default=log.commit)
         backlog.keep(needed, log.compactable(index, held, keep_bytes, most_bytes))
         log.shorten(index, held, keep_bytes, most_bytes)
@@ -235,15 +236,23 @@ class Replicator:
         return peer.transfer is not None or peer.presumed_match < self.log.base
 
     def served_followers(self, now_ns: int) -> list[Progress]:
-        """Return the followers for which entries are kept: the live ones that can continue from them."""
+        """Return the followers for which entries are kept: awaited ones that can continue from them."""
         return [
             peer
             for peer in self.peers
             if (peer.transfer is None or peer.transfer.index)
             and max(peer.retain_after, peer.presumed_match) >= self.backlog.base
-            and now_ns - peer.last_contact_ns
-            < (BACKLOG_SILENCE_NS if self.is_far_behind(peer) else self.silence_timeout_ns)
+            and self.is_awaited(peer, now_ns - peer.last_contact_ns)
         ]
+
+    def is_awaited(self, peer: Progress, silent_ns: int) -> bool:
+        """Return True if entries are worth keeping for a follower that has been silent for `silent_ns`."""
+        backlog = self.backlog
+        if backlog.max_missed_bytes and peer.transfer is None and silent_ns >= self.silence_timeout_ns:
+            waits = backlog.bytes_after(peer.match) < backlog.max_missed_bytes
+        else:
+            waits = self.is_far_behind(peer)
+        return silent_ns < (BACKLOG_SILENCE_NS if waits else self.silence_timeout_ns)
 
     def release_backlog(self, now_ns: int) -> None:
         """Delete the backlog once no follower needs it. Until then, `compact` deletes it in large parts."""

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from comity.replica import SeededRng
-from comity.simulator.load.scale import READ_SCALE, SCALE, scaled_options, scaled_thresholds
+from comity.simulator.load.scale import LARGE_SHARD, READ_SCALE, SCALE, scaled_options, scaled_thresholds
 from comity.simulator.settings import Case, Fault, Hardware, Load, Settings, Traffic, TrafficKind
 from comity.units import KIB, MIB
 
@@ -42,6 +42,8 @@ def load_case(seed: int, protocol: str = "raft", theme: str = "") -> Case:
     THEMES[theme](planner)
     if is_varied:
         planner.vary(SeededRng(seed, "load variations"))
+    if any(fault.kind != "isolate" for fault in planner.case.faults):
+        planner.require_snapshot()
     return replace(planner.case, load=planner.load)
 
 
@@ -106,6 +108,12 @@ class _Planner:
             node = self.load.traffic[-1].node % NODES + 1  # The writer must stay with the majority.
             partitions = tuple(replace(fault, kind="isolate", nodes=(node,)) for fault in self.case.faults)
             self.case = replace(self.case, faults=partitions)
+
+    def require_snapshot(self) -> None:
+        """Keep no backlog for an absent node, so that a crash of seconds stands for a long outage."""
+        settings = self.case.settings
+        thresholds = settings.thresholds | {LARGE_SHARD: 1024 * MIB}
+        self.case = replace(self.case, settings=replace(settings, thresholds=thresholds))
 
     def catch_up(self) -> None:
         """A node misses more writes than the log keeps, and as many arrive while it gets a snapshot."""

@@ -16,12 +16,16 @@ MAX_UNAPPLIED_CHUNKS = 32
 backlog can arrive much faster than it is applied, and would otherwise pile up in memory.
 """
 
+LARGE_SHARD_BYTES = 16 * MIB
+"""From this size, a shard keeps a backlog for an absent follower. A smaller one is quickly sent whole."""
 
-def limit_backlog(jobs: StorageJobs, core: LoggedCore) -> None:
+
+def limit_backlog(jobs: StorageJobs, core: LoggedCore, shard_bytes: int) -> None:
     """Let a core's backlog use what the other groups leave of the node's limit."""
     backlog = core.followers.backlog
     backlog.block_bytes = jobs.context.bounds.snapshot_chunk_bytes
     backlog.max_bytes = max(0, backlog.size_bytes + jobs.backlog_room_bytes()) if core.followers.peers else 0
+    backlog.max_missed_bytes = shard_bytes if shard_bytes >= LARGE_SHARD_BYTES else 0
 
 
 def queue_backlog_job(jobs: StorageJobs, group: LogReplicaBase, request: BacklogRead | BacklogWrite) -> None:

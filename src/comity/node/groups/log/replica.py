@@ -676,7 +676,7 @@ class LogReplica(LogReplicaBase):
         self.machine.synced()
         if self.machine.durable > self.core.compaction_index():
             if isinstance(self.core, LoggedCore):
-                catch_up.limit_backlog(self.jobs, self.core)
+                catch_up.limit_backlog(self.jobs, self.core, self.machine.context.weight)
             self.core.compact(now_ns, self.machine.durable)
             self.context.dirty_groups[self.key] = None
 
