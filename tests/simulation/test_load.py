@@ -41,6 +41,10 @@ def test_short_partition_starves_no_client(seed: int) -> None:
     assert run_case(case).violation is None
 
 
+def test_handover_under_overload_needs_no_further_election() -> None:
+    assert run_case(load_case(320)).violation is None
+
+
 def test_saved_load_case_replays_exactly() -> None:
     case = load_case(1)
     assert run_case(decode_case(encode_case(case))).trace_hash == run_case(case).trace_hash

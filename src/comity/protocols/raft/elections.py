@@ -280,7 +280,11 @@ class Elections:
         self.transferring = transfer
         self.enter_term(self.term + 1, self.node)
         self.votes = {}
-        self.set_campaign_timer(now_ns)
+        if transfer:
+            # There is no rival to split the vote, and an early retry would discard the votes of busy peers.
+            self.set_timer(now_ns)
+        else:
+            self.set_campaign_timer(now_ns)
         request = RequestVote(self.term, self.log.last, self.log.last_term, transfer)
         for voter in self.other_voters():
             self.disk.send_durable(voter, request)
