@@ -132,8 +132,8 @@ class WriteDrain:
         report = messages.WriteDrainReport(self.access.gate.state.since, facts[context.node], is_query)
         for peer in sorted(context.connected_peers):
             is_early = context.flow.has_queued(peer, WRITE_KINDS, self._quiet_ns)
-            told = replace(report, facts=report.facts & DURABLE) if is_early else report
-            context.send(peer, 0, messages.KIND_WRITE_DRAIN, messages.encode(told))
+            sent = replace(report, facts=report.facts & DURABLE) if is_early else report
+            context.send(peer, 0, messages.KIND_WRITE_DRAIN, messages.encode(sent))
 
     def _is_quiet(self) -> bool:
         is_late = self._adopted_ns < self.context.deadlines.late_ns()

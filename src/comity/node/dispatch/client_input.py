@@ -212,7 +212,7 @@ class ClientInput:
         return connection.paused
 
     def _continue(self, connection: Connection) -> None:
-        """Go on with a connection's input, now or when its turn comes."""
+        """Continue with a connection's input, now or when its turn comes."""
         if connection.is_in_line:
             return
         if not connection.unparsed and self.pacing.is_light(connection):

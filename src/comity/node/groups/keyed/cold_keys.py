@@ -45,7 +45,7 @@ class ColdKeys:
         return self._cache.missing_records([CLIENT + key for key in keys])
 
     def prepare(self, request: ClientRequest, then: Callable[[ClientRequest, Fetch], None]) -> None:
-        """Call `then` once the request's keys are in memory. It must see to the release of the fetch."""
+        """Call `then` once the request's keys are in memory. It must release the fetch."""
         fetch = self._context.disk_reads.fetch(self._cache)
         fetch.on_progress = partial(self._deadlines.on_progress, request.arrived_ns)
         self.requests[fetch] = request

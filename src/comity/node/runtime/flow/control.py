@@ -211,7 +211,7 @@ class FlowControl:
         )
 
     def has_queued_client_data(self) -> bool:
-        """Return whether publications, proxied requests or replies wait to be sent. Nobody repeats those."""
+        """Return whether publications, proxied requests or replies wait to be sent. They are never resent."""
         return any(self.has_queued(peer, UNLIMITED_KINDS) for peer in self.busy)
 
     def longest_link(self) -> tuple[int, int]:
