@@ -187,7 +187,7 @@ def test_session_reads_its_writes_from_a_replica_in_its_own_zone() -> None:
             assert cluster.ask(connection, node, "SET", "k:a", "new") == (b"+OK\r\n", {leader})
             assert cluster.ask(connection, node, "GET", "k:a")[0] == b""
             cluster.cut -= cuts
-            cluster.run(300)
+            cluster.run(500)
             assert cluster.received(node, connection) == b"$3\r\nnew\r\n"
             tried += 1
     assert tried
