@@ -414,11 +414,11 @@ class CommandContext(WriteBackCache):
             self.ordered_index.put(key, expires_ms)
         if before is None:
             self.keys += 1
-        elif before.__class__ is not bytes and not _is_same_value(before, data):
+        elif before.__class__ is not bytes and before is not data and not _is_same_value(before, data):
             self._free_value(key, before)
             if before.kind.may_be_empty:
                 self.signal_ready(key)  # Wake clients blocked on the stream that was replaced.
-        if data.__class__ is not bytes and not _is_same_value(data, before):
+        if data.__class__ is not bytes and before is not data and not _is_same_value(data, before):
             if data.kind.has_field_ttls and data.metadata:
                 self.field_expiry.add(data.metadata, key)
                 self.field_ttls_set += len(data.trees[2])

@@ -106,7 +106,7 @@ class ReadAhead:
         if now_ns < self._next_check_ns:
             return False
         self._next_check_ns = now_ns + CHECK_INTERVAL_NS
-        return True
+        return bool(self._replica.machine.context.highest_evicted_hash)  # Otherwise the check reads nothing.
 
     def is_ready(self, entries: deque[Committed]) -> bool:
         """Return whether the first entry can be applied now. If not, the group gets a turn once it may."""
