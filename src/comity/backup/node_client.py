@@ -118,7 +118,7 @@ class Nodes(ABC):
             self._receive(0.0)
         for address, link in list(self._links.items()):
             if any(self.now_s() > call.since_s + DISCONNECT_AFTER_S for call in link.calls.values()):
-                self._close_link(address, "no answer")
+                self.close_link(address, "no answer")
         return [at for at in self._keep_connections(addresses) if not self._links[at].is_overdue]
 
     def send(self, address: str, request: Request, kind: Any, then: Callable[[Any], None]) -> int:
@@ -183,14 +183,14 @@ class Nodes(ABC):
         try:
             reply = NO_REPLY if data is None else self._decode(data, call.kind)
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
-            self._close_link(address, error)
+            self.close_link(address, error)
             reply = NO_REPLY
         call.then(reply)
 
     def _decode(self, data: bytes, kind: Any) -> Any:
         return _DECODERS[kind].decode(data)
 
-    def _close_link(self, address: str, reason: object) -> None:
+    def close_link(self, address: str, reason: object) -> None:
         """Fail the requests that a node has not answered."""
         self.last_error, calls = f"{address}: {reason}", self._links[address].calls
         failed = list(calls.values())
@@ -210,7 +210,7 @@ class RespNodes(Nodes):
 
     def _keep_connections(self, addresses: Collection[str]) -> list[str]:
         for address in set(self._connections) - set(addresses):
-            self._close_link(address, "no answer")
+            self.close_link(address, "no answer")
         for address in set(addresses) - self._dialling - set(self._connections):
             self._dialling.add(address)
             threading.Thread(target=self._dial, args=(address,), daemon=True).start()
@@ -224,10 +224,10 @@ class RespNodes(Nodes):
         finally:
             self._dialling.remove(address)
 
-    def _close_link(self, address: str, reason: object) -> None:
+    def close_link(self, address: str, reason: object) -> None:
         if (connection := self._connections.pop(address, None)) is not None:
             connection.disconnect()
-        super()._close_link(address, reason)
+        super().close_link(address, reason)
 
     def _transmit(self, address: str, sequence: int, request: Request) -> bool:
         if (connection := self._connections.get(address)) is None:
@@ -235,7 +235,7 @@ class RespNodes(Nodes):
         try:
             connection.send_command("COMITY.BACKUP", encode(request))
         except (redis.RedisError, OSError) as error:
-            self._close_link(address, error)
+            self.close_link(address, error)
             return False
         return True
 
@@ -260,7 +260,7 @@ class RespNodes(Nodes):
         except redis.ResponseError as error:
             data, self.last_error = None, f"{address}: {error}"
         except (redis.RedisError, OSError) as error:
-            self._close_link(address, error)
+            self.close_link(address, error)
             return True
         self._on_reply(address, next(iter(calls)), data)
         return True
