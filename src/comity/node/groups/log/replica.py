@@ -705,6 +705,8 @@ class LogReplica(LogReplicaBase):
 
     def health(self) -> str:
         if not self.core.members.voters:
+            if self.core.leader and (progress := catch_up.receiver_health(self)):
+                return progress  # The membership arrives with the snapshot.
             own = self.peers.addresses()[self.context.node]
             where = f"{own['peer'] or 'PEER_HOST:PORT'} {own['redis']}".strip()
             return (
