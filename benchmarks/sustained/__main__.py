@@ -110,7 +110,7 @@ class Run:
                 "expired_keys": max(0, stored - self.keys - self.load.live_sessions()),
                 "memory_mib": self._memory_mib(),
                 "unanswered": self.load.unanswered(),
-                "errors": self.load.errors.total(),
+                "errors": dict(self.load.errors),
                 "backup_age_ms": json.loads(
                     await asyncio.to_thread(client.execute_command, "COMITY.BACKUP")
                 ).get("age_ms"),

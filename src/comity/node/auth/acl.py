@@ -41,7 +41,7 @@ LEASE_EXPIRED = Denial(
     "CLUSTERDOWN this node cannot reach the cluster to check permissions: nothing was done; use another node",
 )
 AWAITS_LEASE = Denial(AUTH, b"", LEASE_EXPIRED.text)
-"""Not a rejection: the command must wait, because long commands have delayed the renewal of the lease."""
+"""Not a rejection: the command must wait, because a busy node has delayed the renewal of the lease."""
 WRITE = "write"
 """The `Denial.missing` of a command that the `WriteGate` rejects. It is not logged."""
 STATE_COMMANDS = frozenset(
@@ -85,6 +85,8 @@ class AccessControl:
         self._lease_was_held = False
         """Whether this node has ever held an ACL lease. Only then is an expiry logged as a warning."""
         self._timer = context.timers.register(TimerId.ACL_EXPIRY, self.expire_lease)
+        self._expected_until_ns = 0
+        """The end of a confirmed renewal that does not count yet, or 0."""
         self._awaits_lease = False
         """Whether the lease has ended while nodes were busy, so that commands wait for its renewal."""
         self.lease_expired = False
@@ -282,23 +284,31 @@ class AccessControl:
     def renew_lease(self, until_ns: int) -> None:
         """Extend the ACL lease to `until_ns`. `NEVER` means that no lease is needed."""
         self.lease_until_ns = until_ns
+        if until_ns >= self._expected_until_ns:
+            self._expected_until_ns = 0
         self._timer.set(until_ns)
         self._lease_was_held |= self.context.now_ns < until_ns < NEVER
         self._awaits_lease = False
         if self.lease_expired:
             self._set_lease_expired(expired=False)
 
+    def expect_lease(self, until_ns: int) -> None:
+        """Record that the leader has confirmed a renewal, which counts once this node has applied the log."""
+        self._expected_until_ns = until_ns
+
     def expire_lease(self) -> None:
         """Expire the ACL lease, which rejects most commands until it is renewed.
 
         A long command can delay the renewal. The lease cannot be extended for it, because a change of users
         waits only for the usual length. So during a `TimeoutExtension`, commands wait instead of failing.
+        They also wait while this node reaches the leader, and is only behind in applying the log.
         """
         self.lease_until_ns = NEVER
         if not self.lease_expired:
             self._awaits_lease = self._lease_was_held
             self._set_lease_expired(expired=True)
-        self._awaits_lease &= self.context.timeout_extension.ns > 0
+        is_behind = self.context.now_ns < self._expected_until_ns
+        self._awaits_lease &= is_behind or self.context.timeout_extension.ns > 0
         self._timer.set(self.context.now_ns + BUSY_CHECK_NS if self._awaits_lease else NEVER)
         if self._awaits_lease:
             return

@@ -9,6 +9,7 @@ there is no lease.
 
 from __future__ import annotations
 
+from collections import deque
 from dataclasses import dataclass
 
 from comity.formats.versions import FIRST
@@ -27,6 +28,7 @@ LEASE_EXPIRY_WAIT_NS = 3000 * MILLISECOND_NS
 RENEW_INTERVAL_NS = 800 * MILLISECOND_NS
 REQUEST_TIMEOUT_NS = 1000 * MILLISECOND_NS
 RETRY_NS = 100 * MILLISECOND_NS
+MAX_UNAPPLIED_RENEWALS = 64
 
 
 @dataclass(eq=False)
@@ -44,15 +46,15 @@ class AclLease:
         self._request_id = 0
         self._requested_ns = 0
         """When the latest renewal was requested. Its lease counts from then."""
-        self._read_index = -1
-        """The metadata log index that this node must apply before its lease is extended; -1 if no renewal is
-        waiting for that.
+        self._unapplied: deque[tuple[int, int]] = deque(maxlen=MAX_UNAPPLIED_RENEWALS)
+        """The read index and request time of each renewal that waits for this node to apply that far. Under
+        load, that can take longer than the interval between renewals.
         """
 
     @property
     def awaits_apply(self) -> bool:
         """Whether a renewal waits for this node to apply the metadata log."""
-        return self._read_index >= 0
+        return bool(self._unapplied)
 
     def on_catalogue_changed(self) -> None:
         """Load the users of a new catalogue, and start or stop renewing the lease."""
@@ -60,6 +62,7 @@ class AclLease:
         self.access.set_users(catalogue.users)
         if not catalogue.users:
             self.deadline_ns = self.context.now_ns if self.metadata.initial_users else NEVER
+            self._unapplied.clear()
             self.access.renew_lease(NEVER)
         elif self.deadline_ns == NEVER:
             # A node that has just started may have an old catalogue, so it gets no initial lease.
@@ -80,7 +83,7 @@ class AclLease:
             self._propose_initial_users()
             return
         default.core_callbacks.pop(self._request_id, None)
-        self._request_id, self._requested_ns, self._read_index = self.context.next_request_id(), now, -1
+        self._request_id, self._requested_ns = self.context.next_request_id(), now
         self.deadline_ns = now + REQUEST_TIMEOUT_NS
         default.core_callbacks[self._request_id] = self._on_read_index
         default.core.read(now, self._request_id)
@@ -103,20 +106,22 @@ class AclLease:
 
     def _on_read_index(self, outcome: Outcome) -> None:
         if isinstance(outcome, ReadAt):
-            self._read_index = outcome.index
+            self._unapplied.append((outcome.index, self._requested_ns))
+            self.access.expect_lease(self._requested_ns + LEASE_NS)
+            self.deadline_ns = self._requested_ns + RENEW_INTERVAL_NS
             self.context.reconcile_due = True
             self.tick()
         else:
             self.deadline_ns = self.context.now_ns + RETRY_NS
-            self.context.timers.invalidate(TimerId.CATALOGUE)
+        self.context.timers.invalidate(TimerId.CATALOGUE)
 
     def tick(self) -> None:
         """Extend the lease once this node has applied the metadata log up to the renewal's read index. Call
         after applying entries, while `awaits_apply` is true.
         """
-        if 0 <= self._read_index <= self.metadata.router.default.machine.applied:
-            self._read_index = -1
-            self.deadline_ns = self._requested_ns + RENEW_INTERVAL_NS
-            self.context.timers.invalidate(TimerId.CATALOGUE)
-            if self.context.now_ns < self._requested_ns + LEASE_NS:  # A long turn may have outlasted it.
-                self.access.renew_lease(self._requested_ns + LEASE_NS)
+        while self._unapplied and self._unapplied[0][0] <= self.metadata.router.default.machine.applied:
+            _, requested_ns = self._unapplied.popleft()
+            if self.context.now_ns < requested_ns + LEASE_NS:
+                self.access.renew_lease(requested_ns + LEASE_NS)
+            else:  # It came too late, but the commands that wait for a later one are getting closer.
+                self.context.deadlines.on_progress(requested_ns)
