@@ -177,7 +177,7 @@ class CatalogueLease(Commands):
                 self.clients.deliver([request], [PARK_TIMEOUT if reply is HELD else cast(bytes, reply)])
 
         def on_patience_over() -> None:
-            if is_waiting and self.router.default.reads.awaiting_apply:
+            if is_waiting and self.router.default.reads_await_apply():
                 # A majority has answered, and the resend of a lost entry may take this much longer.
                 self._delay(self.context.now_ns + PATIENCE_NS, partial(resume, None))
             else:

@@ -248,6 +248,10 @@ class LogReplicaBase(LocalReplica):
         return ahead_ms if ahead_ms > MAX_SKEW_MS else 0
 
     @abc.abstractmethod
+    def reads_await_apply(self) -> bool:
+        """Return whether reads have their read index, and wait for this replica to apply that far."""
+
+    @abc.abstractmethod
     def administer(self, operation: Operation, done: Callable[[Outcome], None]) -> None:
         """Start a membership change or a leadership transfer. `done` is called in a later turn."""
 

@@ -703,6 +703,9 @@ class LogReplica(LogReplicaBase):
         """Whether no write batch of this node is in flight."""
         return not self.writes.inflight_batches
 
+    def reads_await_apply(self) -> bool:
+        return bool(self.reads.awaiting_apply)
+
     def health(self) -> str:
         if not self.core.members.voters:
             if self.core.leader and (progress := catch_up.receiver_health(self)):
