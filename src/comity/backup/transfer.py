@@ -55,7 +55,7 @@ class SnapshotTransfer:
         """Send as many requests as the window and the rate allow."""
         window = int(self._window) if self.packer.allows_pipelining else 1
         while self.chunks_in_flight < window and self.may_request and (log := self._next_log()) is not None:
-            # Each request waits for turns of the node, which are long under load, so few large ones are best.
+            # Each request has a long delay on a busy node, so use few large requests.
             count = min(max(1, window // 2), MAX_CHUNKS_PER_READ) if log.is_streaming else 1
             if self.chunks_in_flight + count > window:
                 return

@@ -34,7 +34,7 @@ PARTIAL_AFTER_BYTES = 1 << 20
 client's backpressure then applies to them.
 """
 NOTICES_PER_DEADLINE = 5
-"""How often, within a request deadline, senders are told that their requests advance."""
+"""How often, within a request deadline, senders are notified of progress."""
 
 REPLY_TOO_LARGE = (
     b"-INDETERMINATE the command was carried out, and its answer is too large to be brought from the node "
