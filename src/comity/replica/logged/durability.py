@@ -30,7 +30,7 @@ class DurabilityTracker:
         self.hard_state_written = 0
         """The value that `synced` must reach for the latest hard state to be durable."""
         self.delays_acks = False
-        """Whether the host has so much to apply that the sender must wait."""
+        """Whether the sender must wait, because too many entries are unapplied."""
         self.held_ack: Send | None = None
 
     def release_ack(self) -> None:

@@ -85,7 +85,7 @@ class MigrationSource(abc.ABC):
 
     @property
     def is_outrun(self) -> bool:
-        """Whether changed keys take so much of the copy that it must hurry in order to finish."""
+        """Whether the copy must speed up to keep pace with changed keys."""
         return False
 
     @property

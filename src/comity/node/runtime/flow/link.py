@@ -139,7 +139,7 @@ class Link:
         if (group, kind) not in self.waiting or kind == KIND_RELAYED:  # Replies need no order.
             if size <= MAX_CONTROL_BYTES and kind not in UNLIMITED_KINDS:
                 return True
-            # Queued data stops at the window, so small requests usually find room above it.
+            # Small requests may exceed the window, so that queued data rarely delays them.
             fits = size <= BULK_BYTES and self._sent + size - self._confirmed <= window + window // 2
             if fits and not (self.waiting and self._sent - self._confirmed > window + window // 4):
                 self.count(size)
