@@ -539,6 +539,8 @@ def _options(block_cache: Cache, open_tables: int, compaction: CompactionPolicy)
     options.set_skip_stats_update_on_db_open(True)
     options.set_max_open_files(open_tables)
     options.set_paranoid_checks(True)
+    # Otherwise closing a view deletes the tables that only it needed, while the GIL is held.
+    options.set_avoid_unnecessary_blocking_io(True)
     return options
 
 
