@@ -200,7 +200,9 @@ class Nodes(ABC):
 
 
 class RespNodes(Nodes):
-    """Reaches the nodes at their Redis ports. `connect` opens a redis-py connection to an address."""
+    """Reaches the nodes at their Redis ports. `connect` opens a redis-py connection to an address. It must not
+    decode replies, because redis-py 5 parses them already in `can_read`.
+    """
 
     def __init__(self, connect: Callable[[str], Any]) -> None:
         super().__init__()
@@ -256,7 +258,7 @@ class RespNodes(Nodes):
         try:
             if not connection.can_read(within_s):
                 return False
-            data = connection.read_response(disable_decoding=True)
+            data = connection.read_response()
         except redis.ResponseError as error:
             data, self.last_error = None, f"{address}: {error}"
         except (redis.RedisError, OSError) as error:

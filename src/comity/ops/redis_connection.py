@@ -106,7 +106,7 @@ def _resolve_admin_addresses(admins: str) -> list[str]:
     return [address for address in found if address]
 
 
-def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S) -> Any:
+def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S, *, as_text: bool = True) -> Any:
     """Return a client for a Redis address. It never retries, because a failed command may have been
     executed.
     """
@@ -125,7 +125,7 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S) -> Any:
         host=host.strip("[]"),
         port=int(port),
         protocol=2,
-        decode_responses=True,
+        decode_responses=as_text,
         retry=Retry(NoBackoff(), 0),
         **handshake_options(TOOL_LIBRARY),
         **(timeouts | current().connection_options | current().for_redis),

@@ -117,7 +117,7 @@ def wait_for_exit(progress: Progress) -> bool:
 
 def open_connection(address: str) -> Any:
     """Open a single connection to a node, for `RespNodes`."""
-    connection = connect(address, MAX_EXTRA_WAIT_S).connection_pool.make_connection()
+    connection = connect(address, MAX_EXTRA_WAIT_S, as_text=False).connection_pool.make_connection()
     connection.connect()
     return connection
 
