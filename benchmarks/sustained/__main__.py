@@ -1,7 +1,7 @@
 """Measures the capacity of a cluster with slow links and disks, and then runs it at half of that, with bursts
 at twice that. Meanwhile a follower is replaced and a backup runs. Needs Linux and a C compiler.
 
-Exits with 1 after an election, a client error, or more memory than the limit.
+Exits with 1 after an election, a client error, a backup without a recovery point, or too much memory.
 """
 
 from __future__ import annotations
@@ -76,7 +76,8 @@ class Run:
             self.report("backup", cluster.run("backup", "stop").strip())
         self.report("elections", cluster.term() - first_term)
         self.report("peak_mib", self._peak_bytes >> 20)
-        return not (load.errors or self.results["elections"] or self.results["peak_mib"] > MEMORY_LIMIT_MIB)
+        failed = load.errors or self.results["elections"] or self.results["peak_mib"] > MEMORY_LIMIT_MIB
+        return not failed and self.results["sample"]["backup_age_ms"] is not None
 
     async def _replace_follower(self, name: str) -> None:
         self._memory_mib()
@@ -106,14 +107,13 @@ class Run:
         for number in range(1, self.periods * SAMPLES_PER_PERIOD + 1):
             await asyncio.sleep(began_s + number * self.period_s / SAMPLES_PER_PERIOD - time.monotonic())
             stored = await asyncio.to_thread(client.dbsize)  # As in Redis, this includes expired keys.
+            backup = json.loads(await asyncio.to_thread(client.execute_command, "COMITY.BACKUP"))
             sample = {
                 "expired_keys": max(0, stored - self.keys - self.load.live_sessions()),
                 "memory_mib": self._memory_mib(),
                 "unanswered": self.load.unanswered(),
                 "errors": dict(self.load.errors),
-                "backup_age_ms": json.loads(
-                    await asyncio.to_thread(client.execute_command, "COMITY.BACKUP")
-                ).get("age_ms"),
+                "backup_age_ms": backup["age_ms"] if backup and backup["newest_ms"] else None,
             }
             self.results["samples"].append(sample)
             self.report("sample", sample)
