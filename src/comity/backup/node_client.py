@@ -200,8 +200,8 @@ class Nodes(ABC):
 
 
 class RespNodes(Nodes):
-    """Reaches the nodes at their Redis ports. `connect` opens a redis-py connection to an address. It must not
-    decode replies, because redis-py 5 parses them already in `can_read`.
+    """Reaches the nodes at their Redis ports. `connect` opens a redis-py connection to an address. It must
+    not decode replies, because redis-py 5 parses them already in `can_read`.
     """
 
     def __init__(self, connect: Callable[[str], Any]) -> None:
