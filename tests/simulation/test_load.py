@@ -34,9 +34,11 @@ def test_first_burst_on_several_shards_starves_no_client(seed: int) -> None:
     assert run_case(case).violation is None
 
 
-@pytest.mark.parametrize("seed", [119, 154])
-def test_short_partition_starves_no_client(seed: int) -> None:
-    case = load_case(seed)
+@pytest.mark.parametrize(
+    ("protocol", "seed"), [("raft", 119), ("raft", 154), ("chain", 35), ("primary-backup", 154)]
+)
+def test_short_partition_starves_no_client(protocol: str, seed: int) -> None:
+    case = load_case(seed, protocol)
     assert [fault.kind for fault in case.faults] == ["isolate"]
     assert run_case(case).violation is None
 

@@ -329,6 +329,7 @@ class CatalogueReconciler:
             if self.context.node in migration.absent:
                 self._fail_stale_requests(migration)
         self._track_handovers(before, next_version, leaving)
+        serving = [log for log in self.router.log_replicas() if not log.is_standby]
         for keyspace in changed:
             self._reconcile_group(keyspace)
         if self.metadata.ready:
@@ -344,6 +345,9 @@ class CatalogueReconciler:
             if stages.get(number, COPYING) == COPYING and all(group.number != number for group in leaving):
                 replica.set_catalogue_version(version, leaving=number in stages)
         self._reroute_requests(before)
+        for log in serving:
+            if log.is_standby:  # It has left the view, and may get no entries for a long time.
+                log.requeue_unsent()
         if version > next_version:
             self._reroute_writes()
         if swapped := database_swaps.changed_databases(before, catalogue):
@@ -433,8 +437,8 @@ class CatalogueReconciler:
             replica = self.factory.create(keyspace)
         elif replica is not None and replica.view is not None and replica.view.epoch < keyspace.view.epoch:
             replica.apply_view(keyspace.view)
-        if replica is not None and not replica.uses_views:
-            # A learner cannot serve clients yet, and an outgoing log replica should no longer serve them.
+        if replica is not None:
+            # A joining replica may be far behind, and an outgoing log replica should no longer serve clients.
             here = node in (*keyspace.view.nodes, *(keyspace.view.outgoing if replica.keyed else ()))
         if replica is not None and replica.is_leader and keyspace.nodes[0] != node:
             self._full_check_ns = 0  # Another node is the preferred leader, see `follow_view`.

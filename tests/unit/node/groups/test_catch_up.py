@@ -90,6 +90,15 @@ def test_distant_replica_catches_up_from_a_backlog_on_disk(mode: str) -> None:
     run.assert_converges()
 
 
+@pytest.mark.parametrize("mode", ["chain", "primary-backup"])
+def test_clients_of_a_joining_replica_are_served_by_another(mode: str) -> None:
+    run = CatchUp(mode, transfer_rate_bytes=50_000)
+    run.write_until(run.stored_backlog_bytes, 15)
+    assert run.cluster.call(3, ("INCR", "k:n"), within_ms=1500) == b":1\r\n"
+    assert run.cluster.call(3, ("GET", "k:n"), within_ms=1500) == b"$1\r\n1\r\n"
+    assert not run.has_caught_up()
+
+
 def test_transfer_resumes_after_a_partition() -> None:
     run = CatchUp()
     run.write_until(lambda: run.stored_backlog_bytes() > 50_000, 10)

@@ -340,9 +340,11 @@ class LogReplica(LogReplicaBase):
             self.context.dirty_groups[self.key] = None
 
     def _may_throttle(self, now_ns: int) -> bool:
-        """Return whether a standby may apply slowly: not if that has failed to keep up with the writes."""
+        """Return whether a standby may apply slowly: not if that has failed to keep up with the writes, nor
+        in a group with views, whose commits may wait for a joining replica.
+        """
         self._lagging_since_ns = min(self._lagging_since_ns, now_ns)
-        return now_ns - self._lagging_since_ns < MAX_THROTTLED_NS
+        return not self.uses_views and now_ns - self._lagging_since_ns < MAX_THROTTLED_NS
 
     @property
     def is_lagging(self) -> bool:  # type: ignore[override]
