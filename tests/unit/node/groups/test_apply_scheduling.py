@@ -165,3 +165,19 @@ def test_forwarded_batches_are_resent_only_if_one_was_lost() -> None:
         assert [cluster.received(node, each) for each in (first, second)] == [b":1\r\n", b":2\r\n"]
         assert metrics.resent_batches == (2 if lost else 0)
         assert cluster.call(leader, ("GET", f"key{lost}")) == b"$2\r\nab\r\n"
+
+
+def test_batch_that_is_resent_to_a_new_leader_is_applied_once() -> None:
+    cluster = Cluster(3)
+    leader = cluster.elect()
+    cluster.run(1000)
+    origin, successor = sorted(cluster.hosts.keys() - {leader})
+    cluster.cut = {(leader, origin), (successor, leader)}  # Only the successor gets the entry.
+    log, client = cluster.hosts[successor].default.core.log, cluster.connect(origin)
+    cluster.send(origin, client, ("INCR", "counter"))
+    assert b"counter" in bytes(log.entry(log.last).payload)
+    cluster.kill(leader)
+    cluster.run(3000)
+    assert cluster.hosts[origin].context.metrics.forwarded_batches > 1
+    assert cluster.received(origin, client) == b":1\r\n"
+    assert cluster.call(successor, ("GET", "counter")) == b"$1\r\n1\r\n"
