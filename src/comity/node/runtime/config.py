@@ -133,6 +133,9 @@ class HostConfig(msgspec.Struct, frozen=True, kw_only=True):
     # Keyspaces to create once, if the catalogue lacks them.
     wanted: tuple[KeyspaceSpec, ...] = ()
     bounds: NodeLimits = NodeLimits()
+    # How long a request may outlast an outage: a blocking pop that may be in the log, or any request with
+    # `comity-outage wait`.
+    outage_limit_ns: int = 60 * SECOND_NS
     version: str = ""
     # The unique ID of this node's data directory; empty if it has none.
     directory: str = ""
