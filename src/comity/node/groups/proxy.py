@@ -247,8 +247,11 @@ class GroupProxy(RemoteGroup):
             run.connection.written |= relayed.written
         elif relayed.written is None and run.mode == LOG:
             self._assume_write(run.connection, relayed.token)
-        # A blocking command or COMITY.AT would be repeated without its request ID.
-        loses_id = inflight.client_ids and (run.finish or run.connection.original_command)
+        # A blocking command or COMITY.AT would be repeated without its request ID, and a prepare as a new
+        # transaction.
+        loses_id = run.connection.is_internal or (
+            inflight.client_ids and (run.finish or run.connection.original_command)
+        )
         if inflight.retried and run.mode == LOG and (loses_id or inflight.swap_epoch != self.swap_epoch):
             # The new group could not recognize commands that an earlier attempt has executed.
             replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]

@@ -106,8 +106,8 @@ class CommitProtocol:
         """Take over an in-doubt transaction: find its outcome, unless given, and tell all participants.
 
         A given outcome is then garbage-collected, after which the participants reject this transaction and
-        all earlier ones of its coordinator. So give it only once those have passed their deadline. An outcome
-        that is found here stays, because its coordinator may just be slow.
+        all earlier ones of its coordinator. Any of those that still waits ends with an unknown outcome, so
+        give it late. An outcome that is found here stays, because its coordinator may just be slow.
         """
         if name in self.transactions:
             return

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 from tests.support.memory_client import Client, started
 
+from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime.errors import INDETERMINATE
 from comity.node.txn.commit import coordinator as coordinator_module
 from comity.protocols.two_phase import Step
 
@@ -75,3 +77,71 @@ def test_outcome_of_a_dead_coordinator_is_collected_after_the_deadline(monkeypat
     assert not any(table.votes for table in tables(cluster))
     cluster.run(4000)
     assert not any(table.has_pending for table in tables(cluster))
+
+
+def with_movable_keyspaces():
+    cluster = started()
+    admin = Client(cluster, cluster.elect())
+    assert admin("KEYSPACE CREATE a") == admin("KEYSPACE CREATE b") == b"OK"
+    cluster.run(1000)
+    return cluster, admin, cluster.hosts[1].router.by_name[b"a"].number
+
+
+def is_deleted_within(cluster, number, seconds):
+    """Run while the queues of all nodes advance, so that no transaction times out."""
+    for _ in range(10 * seconds):
+        for host in cluster.hosts.values():
+            host.context.deadlines.on_progress(0)
+        cluster.run(100)
+        if all(host.coordinator.was_deleted(number) for host in cluster.hosts.values()):
+            return True
+    return False
+
+
+@pytest.mark.parametrize("was_prepared", [True, False])
+def test_transaction_that_outlives_a_migrated_shard_runs_once(monkeypatch, was_prepared):
+    monkeypatch.setattr(coordinator_module, "OUTCOME_RESEND_MS", 100)
+    cluster, admin, source = with_movable_keyspaces()
+    leaders = {cluster.hosts[1].router.by_name[name].core.leader for name in (b"a", b"b")}
+    node = min(cluster.hosts.keys() - leaders)
+    coordinator = cluster.hosts[node].coordinator
+    on_reply = coordinator._on_reply
+
+    def lose_vote(request, reply, session):
+        on_reply(request, INDETERMINATE if request.participant == source else reply, session)
+
+    coordinator._on_reply = lose_vote
+    client = transfer(cluster, node, "x") if was_prepared else None
+    resume = delay(coordinator, lambda request: request.participant == source)
+    client = client or transfer(cluster, node, "x")
+    assert admin("KEYSPACE ALTER a SHARDS 2") == b"OK"
+    assert is_deleted_within(cluster, source, 20)
+    resume()
+    cluster.turn(node)
+    (reply,) = client.receive()
+    assert admin("MGET a:x b:x") == [b"1", b"1"]
+    assert "INDETERMINATE" in reply if was_prepared else reply == [1, 1]
+
+
+@pytest.mark.parametrize("ending", ["", "KEYSPACE ALTER a SHARDS 3 FORCE", "KEYSPACE DROP a DELETE"])
+def test_migrated_shard_without_a_worker_keeps_an_outcome_that_another_shard_needs(monkeypatch, ending):
+    cluster, admin, source = with_movable_keyspaces()
+    resumes = [
+        delay(host.coordinator, lambda request: request.participant != source and request.step is Step.DECIDE)
+        for host in cluster.hosts.values()
+    ]
+    assert transfer(cluster, admin.node, "x").receive() == [[1, 1]]
+    assert admin("KEYSPACE ALTER a SHARDS 2") == b"OK"
+    cluster.run(1000)
+    with monkeypatch.context() as patch:
+        for name in ("can_migrate", "is_replicating"):
+            patch.setattr(LogReplica, name, property(lambda group: group.number != source))
+        assert not is_deleted_within(cluster, source, 8)
+        if ending:
+            admin.send(ending)
+            assert is_deleted_within(cluster, source, 8)
+            return
+    for resume in resumes:
+        resume()
+    assert is_deleted_within(cluster, source, 8)
+    assert admin("MGET a:x b:x") == [b"1", b"1"]

@@ -29,7 +29,9 @@ BACKOFF_NS, MAX_BACKOFF_NS = 1000 * MILLISECOND_NS, 30_000 * MILLISECOND_NS
 pause between restarts.
 """
 CLEANUP_GRACE_NS = 6000 * MILLISECOND_NS
-"""This long after the cutover, every request that was routed to the old groups has been answered."""
+"""How long after the cutover the old groups are kept for silent nodes. Requests may live longer: one that
+was sent to a removed group ends with an unknown outcome.
+"""
 FENCE_TIMEOUT_NS = 3500 * MILLISECOND_NS
 """How long dropping a keyspace waits for its external backend to confirm the write fence."""
 NODE_DOWN_NS = 3000 * MILLISECOND_NS
@@ -205,10 +207,13 @@ class MigrationCoordinator:
                 return migrations.unfreeze(catalogue, name)
         else:
             grace_expired = now - state.stage_started_ns > CLEANUP_GRACE_NS
+            may_lose_votes = grace_expired and (
+                migration.desired.drop or migration.desired.force or preempted
+            )
             cleared = all(
                 progress[source].done
                 if source in progress
-                else self._can_remove_without_worker(migration, source, grace_expired)
+                else self._can_remove_without_worker(migration, source, may_lose_votes)
                 for source in migration.sources
             )
             if cleared and (not self.unconfirmed_nodes(migration.since) or grace_expired):
@@ -249,14 +254,15 @@ class MigrationCoordinator:
                 self.context.call_engine(url, partial(fence_existing_namespace, space), *callbacks)
         return all(state.fences[space] for space in urls)
 
-    def _can_remove_without_worker(self, migration: Migration, source: int, grace_expired: bool) -> bool:
+    def _can_remove_without_worker(self, migration: Migration, source: int, may_lose_votes: bool) -> bool:
         """Return whether a source group that has no migration worker can be removed after the cutover.
 
-        A log-replicated group is kept for a grace period, because other groups may still ask it for
-        transaction outcomes.
+        A log-replicated group is kept, because other groups may ask it for transaction outcomes after any
+        delay. Only a drop or FORCE gives up on one that has no leader.
         """
         return source not in migration.retained_sources and (
-            grace_expired or not is_log_replicated(self.protocol_of_group(source))
+            (may_lose_votes and not self._eligible_worker(source, 0))
+            or not is_log_replicated(self.protocol_of_group(source))
         )
 
     def _freeze(self, catalogue: Catalogue, name: str, migration: Migration) -> Catalogue:

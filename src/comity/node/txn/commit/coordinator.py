@@ -18,6 +18,7 @@ from comity.node.clients.connection import Connection
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.log.waves import Wave
+from comity.node.runtime.errors import NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
@@ -34,7 +35,7 @@ RECOVERY_DELAY_MS = 300
 """How long a prepared transaction may stay undecided before the group's leader starts to recover it."""
 OUTCOME_RESEND_MS = 25_000
 """How long after the request deadline a group's leader takes an outcome for abandoned by its coordinator,
-resends it to all participants, and garbage-collects it.
+resends it to all participants, and garbage-collects it. A coordinator that asks later gets `FORGOTTEN`.
 """
 OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
@@ -243,11 +244,16 @@ class TxnCoordinator(Stage):
     def _answer_for_deleted_group(self, requests: Sequence[Request]) -> None:
         """Answer requests on behalf of a deleted group: vote no, and acknowledge outcomes.
 
-        A group is deleted only when none of its votes can still be needed, so it has not prepared any
-        transaction that is still undecided.
+        A group is deleted only when no other group needs its votes. But other nodes may have committed a
+        transaction whose vote never reached this coordinator, so such a transaction must not run again.
         """
         for name, participant, step in [(each.name, each.participant, each.step) for each in requests]:
             if step in (Step.PREPARE, Step.ASK):
+                batch = self._undecided_batches.get(name)
+                if batch is not None and participant in batch.lost_votes:
+                    batch.abort_reason = two_phase.FORGOTTEN
+                elif batch is not None:
+                    batch.abort_reason = batch.abort_reason or migration.MOVED
                 self.core.on_vote(name, participant, yes=False)
             else:
                 self.core.on_ack(self.context.now_ns, name, participant, step)
@@ -323,6 +329,8 @@ class TxnCoordinator(Stage):
                 batch.abort_reason = reply.replace(two_phase.CLIENT_ERROR, b"-", 1)
             core.on_vote(name, participant, yes=False)
         else:
+            if batch is not None and not reply.startswith(NOT_EXECUTED_PREFIXES):
+                batch.lost_votes |= {participant}
             core.on_failure(now_ns, name, participant)
 
     def _on_unlocked(self, name: Name, participant: int) -> None:

@@ -126,6 +126,8 @@ class TxnBatch(msgspec.Struct, eq=False):
     """The keys that stay locked until a group learns the outcome, by group number."""
     abort_reason: bytes = b""
     """The reply with which a participant voted to abort, or b""."""
+    lost_votes: frozenset[int] = frozenset()
+    """The groups that may have voted, although the request for their vote has failed."""
     trace: ActiveSpan | None = None
     began_ns: int = 0
     overdue_ns: int = NEVER
