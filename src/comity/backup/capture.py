@@ -215,7 +215,11 @@ class BackupCapture:
         places = {each.node: at for at, each in present.items()}
         copies = [(copy, self._groups[number]) for number, copy in self._leaderless_copies.items()]
         work = [
-            copy.copy_changed_keys(group, [places[node] for node in group.nodes if node in places], until_s)
+            copy.copy_changed_keys(
+                group,
+                {places[node]: present[places[node]] for node in group.nodes if node in places},
+                until_s,
+            )
             for copy, group in copies
         ]
         run_together(self.nodes, work)

@@ -42,6 +42,12 @@ def cut_off_replicas(group: Group, answered: Collection[Greeting]) -> tuple[int,
     return tuple(sorted(absent))
 
 
+def has_hidden_replica(group: Group, answered: Collection[Greeting]) -> bool:
+    """Return True if a replica that has not answered the backup is in contact with one that has."""
+    heard = {peer for each in answered for peer in each.heard or ()} - {each.node for each in answered}
+    return not heard.isdisjoint(group.nodes)
+
+
 def missed_writes_warning(shares: Iterable[GroupManifest]) -> str:
     """Return a one-line warning about all keyspaces with unreachable replicas, or "" if there are none."""
     nodes: dict[str, set[int]] = {}

@@ -6,21 +6,32 @@ A periodic scan of all keys makes older backup segments (packs) obsolete.
 from __future__ import annotations
 
 from collections import Counter, OrderedDict, deque
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Generator, Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 from comity.backup.format import Base, KeyedValues, Packer
+from comity.backup.gaps import has_hidden_replica, reads_may_be_stale
 from comity.backup.node_client import Exchange, Nodes, same_request
-from comity.node.runtime.backup_messages import MAX_KEYS, Changed, Group, KeyPage, Read, ScanKeys, Values
+from comity.node.runtime.backup_messages import (
+    MAX_KEYS,
+    Changed,
+    Greeting,
+    Group,
+    KeyPage,
+    Read,
+    ScanKeys,
+    Values,
+)
 from comity.replica import LINEARIZABLE
 
 MAX_PENDING_KEYS = 1_000_000
 """With more keys than this waiting to be read, the copy starts over with a scan of all keys."""
 MAX_RECENT_KEYS = MAX_PENDING_KEYS // 4
 """The maximum number of changed keys that are remembered for reading again. Their age does not count, because
-a write that one replica has reported may wait for its quorum as long as its queue advances.
+a write that one replica has reported may wait for its quorum as long as its queue advances. Once a key
+has been forgotten, only a scan of all keys makes up for a lost replica.
 """
 KEY_COST_BYTES = 1024
 """The cost of reading one key for rate limiting, expressed in snapshot bytes."""
@@ -101,11 +112,17 @@ class RegisterCopy:
         """The changed keys reported in the last poll."""
         self._recent_changed_keys: OrderedDict[bytes, None] = OrderedDict()
         """The latest changed keys, in the order of their last reports."""
+        self._has_forgotten_keys = False
+        """Whether a key has ever been evicted from `_recent_changed_keys`."""
+        self._needs_scan = False
+        """Whether the copy may lack acknowledged writes until the current scan ends."""
+        self._has_hidden_replica = False
+        """Whether a replica missed the last poll, but may still complete the quorums of its peers."""
 
-    def copy_changed_keys(self, group: Group, replicas: Sequence[str], until_s: float) -> Steps:
+    def copy_changed_keys(self, group: Group, replicas: Mapping[str, Greeting], until_s: float) -> Steps:
         """Poll the replicas for changed keys, and add their values to the backup until the time `until_s`.
 
-        `replicas` has the addresses of the reachable replicas. Earlier ones are preferred for reading values.
+        `replicas` has the reachable replicas by address. Earlier ones are preferred for reading values.
         """
         polls = {at: Changed(self.number, self._poll_counts[at] + 1) for at in replicas}
         (changed_keys,) = yield [(polls, list[bytes] | None)]
@@ -115,9 +132,15 @@ class RegisterCopy:
         self._replicas_with_lost_changes.update(at for at, keys in changed_keys.items() if keys is None)
         known = changed_keys.keys() - self._replicas_with_lost_changes
         self.responding_replicas = set(changed_keys)
-        self._queue_keys(
-            {key for keys in changed_keys.values() for key in keys or ()}, known, len(group.nodes)
+        has_gap = self._queue_keys(
+            {key for keys in changed_keys.values() for key in keys or ()},
+            known,
+            group,
+            [replicas[at] for at in changed_keys],
         )
+        # A hidden replica may yet close the gap with its list of changes, and would outdate a scan anyway.
+        if has_gap and (not self._has_hidden_replica or len(known) < len(changed_keys)):
+            self._needs_scan, self.snapshot = True, FullScan(self.packer.start_pack())
         self._required_responses = len(group.nodes) - (min(group.holders, len(group.nodes)) - 1) // 2
         self._replicas = list(changed_keys) if len(changed_keys) >= self._required_responses else []
         if self._replicas:
@@ -143,22 +166,36 @@ class RegisterCopy:
             pass
         if self.snapshot is not None and self.snapshot.position is None and not self._pending_keys:
             self.base, self.snapshot = Base(self.snapshot.first_pack), None
-        self.exact = self.base is not None and bool(self._replicas) and not self._pending_keys
+            self._needs_scan = False
+        self.exact = (
+            self.base is not None
+            and bool(self._replicas)
+            and not (self._pending_keys or has_gap or self._needs_scan)
+        )
         return 0  # Changes are not subject to the rate.
 
-    def _queue_keys(self, reported: set[bytes], known: set[str], replica_count: int) -> None:
+    def _queue_keys(
+        self, reported: set[bytes], known: set[str], group: Group, answered: list[Greeting]
+    ) -> bool:
         """Queue for copying the keys that replicas reported as changed, and recently changed keys whose last
-        change may never be reported.
+        change may never be reported. Return True if some of those are forgotten.
 
         For example, replica A accepts a write and reports the key. The backup reads the old value from B and
         C. Then B accepts, the write is acknowledged, and B fails before it reports. A and C are a majority
         and have nothing to report, so the key has to be read again unprompted.
         """
         recent = self._recent_changed_keys
-        if self._replicas_with_full_changes - known:
-            again = [set(recent)]
+        is_linearizable, lacks_reports = not reads_may_be_stale(group), len(known) < len(group.nodes)
+        was_hidden = self._has_hidden_replica
+        self._has_hidden_replica = is_linearizable and has_hidden_replica(group, answered)
+        has_gap = False
+        if self._replicas_with_full_changes - known or (
+            lacks_reports and (was_hidden or self._has_hidden_replica)
+        ):
+            has_gap = is_linearizable and self._has_forgotten_keys
+            again = [] if has_gap else [set(recent)]
         else:  # A holder that this process cannot reach may still serve its peers.
-            again = [self._last_changed_keys] if len(known) < replica_count else []
+            again = [self._last_changed_keys] if lacks_reports else []
         for keys in (reported, *again):
             self._pending_keys.update(dict.fromkeys(sorted(keys)))
         self._replicas_with_full_changes, self._last_changed_keys = known, reported
@@ -167,6 +204,8 @@ class RegisterCopy:
             recent.move_to_end(key)
         while len(recent) > MAX_RECENT_KEYS:
             recent.popitem(last=False)
+            self._has_forgotten_keys = True
+        return has_gap
 
     def _reads(self) -> list[Exchange]:
         """Return the requests that read the next queued keys through one replica."""

@@ -6,6 +6,7 @@ import pytest
 from tests.support.backup_cluster import image_contents
 from tests.support.backup_setup import start_backup
 
+from comity.backup import keyed_copy
 from comity.backup.format import WHOLE
 from comity.backup.replay import read_restore_point
 from comity.node.runtime.backup_messages import Changed, GetCatalogue, Read
@@ -39,9 +40,20 @@ def group_record(backup, name):
 
 @pytest.mark.parametrize(
     ("fate", "delay_s"),
-    [("stays down", 0), ("stays down", 12), ("restarts", 0), ("unreachable for the backup", 0)],
+    [
+        ("stays down", 0),
+        ("stays down", 12),
+        ("restarts", 0),
+        ("unreachable for the backup", 0),
+        ("long unreachable for the backup", 3),
+    ],
 )
-def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lost(fate, delay_s):
+@pytest.mark.parametrize("is_forgotten", [False, True])
+def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lost(
+    fate, delay_s, is_forgotten, monkeypatch
+):
+    if is_forgotten:
+        monkeypatch.setattr(keyed_copy, "MAX_RECENT_KEYS", 0)
     backup = with_keyspace("paxos")
     cluster = backup.cluster
     (copy,) = backup.taker._leaderless_copies.values()
@@ -52,6 +64,8 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
     cluster.send(1, client, ("INCR", "k:n"))  # Only node 1 accepts it, and reports the key.
     assert image_contents(backup.image(backup.moment())) == {b"k:n": b"2"}
     group = cluster.hosts[1].router.replicas[copy.number]
+    if fate.startswith("long"):
+        backup.unreached = {2}
     for _ in range(delay_s):
         group.deadlines.on_progress(group.oldest_ns())  # As for a large value on a narrow link.
         cluster.run(1000)
@@ -62,13 +76,20 @@ def test_write_that_reaches_its_majority_after_the_backup_read_the_key_is_not_lo
         if (1, client) in cluster.replies:
             break
     assert cluster.received(1, client) == b":3\r\n"
-    if fate == "unreachable for the backup":
+    if "unreachable" in fate:
         backup.unreached = {2}
     else:
         cluster.kill(2)
     cluster.cut = set()
     if fate == "restarts":
         cluster.start(2)
+    if is_forgotten and not backup.unreached:
+        assert not backup.once()
+        assert copy.base is not None  # Partial recovery points keep the keyspace.
+    elif is_forgotten:
+        assert not backup.once()
+        backup.unreached = set()
+        assert backup.once()  # Node 2 still has its list of changes, so no scan is needed.
     assert image_contents(backup.image(backup.moment())) == {b"k:n": b"3"}
 
 
