@@ -186,7 +186,8 @@ def _serve(service: Service) -> None:
 def stop(url: Url = "") -> None:
     """Stop the backup after it has copied all writes made so far.
 
-    Existing backup data stays at the target.
+    Existing backup data stays at the target. A backup that cannot catch up is stopped too, with a warning on
+    standard error and exit status 0.
 
     \b
     Example:
@@ -201,9 +202,18 @@ def stop(url: Url = "") -> None:
         if progress.newest_ms
         else "the backup has no recovery point"
     )
-    typer.echo(
-        f"stopped; {newest}" + ("" if whole else f", and later writes are missing: {progress.trouble}")
-    )
+    typer.echo(f"stopped; {newest}")
+    if not whole:
+        loss = (
+            "later writes are missing from the backup"
+            if progress.newest_ms
+            else "nothing can be restored from this run of the backup"
+        )
+        typer.echo(
+            f"warning: {loss} ({progress.trouble or 'it did not catch up in time'}). Start the backup again, "
+            "and wait until `comity backup status` succeeds before you stop it.",
+            err=True,
+        )
 
 
 @app.command()

@@ -46,3 +46,21 @@ def test_zombie_process_is_not_running(
     (tmp_path / f"{process}/stat").write_text(f"{process} (a) b) {state} 1 1")
     monkeypatch.setattr(calls, "PROC", str(tmp_path))
     assert calls.is_running(process) == running
+
+
+@pytest.mark.parametrize(
+    ("newest_ms", "is_complete", "warning"),
+    [(0, False, "nothing can be restored"), (1000, False, "later writes are missing"), (1000, True, "")],
+)
+def test_stop_warns_of_an_incomplete_backup_and_keeps_its_released_exit_code(
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+    newest_ms: int,
+    is_complete: bool,
+    warning: str,
+) -> None:
+    progress = Progress(newest_ms=newest_ms, trouble="snapshots are in progress")
+    monkeypatch.setattr(backup, "stop_backup", lambda _: (progress, is_complete))
+    backup.stop()
+    errors = capsys.readouterr().err
+    assert (warning in errors and progress.trouble in errors) if warning else not errors
