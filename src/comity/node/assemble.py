@@ -18,9 +18,10 @@ from comity.node.auth.acl import AccessControl
 from comity.node.auth.acl_log import AclLog
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import CommandIndex, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.drain import ClientDrain
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.clients.traffic import TrafficMeter
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.backup import BackupCommands

@@ -327,7 +327,7 @@ class Backlogs:
 
     def _is_authenticated(self, backlog: Backlog) -> bool:
         connection = self.driver.host.clients.connections.get(backlog.number)
-        return connection is not None and connection.permissions is not None
+        return connection is not None and connection.login.permissions is not None
 
     # -- limits
 

@@ -379,9 +379,13 @@ class ClientPort:
             self._choose_paths(number)
             closing = Closing(is_requested=False, is_sending=False)
             if (connection := self.driver.host.clients.connections.get(number)) is not None:
-                closing.is_requested = connection.final_error is not None or connection.last_command == "quit"
+                closing.is_requested = (
+                    connection.input.final_error is not None or connection.last_command == "quit"
+                )
                 # A rejected client may be in the middle of a request.
-                closing.is_sending = bool(connection.final_error) and connection.permissions is not None
+                closing.is_sending = (
+                    bool(connection.input.final_error) and connection.login.permissions is not None
+                )
             self.backlogs.close(number, client.transport, closing)
 
     def _remote_transports(self) -> list[asyncio.Transport]:

@@ -210,7 +210,10 @@ def test_node_distrusts_its_acl_after_process_pause(cluster: AclCluster) -> None
     connection = cluster.login(2)
     host = cluster.hosts[2]
     host.set_time(cluster.now_ns + 60_000_000_000, cluster.wall_ms + 60_000)
-    assert (host.access.lease_expired, host.clients.connections[connection].needs_acl_check) == (True, True)
+    assert (host.access.lease_expired, host.clients.connections[connection].login.needs_acl_check) == (
+        True,
+        True,
+    )
     host.set_time(cluster.now_ns, cluster.wall_ms)
     cluster.run(3000)
     assert cluster.ask(2, connection, "GET", "app:1")[:1] == b"$"

@@ -212,7 +212,7 @@ def test_killed_client_that_reads_nothing_is_closed_but_one_that_quits_is_not(
     port = Port(monkeypatch)
     client, transport = port.client()
     connection = port.port.driver.host.clients.connections[client.number]
-    connection.final_error, connection.last_command = None, last_command
+    connection.input.final_error, connection.last_command = None, last_command
     port.answer(client, 2 * MEGABYTE)
     port.port.close(client.number)
     port.advance(9.9)

@@ -130,20 +130,21 @@ class AccessControl:
         """Update a connection's permissions. Close it if its user was deleted, or may no longer use one of
         its subscriptions or its MONITOR stream.
         """
-        if connection.permissions is None:
+        if connection.login.permissions is None:
             return
-        rights = self.users.get(connection.permissions.name)
-        if rights is connection.permissions:
+        rights = self.users.get(connection.login.permissions.name)
+        if rights is connection.login.permissions:
             return
         monitor = connection.number in self.clients.monitor.monitors
         revoked = (
             rights is None
             or not all(
-                rights.allows_channel(channel, kind == "p") for kind, channel in connection.subscriptions
+                rights.allows_channel(channel, kind == "p")
+                for kind, channel in connection.subscriber.subscriptions
             )
             or (monitor and rights.denial(MONITOR, [MONITOR.name]) is not None)
         )
-        connection.permissions = rights
+        connection.login.permissions = rights
         self._update_restricted(connection)
         if revoked:
             self.clients.close(connection)
@@ -153,34 +154,34 @@ class AccessControl:
         that user exists and is enabled. Otherwise use the default user if that is enabled and needs no
         password. Failing both, limit the size of the connection's requests until it logs in.
         """
-        connection.certificate_user = certified
+        connection.login.certificate_user = certified
         rights = self.users.get(certified)
         if rights is None or not rights.user.enabled:
             rights = self.users[DEFAULT_USER_NAME]
             if not (rights.user.enabled and rights.user.nopass):
                 rights = None
-        connection.permissions = rights
+        connection.login.permissions = rights
         if rights is None:
-            connection.parser.set_limits(
+            connection.input.parser.set_limits(
                 UNAUTHENTICATED_BYTES, UNAUTHENTICATED_ARGUMENTS, unauthenticated=True
             )
         self._update_restricted(connection)
 
     def log_in(self, connection: Connection, rights: Permissions) -> None:
         """Switch a connection to an authenticated user, lifting the limits on unauthenticated requests."""
-        if connection.permissions is None:
-            self.context.request_limits.apply_to(connection.parser)
-        connection.permissions = rights
+        if connection.login.permissions is None:
+            self.context.request_limits.apply_to(connection.input.parser)
+        connection.login.permissions = rights
         self._update_restricted(connection)
 
     def _update_restricted(self, connection: Connection) -> None:
         """Recompute whether the connection's commands must be checked one by one, or may skip the
         ACL check.
         """
-        rights = connection.permissions
+        rights = connection.login.permissions
         free = rights is not None and rights.unrestricted and not self.lease_expired
         is_gated = bool(self.gate.reason(connection))
-        connection.needs_acl_check = not free or connection.on_cluster_port or is_gated
+        connection.login.needs_acl_check = not free or connection.on_cluster_port or is_gated
 
     # -- the write state
 
@@ -193,7 +194,7 @@ class AccessControl:
 
     def set_follower(self, connection: Connection, token: str) -> None:
         """Let a connection write only while the cluster is the standby of the follower with this token."""
-        connection.follower = token
+        connection.login.follower = token
         self._update_restricted(connection)
 
     # -- commands
@@ -204,13 +205,13 @@ class AccessControl:
         """Return why a client may not run a command, or None if it may. `database` replaces the one that the
         client has selected.
         """
-        rights = connection.permissions
+        rights = connection.login.permissions
         if rights is None:
             return None if "no_auth" in info.command.flags else NOT_LOGGED_IN
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
             return AWAITS_LEASE if self._awaits_lease else LEASE_EXPIRED
-        is_gated = denied is None and (self.gate.state.since or connection.follower)
+        is_gated = denied is None and (self.gate.state.since or connection.login.follower)
         if is_gated and (reason := self.gate.rejection(connection, info.kind, args)):
             return Denial(WRITE, b"", reason)
         if denied is None and connection.on_cluster_port:
@@ -240,12 +241,12 @@ class AccessControl:
 
         `where` is the ACL LOG context: toplevel, multi or lua.
         """
-        rights = connection.permissions
+        rights = connection.login.permissions
         if denied.missing == READY_REPLY:
             return denied.name
         once = info.name == "client" and [*map(bytes.upper, args[1::3])] == [b"ONCE", b"EXEC"]
         if info.name == "exec" or once:  # Clients take any reply to EXEC for the end of the transaction.
-            connection.discard_transaction()
+            connection.multi.discard()
         if rights is None or denied.missing in (AUTH, SLOT, WRITE):
             return replies.error(denied.text.encode())
         name = denied.name if denied.missing != COMMAND else name_of(info.command, args).encode()
@@ -256,7 +257,7 @@ class AccessControl:
         self, connection: Connection, command: Command, words: list[bytes], database: int
     ) -> bytes | None:
         """Return the error if a client's script may not run a command in a database, or None if it may."""
-        rights = connection.permissions
+        rights = connection.login.permissions
         if rights is None or rights.unrestricted:
             return None
         denied = rights.denial(command, words, database)

@@ -63,8 +63,8 @@ class WriteGate:
 
     def reason(self, connection: Connection) -> str:
         """Return the error text for a connection's writes, or "" if it may write."""
-        if connection.follower != self.state.follower:
-            if connection.follower:
+        if connection.login.follower != self.state.follower:
+            if connection.login.follower:
                 return FENCED
             return BLOCKED if self.state.is_blocked else STANDBY
         return BLOCKED if self.state.is_blocked else ""
@@ -75,6 +75,6 @@ class WriteGate:
         if connection.is_subrequest or not (reason := self.reason(connection)):
             return ""
         if kind == LOCAL and without_once(args)[0].upper() == b"EXEC":
-            writes = any(is_write(queued) for _, queued in connection.multi_commands or ())
+            writes = any(is_write(queued) for _, queued in connection.multi.commands or ())
             return f"EXECABORT Transaction discarded because of: {reason}" if writes else ""
         return reason if is_write(args) else ""

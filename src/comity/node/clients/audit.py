@@ -12,7 +12,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from comity.node.clients.command_info import CommandInfo, without_once
-from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import MAX_VALUE_LENGTH
@@ -198,16 +199,16 @@ class AuditTrail:
             if self.write_error and self.rejects_commands and command.name != b"CONFIG":
                 return AUDIT_UNAVAILABLE
             if command.name == b"COMITY.BACKUP":
-                if connection.has_audited_backup:
+                if not connection.login.take_backup_audit():
                     return None
-                connection.has_audited_backup, args = True, args[:1]
+                args = args[:1]
             self._record_for_connection(
                 connection, ADMINISTRATION, " ".join(_redacted_args(name_of(command, args), args))
             )
         return None
 
     def _record_for_connection(self, connection: Connection, kind: str, what: str) -> None:
-        user = connection.permissions.name if connection.permissions is not None else b""
+        user = connection.login.permissions.name if connection.login.permissions is not None else b""
         self.record(kind, user, connection.address, what)
 
     # -- writing, and exchanging heads with peers

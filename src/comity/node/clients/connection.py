@@ -1,34 +1,39 @@
-"""The state of a client connection, and `ClientRequest`: consecutive commands that are dispatched together.
+"""`Connection`: the owner of one client's requests, from the queue to the reply.
+
+    enqueue --> queued --take--> dispatched --add_outstanding--> outstanding --finish, add_replies--> output
+                  ^                                                   |
+                  +---------------------- requeue --------------------+
 
 Replies are sent in request order. To make that cheap, all outstanding commands of a connection belong to one
-replication group, and either all go through its log or all are reads. Any other command waits in the queue
-until they are answered.
+executor, which answers them in order. Any other command waits in the queue; `can_pipeline` decides.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
-from typing import Protocol
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from operator import attrgetter
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 
 from comity.formats.resp import RequestParser
-from comity.node.clients.command_info import LOCAL, CommandInfo
-from comity.node.runtime.spans import ActiveSpan, SpanContext
-from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
-from comity.security.rights import Permissions
+from comity.node.clients.client_state import Input, Login, Options, Pace, Subscriber, Tracing
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
+from comity.node.clients.multi import Multi
+from comity.node.clients.session import Session
+
+if TYPE_CHECKING:
+    from comity.node.clients.request import ClientRequest
+
+EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
+"""If a connection's queue holds more bytes than this, the size of a `ClientRequest` that takes only part of
+it is counted exactly. Otherwise it is estimated from the number of commands.
+"""
 
 IDLE = LOCAL
 """The value of `Connection.mode` while no command is outstanding."""
-
-LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
-"""The consistency levels that a client can request."""
-
-APPLIED = "applied"
-"""An internal consistency level for reads that are pipelined behind a write. Once this replica has applied
-the write, its local state is recent enough for them.
-"""
 
 MASTER, REPLICA, SENTINEL = "master", "replica", "sentinel"
 """The roles that a node reports on its client ports."""
@@ -43,28 +48,10 @@ replication group, so the commands pipelined behind that one are rejected too, a
 order.
 """
 
-_SEVERAL_WATCHES: tuple[int, list[bytes]] = (-1, [])
-"""The value of `Connection.unconfirmed_watch` once another WATCH has followed the one that failed."""
-Written = dict[tuple[int, str, int], int]
-"""Where a connection has written: the log index of its last write, by (group ID, keyspace name, term).
+UNUSED_PARSER = RequestParser()
+"""The parser that internal connections share. They receive no bytes, and a parser is expensive to create."""
 
-A group without a log has the requested write quorum in place of the term, and the time of the write in place
-of the index.
-"""
-
-
-class Executor(Protocol):
-    """A replication group, or a component of this node, that executes commands."""
-
-    def submit(self, request: ClientRequest) -> None:
-        """Execute the commands of a request and reply to its connection, now or later."""
-
-
-class Session(Protocol):
-    """A replica that no longer serves its group, but still answers the commands that it accepted earlier."""
-
-    def advance_session(self, connection: Connection) -> None:
-        """Advance the connection's session token to the state applied on this replica."""
+_connection = attrgetter("connection")
 
 
 class Recording(Protocol):
@@ -83,55 +70,107 @@ class Recording(Protocol):
         """Complete the record with the command's reply."""
 
 
-class Tracking(msgspec.Struct, eq=False):
-    """The CLIENT TRACKING options and state of one connection."""
-
-    number: int
-    """The number of the tracking connection."""
-    redirect: int = 0
-    """The client ID that receives the invalidations, or 0 for the tracking connection itself."""
-    redirect_number: int = 0
-    """The connection number of that client."""
-    prefixes: tuple[bytes, ...] = ()
-    """The BCAST prefixes. The client is notified of all keys under them, whether it read them or not."""
-    mode: str = ""
-    """`optin` tracks only reads after CLIENT CACHING YES; `optout` all but those after CLIENT CACHING NO."""
-    noloop: bool = False
-    """Whether the client is not notified of its own writes."""
-    caching: bool | None = None
-    """The CLIENT CACHING choice for the next command, or None."""
-    script_reads: set[bytes] = set()
-    """The keys that the client's script has read, kept until the script is answered."""
-    redirect_broken: bool = False
-    """Whether the redirect target has disconnected."""
-    has_stale_reply: bool = False
-    """Whether the keys of the reply that is being delivered have changed since they were read."""
-
-
 class Connection(msgspec.Struct, eq=False):
-    """The state of one client connection."""
+    """One client, or one internal sender of commands. Only this module assigns its fields."""
 
     # Identifies the connection on this node. It is negative for internal connections, which have no socket.
     number: int
     address: str
-    parser: RequestParser
+    input: Input
     connected_ns: int
     last_input_ns: int = 0
     """The time at which the client last sent data."""
-    partial_bytes: int = 0
-    """The buffered bytes of an incomplete request."""
+    client_id: int = 0
+    """The ID that clients see, which is unique in the cluster. It is 0 for internal connections."""
+    role: str = MASTER
+    """The role that the node reports on the client's port: `MASTER`, `REPLICA` or `SENTINEL`."""
+    on_cluster_port: bool = False
+    """Whether the client uses the Redis Cluster port, where commands for other nodes' slots are
+    redirected.
+    """
+    is_internal: bool = False
+    """Whether the connection carries internal commands, such as the keys that a migration copies."""
+    is_subrequest: bool = False
+    """Whether this internal connection runs one shard's part of a client's command. MONITOR and the audit log
+    skip it, because they have seen the whole command.
+    """
+    proxied_group: int = NO_GROUP
+    """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
+    replica that may serve them. Otherwise `NO_GROUP`.
+    """
+    protocol: int = 2
+    """The RESP version, 2 or 3."""
+    database: int = 0
+    """The selected database. It changes only while no command is outstanding."""
+
+    # -- the parts that have other owners
+
+    login: Login = msgspec.field(default_factory=Login)
+    session: Session = msgspec.field(default_factory=Session)
+    multi: Multi = msgspec.field(default_factory=Multi)
+    subscriber: Subscriber = msgspec.field(default_factory=Subscriber)
+    options: Options = msgspec.field(default_factory=Options)
+    pace: Pace = msgspec.field(default_factory=Pace)
+    tracing: Tracing = msgspec.field(default_factory=Tracing)
+
+    # -- queued commands
+
     queue: deque[list[bytes]] = msgspec.field(default_factory=deque)
     """The parsed commands that have not been dispatched yet."""
     # The approximate size of `queue`. Meaningless while the queue is empty.
     queue_bytes: int = 0
+    deferred: bool = False
+    """Whether dispatch is suspended, either until the next event-loop turn or while the next command waits
+    for migrating or locked keys.
+    """
+    covered_reads: int = 0
+    """The number of reads at the head of `queue` that may skip the ReadIndex round once nothing is
+    outstanding, because the write or read before them has shown that the local replica is recent enough.
+    """
+    serial_reads: bool = False
+    """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
+    were too large to buffer.
+    """
+    has_waited: bool = False
+    """Whether the current pipeline has waited for a window, or behind a request that timed out. Its commands
+    then do not wait again for a group that is stalled.
+    """
+    is_plain: bool = False
+    """Whether the connection is known to satisfy `uses_no_features`, with at most one command outstanding,
+    which `DirectDispatch` has submitted or whose reply is ready. Whatever may end that clears this flag.
+    """
+
+    # -- outstanding commands
+
+    outstanding: int = 0
+    """The number of commands that were dispatched and are not yet answered. Never negative."""
     # The kind of all outstanding commands, `LOG` or `READ`. Always `IDLE` when none is outstanding.
     mode: int = IDLE
     group_id: int = NO_GROUP
     """The ID of the replication group that all outstanding commands belong to."""
-    outstanding: int = 0
-    """The number of commands that were dispatched and are not yet answered. Never negative."""
     runs_alone: bool = False
-    """Whether the last request went to an executor other than a group. See `Dispatcher.can_pipeline`."""
+    """Whether the last request went to an executor other than a group. See `can_pipeline`."""
+    pending_reads: ClientRequest | None = None
+    """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
+
+    # -- retries
+
+    requeued_count: int = 0
+    """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
+    original_command: list[bytes] | None = None
+    """The command as the client sent it, while a part or a rewritten form of it is outstanding.
+
+    Nothing is pipelined behind it, and on a retry this original is requeued.
+    """
+    maybe_executed: list[list[bytes]] = []
+    """The requeued commands that an earlier attempt may have executed, at least in part."""
+    partial_flush: tuple[list[bytes], frozenset[int]] | None = None
+    """The last flush that was requeued, and the numbers of the groups that it had already emptied."""
+    refreshed_command: list[bytes] | None = None
+    """The command that is being retried after a refresh of the catalogue, which may have been stale."""
+
+    # -- replies
+
     output: list[bytes] = []
     """The replies and pushes to send at the end of this turn. The reply to a plain connection (see
     `is_plain`) may bypass this list.
@@ -140,151 +179,37 @@ class Connection(msgspec.Struct, eq=False):
     """Whether `ClientManager.collect_output` will hand this connection's output to the I/O driver in this
     turn.
     """
-    deferred: bool = False
-    """Whether dispatch is suspended, either until the next event-loop turn or while the next command waits
-    for migrating or locked keys.
+    on_output: Callable[[], None] | None = None
+    """For an internal connection, the callback that consumes `output`. It is called at the end of each turn
+    in which the connection was answered. A client has one during `ClientManager.hold_output`.
     """
-    protocol: int = 2
-    """The RESP version, 2 or 3."""
-    database: int = 0
-    """The selected database. It changes only while no command is outstanding."""
-    permissions: Permissions | None = None
-    """The permissions of the authenticated user, or None before authentication."""
-    certificate_user: bytes = b""
-    """The user named in the client's TLS certificate."""
-    follower: str = ""
-    """The token with which a standby's follower has marked its connection; see `WriteGate`."""
-    needs_acl_check: bool = False
-    """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
-    on_cluster_port: bool = False
-    """Whether the client uses the Redis Cluster port, where commands for other nodes' slots are
-    redirected.
-    """
-    client_id: int = 0
-    """The ID that clients see, which is unique in the cluster. It is 0 for internal connections."""
-    role: str = MASTER
-    """The role that the node reports on the client's port: `MASTER`, `REPLICA` or `SENTINEL`."""
-    has_node_scope: bool = False
-    """Whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover only this node, see COMITY.SCOPE."""
-    reads_replicas: bool = False
-    """Whether the client has sent READONLY, to read slots that other nodes own."""
-    switches: frozenset[bytes] = frozenset()
-    """Which of CLIENT NO-EVICT and NO-TOUCH are on. Only the flags of CLIENT LIST depend on them."""
-    level: str = ""
-    """The requested consistency level, or an empty string for the keyspace's default."""
-    read_quorum: int = 0
-    """The read quorum that the client chose with COMITY.QUORUM, or 0 for the keyspace's default."""
-    write_quorum: int = 0
-    """The write quorum that the client chose with COMITY.QUORUM, or 0 for the keyspace's default."""
-    name: bytes = b""
-    """The name from CLIENT SETNAME or HELLO."""
-    library: dict[bytes, bytes] = {}
-    """The client library's name and version, from CLIENT SETINFO."""
-    multi_commands: list[tuple[CommandInfo, list[bytes]]] | None = None
-    """The commands queued since MULTI, or None outside a transaction."""
-    multi_bytes: int = 0
-    """The size of the commands queued since MULTI, plus that of the watched keys."""
-    multi_failed: bool = False
-    """Whether a command was rejected since MULTI, so that EXEC must abort."""
-    multi_database: int | None = None
-    """The database of the last valid SELECT that was queued since MULTI, or None if there is none."""
-    watch_epoch: int = 0
-    """The newest swap epoch at the time of the first WATCH, by which EXEC detects a later SWAPDB. See
-    `KeyRouter.swap_epochs`.
-    """
-    exec_must_catch_up: bool = False
-    """Whether EXEC has yet to learn of the current databases, for a queued FLUSHALL or a SELECT that this
-    node's catalogue rejects.
-    """
-    multi_late_changes: set[bytes] = set()
-    """The names of the commands queued since MULTI that change the login or the function libraries."""
-    reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
-    """While EXEC is outstanding, an optional callback that receives each reply. It returns the reply for the
-    client, or None to withhold it.
-    """
-    watches: dict[tuple[int, bytes], tuple[int, int]] = {}
-    """For each watched (group ID, key), the key's version and last deletion when it was first watched."""
-    unconfirmed_watch: tuple[int, list[bytes]] | None = None
-    """The database and keys of a WATCH that has not succeeded. EXEC aborts unless a repetition of it does."""
-    # Whether the connection will be closed once its outstanding commands are answered.
-    closing: bool = False
-    closed: bool = False
-    # Whether the I/O driver has been told to stop reading from the socket.
-    paused: bool = False
-    rate_limited: bool = False
-    """Whether the connection is paused because its user exceeded a rate limit."""
-    writable: bool = True
-    """False while the I/O driver reports that the client's output buffer is full."""
-    final_error: bytes | None = None
-    """The error to send before closing, once all earlier commands are answered. No more input is read. It
-    is empty if the client has ended its input, and there is nothing to send.
-    """
-    half_closed: bool = False
-    """Whether the client has closed its direction of the connection, and so may be gone."""
-    session_tokens: dict[int, bytes] = {}
-    """The session token for each replication group ID. A token records which of the group's writes the client
-    has observed, so that later reads are not older.
-    """
-    written: Written = {}
-    """The positions of the connection's writes, for WAIT."""
-    retired_replica: Session | None = None
-    """The replica that still owes this connection replies, although it no longer serves its group."""
-    pending_reads: ClientRequest | None = None
-    """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
-    covered_reads: int = 0
-    """The number of reads at the head of `queue` that may skip the ReadIndex round once nothing is
-    outstanding, because the write or read before them has shown that the local replica is recent enough.
-    """
-    maybe_executed: list[list[bytes]] = []
-    """The requeued commands that an earlier attempt may have executed, at least in part."""
-    partial_flush: tuple[list[bytes], frozenset[int]] | None = None
-    """The last flush that was requeued, and the numbers of the groups that it had already emptied."""
-    recording: Recording | None = None
-    """The record of the command that is answered next, if that command is destructive."""
-    requeued_count: int = 0
-    """The number of requeued commands at the head of `queue`. Commands requeued later go behind them."""
-    serial_reads: bool = False
-    """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
-    were too large to buffer.
-    """
-    is_subrequest: bool = False
-    """Whether this internal connection runs one shard's part of a client's command. MONITOR and the audit log
-    skip it, because they have seen the whole command.
-    """
-    is_uncounted: bool = False
-    """Whether statistics, MONITOR and SLOWLOG leave out the connection's commands, because it runs a
-    sub-request, belongs to the consistency probe, or carries a proxied access to one of the probe's keys.
-    """
-    executing_commands: Sequence[tuple[CommandInfo, list[bytes]]] = ()
-    """The commands of the transaction whose EXEC is outstanding, for statistics."""
-    catalogue_refreshed: bool = False
-    """Whether the command is being retried after a refresh of the catalogue, which may have been stale."""
-    is_internal: bool = False
-    """Whether the connection carries internal commands, such as the keys that a migration copies."""
-    original_command: list[bytes] | None = None
-    """The command as the client sent it, while a part or a rewritten form of it is outstanding.
-
-    Nothing is pipelined behind it, and on a retry this original is requeued.
-    """
-    proxied_group: int = NO_GROUP
-    """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
-    replica that may serve them. Otherwise `NO_GROUP`.
-    """
-    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
-    """The subscriptions as (kind, channel), each with the subscriber table that it is registered in.
-
-    The kind is `p` for a pattern and `s` for a shard channel.
-    """
-    subscription_counts: dict[str, int] = {}
-    """The number of `subscriptions` of each kind that the connection has used."""
-    close_callbacks: dict[Callable[[Connection], None], None] = {}
-    """The callbacks to run when the connection closes."""
-    tracking: Tracking | None = None
-    """The CLIENT TRACKING state, or None if tracking is off."""
     suppressed_replies: int = 0
     """The number of upcoming replies to discard, see CLIENT REPLY."""
     pushes_after_reply: list[bytes] = []
     """Push messages that the client's own command caused. They are sent after its reply."""
+    reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
+    """While EXEC is outstanding, an optional callback that receives each reply. It returns the reply for the
+    client, or None to withhold it.
+    """
+    executing_commands: Sequence[tuple[CommandInfo, list[bytes]]] = ()
+    """The commands of the transaction whose EXEC is outstanding, for statistics."""
+    recording: Recording | None = None
+    """The record of the command that is answered next, if that command is destructive."""
+
+    # -- closing
+
+    # Whether the connection will be closed once its outstanding commands are answered.
+    closing: bool = False
+    closed: bool = False
+    close_callbacks: dict[Callable[[Connection], None], None] = {}
+    """The callbacks to run when the connection closes."""
+
+    # -- statistics
+
+    is_uncounted: bool = False
+    """Whether statistics, MONITOR and SLOWLOG leave out the connection's commands, because it runs a
+    sub-request, belongs to the consistency probe, or carries a proxied access to one of the probe's keys.
+    """
     last_command: str = ""
     """The name of the last dispatched command."""
     last_subcommand: bytes = b""
@@ -293,58 +218,32 @@ class Connection(msgspec.Struct, eq=False):
     sent_bytes: int = 0
     answered_commands: int = 0
     """The number of commands answered on this connection."""
-    has_audited_backup: bool = False
-    """Whether the audit log has recorded a COMITY.BACKUP of this connection. It records only the first."""
-    trace: ActiveSpan | None = None
-    """The span of the command that is being traced."""
-    trace_parent: SpanContext | None = None
-    """The parent span that the client supplied for its next command."""
-    on_output: Callable[[], None] | None = None
-    """For an internal connection, the callback that consumes `output`. It is called at the end of each turn
-    in which the connection was answered. A client has one during `ClientManager.hold_output`.
-    """
-    is_plain: bool = False
-    """Whether the connection is known to satisfy `uses_no_features`, with at most one command outstanding,
-    which `DirectDispatch` has submitted or whose reply is ready. Whatever may end that clears this flag.
-    """
-    unparsed: bytes = b""
-    """Input that is parsed only when `queue` runs low. The connection is paused meanwhile."""
-    refill_commands: int = 0
-    """The length of `queue` at which it runs low."""
-    is_in_line: bool = False
-    """Whether the connection waits in one of the lines of `Pacing`."""
-    paced_commands: int = 0
-    """The number of outstanding commands that take room in an `AdmissionWindow`."""
-    has_waited: bool = False
-    """Whether the current pipeline has waited for a window, or behind a request that timed out. Its commands
-    then do not wait again for a group that is stalled.
-    """
-    unpaused_ns: int = 0
-    """When reading from the socket was last resumed."""
+
+    # -- plain connections
 
     def uses_no_features(self) -> bool:
         """Return whether this client has no buffered input, and no state that affects how its next command is
         dispatched or answered, other than its user, database, protocol and consistency level.
         """
-        return self.parser.accepts_single and not (
+        return self.input.parser.accepts_single and not (
             self.queue
-            or self.multi_commands is not None
-            or self.multi_bytes
+            or self.multi.commands is not None
+            or self.multi.size_bytes
             or self.executing_commands
             or self.reply_filter
             or self.recording
-            or self.subscriptions
-            or self.tracking
+            or self.subscriber.subscriptions
+            or self.subscriber.tracking
             or self.suppressed_replies
             or self.pushes_after_reply
-            or self.trace
-            or self.trace_parent
+            or self.tracing.span
+            or self.tracing.parent
             or self.is_uncounted
             or self.on_output
             or self.deferred
-            or self.paused
+            or self.input.paused
             or self.closing
-            or self.final_error is not None
+            or self.input.final_error is not None
         )
 
     def become_plain(self) -> bool:
@@ -361,11 +260,120 @@ class Connection(msgspec.Struct, eq=False):
         ):
             self.is_plain, self.runs_alone = True, False
 
-    def withdraw_outstanding(self) -> None:
-        """Stop counting a command that is about to be dispatched again, and may then have to wait."""
-        self.outstanding -= 1
+    def end_plain(self) -> None:
+        """Send the next command and reply along the general path, because a feature may now apply to them."""
+        self.is_plain = False
+
+    # -- queued commands
+
+    def on_input(self, now_ns: int, size: int) -> None:
+        """Record that bytes have arrived which take the general path."""
+        self.last_input_ns, self.is_plain = now_ns, False
+        self.received_bytes += size
+
+    def enqueue(self, commands: Iterable[list[bytes]], size: int) -> None:
+        """Add commands of about `size` bytes to the end of the queue."""
+        if not self.queue:
+            self.queue_bytes, self.serial_reads = 0, False
+        self.queue.extend(commands)
+        self.queue_bytes += size
+
+    def take_alone(self) -> list[bytes]:
+        """Dequeue a command behind which nothing may be pipelined."""
+        self.runs_alone = True
+        return self.queue.popleft()
+
+    def on_dequeued(self, request: ClientRequest, total: int) -> None:
+        """Set the size of a request that was made from the first of `total` queued commands."""
+        if not self.queue:
+            request.size, self.queue_bytes = self.queue_bytes, 0
+        else:
+            if self.queue_bytes > EXACT_SIZE_THRESHOLD_BYTES:
+                request.size = sum([len(word) for command in request.commands for word in command])
+            else:
+                request.size = self.queue_bytes * len(request.commands) // total
+            self.release_bytes(request.size)
         if not self.outstanding:
-            self.mode = IDLE
+            self.runs_alone = False
+
+    def release_bytes(self, size: int) -> None:
+        """Stop counting the bytes of commands that have left the queue."""
+        self.queue_bytes = max(0, self.queue_bytes - size)
+
+    def put_back(self, commands: Sequence[list[bytes]], size: int = 0) -> None:
+        """Return commands that are not outstanding to the head of the queue, unless that was discarded."""
+        if not (self.closed or self.closing):
+            self.queue_bytes = size + (self.queue_bytes if self.queue else 0)
+            self.queue.extendleft(reversed(commands))
+
+    def cover_reads(self, reads: Sequence[list[bytes]]) -> None:
+        """Put back reads for which the replica will be recent enough once nothing is outstanding."""
+        self.queue.extendleft(reversed(reads))
+        self.covered_reads = len(reads)
+
+    def uncover_reads(self) -> int:
+        """End the exemption of `cover_reads`, and return how many reads had it."""
+        count, self.covered_reads = self.covered_reads, 0
+        return count
+
+    def read_serially(self) -> None:
+        """Send the rest of the pipeline to one group at a time, because its replies are too large."""
+        self.serial_reads, self.covered_reads = True, 0
+
+    def suspend(self) -> None:
+        """Dispatch nothing until `resume`."""
+        self.deferred, self.is_plain = True, False
+
+    def resume(self) -> bool:
+        """Allow dispatch again, and return whether it was suspended."""
+        was_suspended, self.deferred = self.deferred, False
+        return was_suspended
+
+    def on_waited(self) -> None:
+        """Record that the current pipeline has been held up; see `has_waited`."""
+        self.has_waited = True
+
+    def begin_pipeline(self) -> None:
+        """Give the next commands their own chance to wait for a stalled group."""
+        self.has_waited = False
+
+    def dispatch_wrapped(
+        self, wrapper: list[bytes], inner: list[bytes], dispatch: Callable[[Connection], None]
+    ) -> None:
+        """Dispatch only the command inside `wrapper`. For a wait or a retry, the wrapper is requeued."""
+        rest, waiting = self.queue, self.queue_bytes
+        self.queue, self.queue_bytes = deque([inner]), sum(map(len, inner))
+        try:
+            dispatch(self)
+        finally:
+            left, self.queue, self.queue_bytes = self.queue, rest, waiting
+        if left and not self.closing:
+            self.queue.appendleft(wrapper)
+            self.covered_reads = 0
+        elif self.outstanding:
+            self.original_command = wrapper
+
+    # -- outstanding commands
+
+    def can_pipeline(self, group_id: int, kind: int) -> bool:
+        """Return whether a command may start while others are outstanding. A write may follow writes,
+        and a read may follow reads whose ReadIndex round has not started.
+
+        Those must have gone straight to the same group. Any other executor may retry its request, or change
+        the connection's state when it ends. A retried EXEC, for example, reopens its transaction, which would
+        then swallow the commands that are retried with it. A flush behind another would pass for recorded.
+        """
+        return (
+            not self.runs_alone
+            and self.original_command is None
+            and self.recording is None
+            and group_id == self.group_id
+            and (self.pending_reads is not None if kind == READ else self.mode == LOG)
+        )
+
+    def bar_pipelining(self) -> None:
+        """Start no command until the outstanding ones are answered."""
+        self.runs_alone = True
 
     def add_outstanding(self, mode: int, group_id: int, count: int = 1) -> None:
         """Record that `count` more commands of kind `mode` (`LOG` or `READ`) are outstanding in a replication
@@ -375,9 +383,72 @@ class Connection(msgspec.Struct, eq=False):
         self.group_id = group_id
         self.outstanding += count
 
-    def close_internal(self) -> None:
-        """Close an internal connection, and break its reference cycle through the `on_output` callback."""
-        self.closed, self.on_output = True, None
+    def move_to(self, group_id: int) -> None:
+        """Record which group serves the current commands."""
+        self.group_id = group_id
+
+    def await_round(self, request: ClientRequest, group_id: int) -> None:
+        """Count reads as outstanding, and let later ones join them until their ReadIndex round starts."""
+        self.add_outstanding(READ, group_id, request.count)
+        self.pending_reads = request if request.info.kind == READ else None
+
+    def join_pending_reads(self, request: ClientRequest) -> bool:
+        """Add reads of any level to `pending_reads` and return True, if there are such."""
+        if not self.outstanding or (joined := self.pending_reads) is None:
+            return False
+        joined.commands += request.commands
+        joined.count += request.count
+        joined.is_uniform = False
+        self.outstanding += request.count
+        return True
+
+    def finish(self, count: int = 1) -> None:
+        """Stop counting commands that are about to be answered, requeued or submitted again."""
+        assert count <= self.outstanding, f"connection {self.number} got too many replies"
+        self.outstanding -= count
+        if not self.outstanding:
+            self.mode = IDLE
+
+    def become_idle(self) -> None:
+        """Forget what applied to the commands that were outstanding."""
+        self.mode, self.requeued_count = IDLE, 0
+        self.original_command = self.pending_reads = None
+
+    # -- retries
+
+    def requeue(self, commands: list[list[bytes]], first: bool) -> list[list[bytes]]:
+        """Return finished commands to the queue, in the form in which the client sent them, and return that
+        form. With `first`, they stay ahead of commands that are requeued later.
+        """
+        self.covered_reads, self.is_plain = 0, False
+        whole, self.original_command = self.original_command, None
+        if self.closed or self.closing:
+            return []
+        commands = commands if whole is None else [whole]
+        for at, command in enumerate(commands, self.requeued_count):
+            self.queue.insert(at, command)
+        if first:
+            self.requeued_count += len(commands)
+        return commands
+
+    def requeue_reads(self, reads: list[list[bytes]]) -> None:
+        """Return reads that lacked time or room to the queue. A client's need no new ReadIndex round."""
+        whole, self.original_command = self.original_command, None
+        self.cover_reads(reads if whole is None else [whole])
+        if whole is not None or self.number < 0:
+            self.covered_reads = 0
+
+    def give_up_retries(self) -> Iterator[list[bytes]]:
+        """After a failed request, dequeue the commands before it that were waiting to be retried. The reads
+        behind it can no longer rely on it for freshness.
+        """
+        count, self.requeued_count, self.covered_reads = self.requeued_count, 0, 0
+        for _ in range(min(count, len(self.queue))):
+            yield self.queue.popleft()
+
+    def return_to_sender(self) -> None:
+        """Have all further proxied commands rejected as misrouted, for their sender to retry in order."""
+        self.proxied_group = REROUTED
 
     def mark_maybe_executed(self, commands: list[list[bytes]]) -> None:
         """Mark requeued commands as possibly executed: the last node rejected them, but an earlier node may
@@ -392,114 +463,259 @@ class Connection(msgspec.Struct, eq=False):
         """Return whether another node may have executed this command, which is compared by identity."""
         return any(args is each for each in self.maybe_executed)
 
+    def skip_on_retry(self, flush: list[bytes], group_ids: frozenset[int]) -> None:
+        """Record the groups that the next attempt of a flush must leave alone."""
+        self.partial_flush = flush, group_ids
+
+    def mark_refreshed(self, args: list[bytes]) -> None:
+        """Record that the node has caught up with the catalogue for the retry of this command."""
+        self.refreshed_command = args
+
+    def take_refreshed(self, args: list[bytes]) -> bool:
+        """Return whether this attempt follows `mark_refreshed`."""
+        refreshed, self.refreshed_command = self.refreshed_command, None
+        return refreshed is args
+
+    # -- replies
+
+    def count_reply(self) -> bool:
+        """Count one command as answered, and return whether the client wants its reply."""
+        self.answered_commands += 1
+        return not (self.suppressed_replies and self.skips_reply())
+
+    def add_replies(self, replies: list[bytes]) -> None:
+        """Count commands as answered, and add the replies that the client wants to the output."""
+        self.answered_commands += len(replies)
+        if self.suppressed_replies:
+            replies = [reply for reply in replies if not self.skips_reply()]
+        if not self.closed:
+            self.output += replies
+            if self.pushes_after_reply:
+                self.release_pushes()
+
+    def release_pushes(self) -> None:
+        """Add the push messages that were waiting for a reply to the output."""
+        self.output += self.pushes_after_reply
+        self.pushes_after_reply = []
+
+    def suppress_replies(self, count: int) -> None:
+        """Discard exactly the next `count` replies."""
+        self.suppressed_replies = count
+
+    def skips_reply(self) -> bool:
+        """Use up one of the `suppressed_replies`, and return whether there was one."""
+        if not self.suppressed_replies:
+            return False
+        self.suppressed_replies -= 1
+        return True
+
+    def begin_exec(self, commands: Sequence[tuple[CommandInfo, list[bytes]]]) -> None:
+        """Record that the next reply is that of a transaction with these commands."""
+        self.executing_commands = commands
+
+    def end_exec(self) -> Sequence[tuple[CommandInfo, list[bytes]]]:
+        """Return the commands of the transaction that is being answered."""
+        commands, self.executing_commands = self.executing_commands, ()
+        return commands
+
+    def filter_replies(self, reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None) -> None:
+        """Install or remove the `reply_filter`."""
+        self.reply_filter, self.is_plain = reply_filter, False
+
+    def record_reply(self, recording: Recording | None) -> None:
+        """Install or remove the record that the next reply completes."""
+        self.recording, self.is_plain = recording, False
+
+    def divert_output(self, on_output: Callable[[], None] | None) -> None:
+        """Have `on_output` called in place of sending the output. None ends that."""
+        self.on_output, self.is_plain = on_output, False
+
+    def schedule_flush(self, due: list[Connection]) -> None:
+        """Join the connections whose output is collected at the end of this turn."""
+        if not self.flush_scheduled:
+            self.flush_scheduled = True
+            due.append(self)
+
+    def flush(self, sent: list[tuple[int, bytes]]) -> bool:
+        """Add the output to `sent`, unless it is diverted. Return whether the socket must now be closed."""
+        self.flush_scheduled = False
+        if self.closed:
+            return False
+        if self.on_output is not None:
+            self.on_output()
+            return False
+        if self.output:
+            data, self.output = b"".join(self.output), []
+            self.sent_bytes += len(data)
+            sent.append((self.number, data))
+        return self.closing and not self.outstanding
+
+    def take_output(self) -> list[bytes]:
+        """Remove and return the replies of an internal connection."""
+        output, self.output = self.output, []
+        return output
+
+    # -- closing
+
+    def begin_close(self) -> None:
+        """Start no further command. The socket is closed once the outstanding ones are answered."""
+        self.closing = True
+        self.discard_input()
+
+    def on_closed(self) -> None:
+        """Record that the socket is closed, and release what the client has held."""
+        self.closed = True
+        for callback in self.close_callbacks:
+            callback(self)
+        self.discard_input()
+
+    def close_internal(self) -> None:
+        """Close an internal connection, and break its reference cycle through the `on_output` callback."""
+        self.closed, self.on_output = True, None
+
     def discard_input(self) -> None:
         """Discard all input that has not been dispatched, including an open transaction."""
         self.queue.clear()
         self.is_plain = False
         if self.proxied_group == NO_GROUP:
-            self.parser = RequestParser()
-        self.partial_bytes, self.unparsed = 0, b""
-        self.discard_transaction()
+            self.input.parser = RequestParser()
+        self.input.partial_bytes, self.input.unparsed = 0, b""
+        self.multi.discard()
 
     def call_on_close(self, callback: Callable[[Connection], None]) -> None:
         """Add to `close_callbacks`. They run once each, in the order in which they were first added."""
         self.close_callbacks[callback] = None
 
-    def discard_transaction(self) -> None:
-        """Leave MULTI and unwatch all keys."""
-        self.multi_commands = None
-        self.multi_bytes = 0
-        self.multi_failed = self.exec_must_catch_up = False
-        self.multi_database = None
-        self.multi_late_changes.clear()
-        self.watches.clear()
-        self.unconfirmed_watch = None
+    # -- the context of the next commands
 
-    def begin_watch(self, keys: list[bytes]) -> None:
-        """Record that the client has asked to watch `keys`. Until `confirm_watch`, EXEC aborts."""
-        watch = (self.database, keys)
-        self.unconfirmed_watch = watch if self.unconfirmed_watch in (None, watch) else _SEVERAL_WATCHES
+    def select(self, database: int) -> None:
+        """Run the next commands in another database."""
+        self.database = database
 
-    def add_watches(self, group_id: int, keys: list[bytes], versions: list[tuple[int, int]]) -> None:
-        """Record the versions of keys in one group. A key that is already watched keeps its version."""
-        for key, version in zip(keys, versions, strict=True):
-            if (group_id, key) not in self.watches:
-                self.watches[group_id, key] = version
-                self.multi_bytes += len(key)
+    def greet(self, protocol: int, name: bytes) -> None:
+        """Apply a successful HELLO."""
+        self.protocol, self.options.name = protocol, name
 
-    def confirm_watch(self) -> None:
-        """Record that all keys of the last `begin_watch` are watched."""
-        if self.unconfirmed_watch is not _SEVERAL_WATCHES:
-            self.unconfirmed_watch = None
+    def reset(self) -> None:
+        """Apply RESET, apart from the login."""
+        self.multi.discard()
+        for callback in self.close_callbacks:
+            callback(self)
+        self.protocol, self.database, self.suppressed_replies = 2, 0, 0
+        self.session, self.login.follower = Session(), ""
+        self.options = Options(library=self.options.library, has_node_scope=self.on_cluster_port)
 
-    def unwatch(self) -> None:
-        """Unwatch all keys."""
-        self.multi_bytes -= sum(len(key) for _, key in self.watches)
-        self.watches.clear()
-        self.unconfirmed_watch = None
+    @contextmanager
+    def in_script(self) -> Iterator[None]:
+        """Run a node command for a script, which gets RESP2 and remains the client's last command."""
+        protocol, last_command, self.protocol = self.protocol, self.last_command, 2
+        yield
+        self.protocol, self.last_command = protocol, last_command
 
-    def settle_retired_replica(self) -> None:
-        """If the last reply came from a replica that no longer serves its group, advance the session token to
-        that replica's applied state.
-        """
-        if self.retired_replica is not None:
-            self.retired_replica.advance_session(self)
-            self.retired_replica = None
+    def fork(self, number: int, now_ns: int) -> Connection:
+        """Return an internal connection that runs a part of this client's request, with the same settings."""
+        return Connection(
+            number,
+            self.address,
+            Input(UNUSED_PARSER),
+            now_ns,
+            is_subrequest=True,
+            protocol=self.protocol,
+            database=self.database,
+            login=Login(self.login.permissions, needs_acl_check=self.login.needs_acl_check),
+            session=self.session.fork(),
+            multi=Multi(watches=self.multi.watches.copy()),
+            tracing=Tracing(self.tracing.span),
+            has_waited=self.has_waited,
+            is_uncounted=True,
+        )
+
+    def pin(self, group_key: int) -> None:
+        """Keep a fork's commands from being rerouted to another group."""
+        self.proxied_group = group_key
+
+    def act_for_node(self, levels: Collection[str]) -> None:
+        """Let a fork run the steps of a command that is already permitted, in a group that has `levels`."""
+        self.login.needs_acl_check = False
+        if self.session.level not in levels:
+            self.session.level = ""
+
+    def note_command(self, name: str) -> None:
+        """Record the command that CLIENT LIST shows, and that an error is counted for."""
+        self.last_command = name
+
+    def note_subcommand(self, name: bytes) -> None:
+        """Record the subcommand that CLIENT LIST shows."""
+        self.last_subcommand = name
+
+    def count_traffic(self, is_counted: bool) -> None:
+        """Include the connection in the statistics, or leave it out."""
+        self.is_uncounted, self.is_plain = not is_counted, False
 
     @property
     def next_database(self) -> int:
         """The database in which the next command will run, considering a SELECT that is queued in MULTI."""
-        return self.database if self.multi_database is None else self.multi_database
+        return self.database if self.multi.database is None else self.multi.database
 
     @property
     def buffered_bytes(self) -> int:
         """The size of undispatched input: a partial request, an open transaction and queued commands."""
-        return self.partial_bytes + self.multi_bytes + (self.queue_bytes if self.queue else 0)
+        return self.input.partial_bytes + self.multi.size_bytes + (self.queue_bytes if self.queue else 0)
 
 
-class ClientRequest(msgspec.Struct, eq=False):
-    """Consecutive commands of one connection that are dispatched and answered together."""
-
-    connection: Connection
-    executor: Executor
-    info: CommandInfo
-    """The metadata of the first command."""
-    mode: int
-    """`LOG` if the commands take the write path, or `READ` if they take the read path."""
-    level: str
-    """The consistency level, or an empty string if the executor does not use it."""
-    commands: list[list[bytes]]
-    """The arguments of each command, starting with its name."""
-    arrived_ns: int
-    size: int = 0
-    """The approximate size of the commands in bytes."""
-    count: int = 1
-    """The number of commands, and therefore of replies."""
-    finish: Callable[[list[bytes]], list[bytes] | None] | None = None
-    """An optional callback that receives the replies and returns those to send to the client. If it returns
-    None, nothing is sent.
-    """
-    done: bool = False
-    """Whether the commands were answered or requeued. A late reply, as after a timeout, is then dropped."""
-    validated: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []
-    """The (metadata, arguments, keys) of each command, if the executor validates commands individually."""
-    output_bytes: int = 0
-    """The estimated size of the values and replies that the commands produce."""
-    follows_traced: bool = False
-    """Whether these commands were pipelined behind the traced one, and so are not part of its trace."""
-    is_uniform: bool = False
-    """Whether there are several commands, and `info` is known to describe all of them."""
-
-    @property
-    def trace(self) -> ActiveSpan | None:
-        """The span of the request that these commands belong to, or None if they are not traced."""
-        return None if self.follows_traced else self.connection.trace
+# -- the same transitions for many plain connections, without a call for each
 
 
-class _NoExecutor:
-    def submit(self, request: ClientRequest) -> None:
-        raise AssertionError("a command group that only awaits its reply was dispatched")
+def begin_writes(requests: Iterable[ClientRequest], group_id: int) -> None:
+    """Make each sender wait for its only command on a group's write path."""
+    for connection in map(_connection, requests):
+        connection.mode = LOG
+        connection.group_id = group_id
+        connection.outstanding = 1
 
 
-NO_EXECUTOR: Executor = _NoExecutor()
-"""The executor of a `ClientRequest` that is never dispatched and only carries a delayed reply."""
+def begin_reads(requests: Iterable[ClientRequest], group_id: int) -> None:
+    """Make each sender wait for its only command in a group's next ReadIndex round."""
+    for request in requests:
+        connection = request.connection
+        connection.mode = READ
+        connection.group_id = group_id
+        connection.outstanding = 1
+        connection.pending_reads = request
+
+
+def seal_reads(requests: Iterable[ClientRequest]) -> None:
+    """Let no more reads join these, whose round starts. Reads that arrive from now on need a later one."""
+    for connection in map(_connection, requests):
+        connection.pending_reads = None
+
+
+def answer_at_once(
+    requests: Iterable[ClientRequest],
+    replies: list[bytes],
+    output: list[tuple[int, bytes]],
+    due: list[Connection],
+) -> None:
+    """Answer single reads that were never outstanding. For `due`, see `Connection.schedule_flush`."""
+    for connection, reply in zip(map(_connection, requests), replies, strict=True):
+        if connection.is_plain and not connection.flush_scheduled:
+            connection.answered_commands += 1
+            connection.sent_bytes += len(reply)
+            output.append((connection.number, reply))
+        else:
+            connection.add_replies([reply])
+            connection.schedule_flush(due)
+
+
+def answer_plain(request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
+    """Answer a request unless its connection is not plain or has other output pending."""
+    connection = request.connection
+    if not connection.is_plain or request.done or connection.flush_scheduled:
+        return False
+    request.done = True
+    connection.outstanding = 0
+    connection.mode = IDLE
+    connection.answered_commands += 1
+    connection.sent_bytes += len(reply)
+    output.append((connection.number, reply))
+    return True

@@ -40,8 +40,8 @@ class ClientDrain:
                 if (
                     connection.outstanding
                     or connection.queue
-                    or connection.partial_bytes
-                    or connection.paused
+                    or connection.input.partial_bytes
+                    or connection.input.paused
                 ):
                     busy = True
                 else:

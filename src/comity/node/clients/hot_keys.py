@@ -7,8 +7,8 @@ from heapq import nlargest
 
 from comity.formats.escaping import escape_truncated
 from comity.node.clients.command_info import OnceInfo, without_once
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.own_traffic import sender_of
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import HotKey
 from comity.store.command_table import arity_fits, keys_of

@@ -77,7 +77,7 @@ class IdleReaper:
         """Return the oldest unauthenticated connection, dropping the entries of those that have logged in."""
         while self.unauthenticated:
             oldest = self.connections[next(iter(self.unauthenticated))]
-            if oldest.permissions is None:
+            if oldest.login.permissions is None:
                 return oldest
             del self.unauthenticated[oldest.number]
         return None

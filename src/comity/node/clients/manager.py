@@ -14,16 +14,7 @@ from comity.formats.skipped_requests import SkippedRequest
 from comity.node.clients.audit import AuditTrail
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandIndex, CommandInfo
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
-from comity.node.clients.connection import (
-    APPLIED,
-    IDLE,
-    NO_EXECUTOR,
-    NO_GROUP,
-    REROUTED,
-    ClientRequest,
-    Connection,
-    Session,
-)
+from comity.node.clients.connection import IDLE, NO_GROUP, Connection, answer_at_once
 from comity.node.clients.failures import FailureLog
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
@@ -34,6 +25,8 @@ from comity.node.clients.pause import Pause
 from comity.node.clients.plain_replies import deliver_one, deliver_plain
 from comity.node.clients.probe_traffic import is_probe_command
 from comity.node.clients.rate_limits import RateLimiter
+from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.clients.session import APPLIED, RetiredReplica
 from comity.node.clients.trace_sampler import TraceSampler
 from comity.node.clients.wording import naming_database, reworded, reworded_within
 from comity.node.runtime.context import NodeContext
@@ -138,7 +131,7 @@ class ClientManager:
 
     def hide_probe(self, connection: Connection, greeting: list[bytes]) -> None:
         """Leave a connection of the consistency probe out of the statistics, including its first command."""
-        connection.is_uncounted = True
+        connection.count_traffic(False)
         self.context.metrics.probe_connections += 1
         self.stats.add_calls([greeting], -1)
 
@@ -148,7 +141,7 @@ class ClientManager:
         """
         connection = request.connection
         if connection.number > 0 and not all(map(is_probe_command, request.commands)):
-            connection.is_uncounted = False
+            connection.count_traffic(True)
             self.context.metrics.probe_connections -= 1
         elif request.level != APPLIED:  # The dispatcher does not count requeued reads again.
             self.stats.add_calls(request.commands, -1)
@@ -157,7 +150,6 @@ class ClientManager:
         """Release everything that is held for a closed connection."""
         connection = self.connections.pop(number, None)
         if connection is not None:
-            connection.closed = True
             self.by_client_id.pop(connection.client_id, None)
             if connection.outstanding and self._writes_indirectly(connection):
                 self._departed.append((self.context.now_ns, connection))
@@ -168,16 +160,14 @@ class ClientManager:
             if not connection.is_uncounted:
                 self.context.metrics.received_bytes += connection.received_bytes
                 self.context.metrics.sent_bytes += connection.sent_bytes
-            for callback in connection.close_callbacks:
-                callback(connection)
+            connection.on_closed()
             self.sampler.on_disconnect(connection)
-            connection.discard_input()
             self.resumable.pop(number, None)
             self._deferred.pop(number, None)
             self._large_buffers.pop(number, None)
             self.output_room.waiting.pop(number, None)
             self.pacing.with_unparsed_input.discard(number)
-            if connection.is_in_line:
+            if connection.pace.is_in_line:
                 self.pacing.wake_heads()
 
     def indirect_writers(self) -> list[Connection]:
@@ -196,10 +186,9 @@ class ClientManager:
 
     def close(self, connection: Connection) -> None:
         """Close a connection once its outstanding commands are answered. Queued commands are discarded."""
-        connection.closing = True
-        connection.discard_input()
+        connection.begin_close()
         if not connection.outstanding:
-            self._schedule_flush(connection)
+            connection.schedule_flush(self._connections_to_flush)
 
     def on_refused(self, connection: Connection, args: list[bytes]) -> None:
         """Keep the commands behind one that fails for a transient reason from running in the wrong state.
@@ -208,10 +197,10 @@ class ClientManager:
         Redis never fails these commands in that way, so clients may carry on as if they had succeeded.
         """
         name = (args.name if isinstance(args, SkippedRequest) else args[0]).upper()
-        if connection.multi_commands is not None:
+        if connection.multi.commands is not None:
             return  # EXEC aborts.
         if name == b"WATCH":
-            connection.begin_watch(args[1:])
+            connection.multi.begin_watch(connection.database, args[1:])
         elif name == b"SELECT" or [name, *map(bytes.upper, args[1:2])] == [b"CLIENT", b"TRACKING"]:
             self.close(connection)
 
@@ -221,7 +210,7 @@ class ClientManager:
 
         The commands that set the connection's state still run, so a transaction among them aborts.
         """
-        connection.covered_reads = 0
+        connection.uncover_reads()
         for _ in range(len(connection.queue)):
             args = connection.queue.popleft()
             info = self.command_index.find(args[0])
@@ -249,7 +238,7 @@ class ClientManager:
 
     def defer(self, connection: Connection) -> None:
         """Suspend a connection until the next turn, when the I/O driver has reported any backpressure."""
-        connection.deferred, connection.is_plain = True, False
+        connection.suspend()
         if connection.number not in self.output_room.waiting:
             self._deferred[connection.number] = connection
 
@@ -261,22 +250,21 @@ class ClientManager:
 
         def suspend() -> None:
             """Keep the output buffered, and stop dispatch without resuming it in the next turn."""
-            connection.deferred = True
+            connection.suspend()
             self._deferred.pop(connection.number, None)
 
-        connection.on_output, connection.is_plain = suspend, False
+        connection.divert_output(suspend)
 
     def release_output(self, connection: Connection) -> None:
         """End `hold_output`."""
-        connection.on_output = None
+        connection.divert_output(None)
         if not connection.closed:
-            connection.deferred = False
+            connection.resume()
             self._mark_resumable(connection)
-            self._schedule_flush(connection)
+            connection.schedule_flush(self._connections_to_flush)
 
     def resume_reading(self, connection: Connection) -> None:
         """Tell the I/O driver, in the next turn, to read from a paused connection again."""
-        connection.paused, connection.unpaused_ns = False, self.context.now_ns
         self._connections_to_unpause.append(connection.number)
 
     @property
@@ -299,14 +287,12 @@ class ClientManager:
 
         Pass the command as `rejected` if it was rejected before execution. Its `args` describe a failure.
         """
-        connection.answered_commands += 1
         if connection.recording is not None:
             is_uncertain = reply[:1] == b"-" and connection.may_have_executed(args)
             connection.recording.on_reply(INDETERMINATE if is_uncertain else reply)
         if connection.executing_commands:
             self._count_transaction(connection, reply)
-        if connection.suppressed_replies:
-            connection.suppressed_replies -= 1
+        if not connection.count_reply():
             return
         if reply[:1] == b"-":
             if reply in LOADING_REPLIES and connection.number > 0 and not isinstance(args, SkippedRequest):
@@ -326,20 +312,37 @@ class ClientManager:
             # Only real clients get reworded errors. Peers compare the original bytes.
             if connection.number in self.connections:
                 reply = reworded(reply)
-        tracking = connection.tracking
+        tracking = connection.subscriber.tracking
         if (
             tracking is not None
-            and connection.multi_commands is None
+            and connection.multi.commands is None
             and not connection.last_command.startswith("client")
         ):
             tracking.caching = None  # CLIENT CACHING applies to one command only.
         connection.output.append(reply)
         if connection.pushes_after_reply:
-            self._flush_pushes(connection)
+            connection.release_pushes()
         self.read_bytes += len(reply)
         if self.read_bytes >= READ_BYTES_PER_TURN:
             self.defer(connection)
-        self._schedule_flush(connection)
+        connection.schedule_flush(self._connections_to_flush)
+
+    def reject(self, request: ClientRequest, error: bytes) -> None:
+        """Answer at once a request of one command that has not begun."""
+        self.answer(request.connection, error)
+
+    def defer_sender(self, request: ClientRequest) -> None:
+        """Let the sender of an expensive request start nothing else in this turn."""
+        self.defer(request.connection)
+
+    def trust_sender(self, request: ClientRequest) -> None:
+        """Lift the limits on an unauthenticated client, whose request has a valid signature."""
+        self.context.request_limits.apply_to(request.connection.input.parser)
+        self.idle_reaper.cancel_login_timeout(request.sender)
+
+    def close_sender(self, request: ClientRequest) -> None:
+        """Disconnect the sender of a forged request."""
+        self.close(request.connection)
 
     def reply_later(self, connection: Connection, words: list[bytes]) -> ClientRequest:
         """Make a connection wait for a command that the node answers itself, and return the request to pass
@@ -353,12 +356,7 @@ class ClientManager:
         """Send an out-of-band message, which may overtake the replies to outstanding commands."""
         if not (connection.closed or connection.closing):
             connection.output.append(message)
-            self._schedule_flush(connection)
-
-    def _flush_pushes(self, connection: Connection) -> None:
-        """Send the push messages that were waiting for a reply."""
-        connection.output += connection.pushes_after_reply
-        connection.pushes_after_reply = []
+            connection.schedule_flush(self._connections_to_flush)
 
     def _mark_resumable(self, connection: Connection) -> None:
         self.resumable[connection.number] = connection
@@ -367,8 +365,8 @@ class ClientManager:
         """Return whether a client is waiting for a reply, subscribed or monitoring."""
         return bool(
             connection.outstanding
-            or connection.is_in_line
-            or connection.subscriptions
+            or connection.pace.is_in_line
+            or connection.subscriber.subscriptions
             or connection.number in self.monitor.monitors
         )
 
@@ -376,7 +374,7 @@ class ClientManager:
         """Resume a connection whose rate limit delay has passed."""
         connection = self.connections.get(number)
         if connection is not None:
-            connection.rate_limited = False
+            connection.input.end_rate_limit()
             self.resumable[number] = connection
 
     def deliver(self, requests: Sequence[ClientRequest], replies: list[bytes]) -> None:
@@ -418,11 +416,11 @@ class ClientManager:
                     continue
                 own_replies = finished
             connection = request.connection
-            connection.outstanding -= request.count
-            if connection.paced_commands:
+            connection.finish(request.count)
+            if connection.pace.commands:
                 self.pacing.release(connection)
             if failed and any(reply.startswith(TIMEOUT_PREFIXES) for reply in own_replies):
-                connection.has_waited = True
+                connection.on_waited()
             if failed and connection.number > 0 and own_replies and own_replies[-1] in LOADING_REPLIES:
                 self._skip_queued_commands(connection, own_replies[-1])
             if failed and connection.maybe_executed:
@@ -433,13 +431,13 @@ class ClientManager:
                 if (filtered := connection.reply_filter(request, own_replies[0])) is None:
                     continue
                 own_replies = [filtered, *own_replies[1:]]
-            connection.answered_commands += request.count
             if (
                 failed or request.finish is not None or request.info.has_nested_replies
             ) and connection.number in self.connections:
                 own_replies = list(
                     map(reworded_within if request.info.has_nested_replies else reworded, own_replies)
                 )
+            connection.add_replies(own_replies)
             # Commands that nodes send each other are not client traffic.
             if not (connection.is_internal or connection.is_uncounted):
                 took_ns = now - request.arrived_ns
@@ -468,14 +466,7 @@ class ClientManager:
                     self.monitor.record_latency(request, took_ns)
                     self.sampler.on_slow(request)
             if not connection.closed:
-                connection.output += (
-                    own_replies
-                    if not connection.suppressed_replies
-                    else _unsuppressed(connection, own_replies)
-                )
-                if connection.pushes_after_reply:
-                    self._flush_pushes(connection)
-                if connection.tracking is not None:
+                if connection.subscriber.tracking is not None:
                     self.on_tracked_reply(
                         connection, request.commands, request.count if request.mode == LOG else 0
                     )
@@ -509,8 +500,8 @@ class ClientManager:
         size = sum(map(len, replies))
         if size <= LARGE_REPLY_BYTES or connection.number not in self.connections or connection.closing:
             return False
-        connection.outstanding = len(commands)
-        self.requeue_commands(connection, commands)
+        connection.finish(connection.outstanding)
+        self._requeue(connection, commands)
         self.read_bytes += size
         self._deferred.pop(connection.number, None)
         self.output_room.wait(connection, size)
@@ -530,34 +521,26 @@ class ClientManager:
             self.stats.count_lookups(connection.database, request.commands, replies, failed)
 
     def _count_transaction(self, connection: Connection, reply: bytes) -> None:
-        queued, connection.executing_commands = connection.executing_commands, ()
-        self.stats.count_transaction(connection, queued, reply)
+        self.stats.count_transaction(connection, connection.end_exec(), reply)
 
     def deliver_error(self, requests: Sequence[ClientRequest], error: bytes) -> None:
         """Reply with the same error to every command of these requests."""
         for request in requests:
             if request.done:
                 continue
-            # The reads behind a failed write can no longer rely on it for freshness.
-            request.connection.covered_reads = 0
-            self._refuse_requeued(request.connection)
+            # The error must not overtake the commands that a log has left unexecuted.
+            for args in request.connection.give_up_retries():
+                self._refuse(request.connection, args, NO_QUORUM)
             self.deliver([request], [error] * request.count)
 
-    def _refuse_requeued(self, connection: Connection) -> None:
-        """Reject the commands that a log has left unexecuted, and that wait for the later ones in flight.
-        Otherwise an error for those would overtake them.
-        """
-        count, connection.requeued_count = connection.requeued_count, 0
-        for _ in range(min(count, len(connection.queue))):
-            self._refuse(connection, connection.queue.popleft(), NO_QUORUM)
-
-    def answer_reads(self, connection: Connection, commands: list[list[bytes]], replies: list[bytes]) -> None:
+    def answer_reads(self, request: ClientRequest, group_id: int, replies: list[bytes]) -> None:
         """Deliver the replies to reads served synchronously, and requeue the reads that have no reply."""
+        connection, commands = request.connection, request.commands
+        connection.move_to(group_id)
         if self.output_room.is_full and self._wait_for_room(connection, commands, replies):
             return
         self.context.metrics.local_reads += len(commands)
         self.read_bytes += sum(map(len, replies))
-        connection.answered_commands += len(replies)
         failed = has_error(replies)
         if not connection.is_uncounted:
             if failed:
@@ -566,45 +549,33 @@ class ClientManager:
                 self.stats.count_lookups(connection.database, commands, replies, failed)
         if failed and connection.number in self.connections:
             replies = list(map(reworded, replies))
-        connection.output += (
-            replies if not connection.suppressed_replies else _unsuppressed(connection, replies)
-        )
-        if connection.tracking is not None:
+        connection.add_replies(replies)
+        if connection.subscriber.tracking is not None:
             self.on_tracked_reply(connection, commands[: len(replies)], 0)
-        self._schedule_flush(connection)
+        connection.schedule_flush(self._connections_to_flush)
         if len(replies) < len(commands):
             self._defer_reads(connection, commands[len(replies) :])
 
     def answer_direct_reads(
-        self, requests: list[ClientRequest], commands: list[list[bytes]], replies: list[bytes]
+        self, requests: list[ClientRequest], group_id: int, commands: list[list[bytes]], replies: list[bytes]
     ) -> None:
         """Deliver the replies to reads that `DirectDispatch` has submitted and that were served
         synchronously. Each request has one command. Those beyond the end of `replies` are requeued.
         """
         if len(replies) < len(requests) or has_error(replies) or self.output_room.is_full:
             for at, request in enumerate(requests):
-                self.answer_reads(request.connection, request.commands, replies[at : at + 1])
+                self.answer_reads(request, group_id, replies[at : at + 1])
             return
         self.context.metrics.local_reads += len(replies)
         self.read_bytes += sum(map(len, replies))
         self.stats.count_lookups(requests[0].connection.database, commands, replies, False)
-        for request, reply in zip(requests, replies, strict=True):
-            connection = request.connection
-            connection.answered_commands += 1
-            if connection.is_plain and not connection.flush_scheduled:
-                connection.sent_bytes += len(reply)
-                self.plain_replies.append((connection.number, reply))
-            else:
-                connection.output.append(reply)
-                self._schedule_flush(connection)
+        answer_at_once(requests, replies, self.plain_replies, self._connections_to_flush)
 
-    def requeue_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
+    def requeue_reads(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
         """Requeue outstanding reads that were not executed, for a later turn."""
         if commands:
-            connection.outstanding -= len(commands)
-            if not connection.outstanding:
-                connection.mode = IDLE
-            self._defer_reads(connection, commands)
+            request.connection.finish(len(commands))
+            self._defer_reads(request.connection, commands)
 
     def _defer_reads(self, connection: Connection, commands: list[list[bytes]]) -> None:
         """Return unexecuted reads to the head of the queue, and suspend the connection until the
@@ -612,13 +583,9 @@ class ClientManager:
         """
         if connection.closed or connection.closing:
             if not connection.outstanding:
-                self._schedule_flush(connection)
+                connection.schedule_flush(self._connections_to_flush)
             return
-        whole, connection.original_command = connection.original_command, None
-        connection.queue.extendleft(reversed(commands) if whole is None else [whole])
-        # Requeued reads need no new ReadIndex round, unless `reset_covered_reads` is called meanwhile.
-        known = whole is None and connection.number in self.connections
-        connection.covered_reads = len(commands) if known else 0
+        connection.requeue_reads(commands)
         self.defer(connection)
 
     def requeue(self, requests: Sequence[ClientRequest], first: bool = False) -> None:
@@ -638,7 +605,7 @@ class ClientManager:
                 continue
             connection = request.connection
             if connection.proxied_group != NO_GROUP:
-                connection.proxied_group = REROUTED
+                connection.return_to_sender()
                 # Otherwise the dispatcher answers, after the replies to the earlier commands.
                 if connection.outstanding == request.count:
                     self.deliver([request], [MOVED] * request.count)
@@ -657,21 +624,32 @@ class ClientManager:
         With `first`, they stay ahead of commands that are requeued later. With `hold`, the connection waits
         in `ParkedClients` instead of retrying immediately.
         """
-        connection.outstanding -= len(commands)
-        if connection.paced_commands:
+        connection.finish(len(commands))
+        self._requeue(connection, commands, first, hold)
+
+    def requeue_rest(self, request: ClientRequest, commands: list[list[bytes]], hold: bool = False) -> None:
+        """Call `requeue_commands` for the last commands of a request that has begun."""
+        self.requeue_commands(request.connection, commands, hold=hold)
+
+    def shorten(self, request: ClientRequest, count: int) -> None:
+        """Cut a request that has not begun to `count` commands. The rest waits for all earlier replies."""
+        if rest := request.commands[count:]:
+            size = sum([len(word) for args in rest for word in args])
+            request.commands, request.count = request.commands[:count], count
+            request.size = max(0, request.size - size)
+            request.connection.enqueue((), size)
+            request.bar_pipelining()
+            self._requeue(request.connection, rest)
+
+    def _requeue(
+        self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False
+    ) -> None:
+        if connection.pace.commands:
             self.pacing.release(connection)
-        connection.covered_reads, connection.is_plain = 0, False
-        whole, connection.original_command = connection.original_command, None
-        if not (connection.closed or connection.closing):
-            at, commands = connection.requeued_count, commands if whole is None else [whole]
-            if not (connection.is_uncounted or connection.is_subrequest):
-                self.stats.add_calls(commands, -1)
-                self.monitor.on_requeued(commands)
-            for command in commands:
-                connection.queue.insert(at, command)
-                at += 1
-            if first:
-                connection.requeued_count = at
+        commands = connection.requeue(commands, first)
+        if not (connection.is_uncounted or connection.is_subrequest):
+            self.stats.add_calls(commands, -1)
+            self.monitor.on_requeued(commands)
         self._on_answered(connection)
         if hold and connection.queue:
             self.resumable.pop(connection.number, None)
@@ -679,8 +657,7 @@ class ClientManager:
 
     def hold(self, connection: Connection, args: list[bytes]) -> None:
         """Requeue a command that was dispatched but is not yet outstanding, and park its connection."""
-        connection.outstanding += 1
-        self.requeue_commands(connection, [args], hold=True)
+        self._requeue(connection, [args], hold=True)
 
     def requeue_maybe_executed(self, request: ClientRequest, commands: list[list[bytes]]) -> None:
         """Requeue and hold commands of a request that may have taken effect, and are safe to repeat. If they
@@ -703,41 +680,33 @@ class ClientManager:
                     connection.queue.popleft()
                     self.answer(connection, INDETERMINATE)
 
-    def on_replica_retired(self, group_id: int, replica: Session) -> None:
+    def on_replica_retired(self, group_id: int, replica: RetiredReplica) -> None:
         """Advance every connection's session token to the applied state of a local replica that stops serving
         its group.
 
         The replicas that take over may have applied less than clients have already seen here.
         """
         for connection in self.connections.values():
-            replica.advance_session(connection)
+            replica.advance_session(connection.session)
             if connection.outstanding and connection.group_id == group_id:
-                connection.settle_retired_replica()  # Settle an earlier retired replica before replacing it.
-                connection.retired_replica = replica
+                connection.session.await_retired_replica(replica)
 
     def reset_covered_reads(self) -> None:
         """Make all queued reads take a ReadIndex round again, even those that an earlier write or read had
         exempted. Called after a snapshot replaced a group's state, or keys moved to another group.
         """
         for connection in self.connections.values():
-            connection.covered_reads = 0
+            connection.uncover_reads()
 
     def _on_answered(self, connection: Connection) -> None:
         """Schedule a connection's output, and let it continue if it was waiting for these replies."""
         if not connection.outstanding:
-            connection.mode = IDLE
-            connection.original_command = connection.pending_reads = None
-            connection.requeued_count = 0
-            if connection.queue or connection.paused or connection.final_error is not None:
+            connection.become_idle()
+            if connection.queue or connection.input.paused or connection.input.final_error is not None:
                 self.resumable[connection.number] = connection
-        elif connection.paused:
+        elif connection.input.paused:
             self.resumable[connection.number] = connection
-        self._schedule_flush(connection)
-
-    def _schedule_flush(self, connection: Connection) -> None:
-        if not connection.flush_scheduled:
-            connection.flush_scheduled = True
-            self._connections_to_flush.append(connection)
+        connection.schedule_flush(self._connections_to_flush)
 
     @property
     def has_work(self) -> bool:
@@ -762,21 +731,9 @@ class ClientManager:
         if self.plain_replies:
             turn.replies, self.plain_replies = [*turn.replies, *self.plain_replies], []
         for connection in self._connections_to_flush:
-            connection.flush_scheduled = False
-            if connection.trace is not None:
+            if connection.tracing.span is not None:
                 self.sampler.on_reply(connection)
-            if connection.closed:
-                continue
-            if connection.on_output is not None:
-                connection.on_output()
-                continue
-            output = connection.output
-            if output:
-                data = output[0] if len(output) == 1 else b"".join(output)
-                connection.sent_bytes += len(data)
-                turn.replies.append((connection.number, data))
-                connection.output = []
-            if connection.closing and not connection.outstanding:
+            if connection.flush(turn.replies):
                 turn.close.append(connection.number)
         self._connections_to_flush.clear()
         self.read_bytes = self.pacing.spent_ns = 0
@@ -785,7 +742,7 @@ class ClientManager:
         self._read_budget_exhausted = bool(self._deferred)
         if self._deferred:
             for connection in self._deferred.values():
-                connection.deferred = False
+                connection.resume()
             self.resumable.update(self._deferred)
             self._deferred.clear()
         if self._connections_to_unpause:
@@ -811,10 +768,3 @@ def _doubting_rejections(request: ClientRequest, replies: list[bytes]) -> list[b
         INDETERMINATE if position in uncertain and reply.startswith(NOT_EXECUTED_PREFIXES) else reply
         for position, reply in enumerate(replies)
     ]
-
-
-def _unsuppressed(connection: Connection, replies: list[bytes]) -> list[bytes]:
-    """Return `replies` without those that the client suppressed with CLIENT REPLY."""
-    unwanted = min(connection.suppressed_replies, len(replies))
-    connection.suppressed_replies -= unwanted
-    return replies[unwanted:]

@@ -7,9 +7,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from comity.node.clients.command_info import without_once
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.own_traffic import TOOL, sender_of
 from comity.node.clients.probe_traffic import is_probe_greeting
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.latency import COMMAND_EVENT, NEVER_NS
 from comity.protocols.engine.options import has_password
@@ -100,8 +101,8 @@ class Monitor:
         prefix = b"+%d.%06d [%d %b] " % (seconds, milliseconds * 1000, database, address.encode())
         lines: dict[bool, bytes] = {}
         for connection in list(self.monitors.values()):
-            if (is_whole := reads_all_keys(connection.permissions)) not in lines:
-                shown = visible_command(connection.permissions, _redacted(words))
+            if (is_whole := reads_all_keys(connection.login.permissions)) not in lines:
+                shown = visible_command(connection.login.permissions, _redacted(words))
                 lines[is_whole] = prefix + b" ".join(map(_quoted, shown)) + b"\r\n"
             self.push(connection, lines[is_whole])
 
@@ -126,7 +127,7 @@ class Monitor:
                 took_ns // 1000,
                 shown,
                 connection.address,
-                connection.name,
+                connection.options.name,
                 sender,
             )
             self.slow_log.appendleft(slow)

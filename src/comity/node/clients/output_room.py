@@ -26,7 +26,7 @@ class OutputRoom:
 
     def wait(self, connection: Connection, reply_bytes: int) -> None:
         """Suspend a connection until there is room."""
-        connection.deferred = True
+        connection.suspend()
         self.waiting[connection.number] = connection, reply_bytes
 
     def on_measured(self, free_bytes: int) -> None:
@@ -34,6 +34,6 @@ class OutputRoom:
         self.is_full = free_bytes < 0
         while self.waiting and free_bytes >= 0:
             connection, reply_bytes = self.waiting.pop(next(iter(self.waiting)))
-            connection.deferred = False
+            connection.resume()
             free_bytes -= reply_bytes
             self._resume(connection)

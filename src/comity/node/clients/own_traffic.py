@@ -39,7 +39,7 @@ def sender_of(connection: Connection, args: Sequence[bytes]) -> str:
     if (
         connection.is_uncounted
         or name in _TOOL_COMMANDS
-        or connection.library.get(b"LIB-NAME") == TOOL_LIB_NAME
+        or connection.options.library.get(b"LIB-NAME") == TOOL_LIB_NAME
     ):
         return TOOL
     return APPLICATION

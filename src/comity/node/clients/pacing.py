@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable, Iterator
 
 from comity.node.clients.admission_window import AdmissionWindow
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
@@ -50,7 +51,7 @@ class Pacing:
         self.reads_per_slice = NEVER
         """How many reads fit into `SLICE_NS`, judging by the last ones that were timed."""
         self.with_unparsed_input: set[int] = set()
-        """The numbers of the connections that have `Connection.unparsed` input."""
+        """The numbers of the connections that have `Connection.input.unparsed` input."""
         self._grants: dict[Connection, deque[_Grant]] = {}
         self._called: Connection | None = None
         """The client that has just left the head of a window's line, and may start one request."""
@@ -78,11 +79,12 @@ class Pacing:
         if self._has_room(window) and (not others or connection is self._called):
             self._called, count = None, len(connection.queue)
             return window.share(others) * count // max(count, connection.queue_bytes // self._unit_bytes) or 1
-        if not connection.is_in_line:
+        if not connection.pace.is_in_line:
             self._window_lines.setdefault(window, deque()).append((connection, connection.queue_bytes))
             self._queued_bytes += connection.queue_bytes
             self.waiting += 1
-            connection.is_in_line = connection.has_waited = True
+            connection.pace.is_in_line = True
+            connection.on_waited()
             self._timer.advance(self._context.now_ns + SWEEP_INTERVAL_NS)
         return 0
 
@@ -106,14 +108,14 @@ class Pacing:
         window.used += units
         window.requests += 1
         self._admitted_bytes += request.size
-        connection.paced_commands += request.count
+        connection.pace.commands += request.count
         grant = window, request.count, request.size, units, self._context.timeout_extension.read_clock_ns()
         self._grants.setdefault(connection, deque()).append(grant)
 
     def release(self, connection: Connection) -> None:
         """Free the room of the requests that have ended, for a client that has `paced_commands`."""
         context, grants = self._context, self._grants[connection]
-        while grants and connection.paced_commands - grants[0][1] >= connection.outstanding:
+        while grants and connection.pace.commands - grants[0][1] >= connection.outstanding:
             window, count, size, units, admitted_ns = grants.popleft()
             if admitted_ns >= window.adjusted_ns:
                 now_ns = context.timeout_extension.read_clock_ns()
@@ -122,7 +124,7 @@ class Pacing:
             window.used -= units
             window.requests -= 1
             self._admitted_bytes -= size
-            connection.paced_commands -= count
+            connection.pace.commands -= count
             if line := self._window_lines.get(window):
                 self._wake(line[0][0])
         if not grants:
@@ -161,7 +163,7 @@ class Pacing:
             self._wake(connection)
         self.loop_line.append(connection)
         self.waiting += 1
-        connection.is_in_line = True
+        connection.pace.is_in_line = True
 
     def call_next(self) -> Iterator[Connection]:
         """Take from the lines, one by one, the clients that may continue now."""
@@ -182,7 +184,7 @@ class Pacing:
 
     def _leave(self, connection: Connection) -> Connection:
         self.waiting -= 1
-        connection.is_in_line = False
+        connection.pace.is_in_line = False
         return connection
 
     def _read_more(self, count: int) -> None:

@@ -49,14 +49,14 @@ class ParkedClients:
             since_ns = now_ns  # The earlier wait was for another command.
         if since_ns <= self.context.deadlines.late_ns():
             del self._waiting[connection.number]
-            connection.deferred = False
+            connection.resume()
             args = connection.queue.popleft()
-            if connection.multi_commands is not None:
-                connection.discard_transaction()  # The rejected command is its EXEC.
+            if connection.multi.commands is not None:
+                connection.multi.discard()  # The rejected command is its EXEC.
             self.refuse(connection, args, PARK_TIMEOUT)
             self.resume(connection)
             return
-        connection.deferred = True
+        connection.suspend()
         self._waiting[connection.number] = (connection, since_ns, now_ns, connection.answered_commands)
         self.timer.advance(now_ns + RETRY_NS)
 
@@ -73,7 +73,7 @@ class ParkedClients:
         """Let all parked connections retry."""
         self.timer.set(NEVER)
         for number, (connection, _, last_ns, _) in list(self._waiting.items()):
-            parked, connection.deferred = connection.deferred, False
+            parked = connection.resume()
             if connection.closed or (not parked and self.context.now_ns - last_ns > MAX_GAP_NS):
                 del self._waiting[number]
             elif parked:

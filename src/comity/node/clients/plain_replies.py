@@ -11,25 +11,12 @@ from itertools import chain, compress, groupby, repeat
 from operator import attrgetter
 
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats
-from comity.node.clients.connection import IDLE, ClientRequest
+from comity.node.clients.connection import answer_plain
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 
 _name_and_arrival = attrgetter("info", "arrived_ns")
 _commands = attrgetter("commands")
-
-
-def _answer(request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
-    """Answer a request unless its connection is not plain or has other output pending."""
-    connection = request.connection
-    if not connection.is_plain or request.done or connection.flush_scheduled:
-        return False
-    request.done = True
-    connection.outstanding = 0
-    connection.mode = IDLE
-    connection.answered_commands += 1
-    connection.sent_bytes += len(reply)
-    output.append((connection.number, reply))
-    return True
 
 
 def deliver_one(
@@ -41,7 +28,7 @@ def deliver_one(
     info, metrics, took_ns = request.info, context.metrics, context.now_ns - request.arrived_ns
     if took_ns >= slow_ns or reply[:1] == b"-" or (info.looks_up_keys and info.name != "get"):
         return False
-    if not _answer(request, reply, output):
+    if not answer_plain(request, reply, output):
         return False
     if info.looks_up_keys:
         if reply in NULL_REPLIES:
@@ -74,7 +61,7 @@ def deliver_plain(
         if now_ns - arrived_ns >= slow_ns:
             complete = False
             continue
-        answered = list(map(_answer, alike, sent, repeat(output)))
+        answered = list(map(answer_plain, alike, sent, repeat(output)))
         if not all(answered):
             complete = False
             if not any(answered):

@@ -25,7 +25,7 @@ def is_probe_greeting(args: list[bytes]) -> bool:
 
 def may_be_probe(connection: Connection) -> bool:
     """Return whether a connection is new, and its user may report the probe's verdicts."""
-    rights = connection.permissions
+    rights = connection.login.permissions
     return (
         not connection.answered_commands
         and rights is not None

@@ -99,7 +99,7 @@ class RateLimiter:
 
     def charge(self, connection: Connection, requests: int, size: int) -> bool:
         """Charge a client's input to its user, and return whether reading must pause until a timer fires."""
-        name = connection.permissions.name if connection.permissions is not None else b""
+        name = connection.login.permissions.name if connection.login.permissions is not None else b""
         now = self.context.now_ns
         bucket = self._buckets.get(name)
         if bucket is None:

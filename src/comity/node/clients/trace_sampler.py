@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import describe_command, describe_error, error_code
 from comity.node.clients.hot_keys import HotKeys
 from comity.node.clients.own_traffic import sender_of
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.observe.log import EventRateLimiter
@@ -87,10 +88,10 @@ class TraceSampler:
         if connection.number < 0:
             return
         self.on_reply(connection)  # The previous traced command may have been answered earlier in this turn.
-        if connection.trace is not None:
+        if connection.tracing.span is not None:
             request.follows_traced = True
             return
-        parent, connection.trace_parent = connection.trace_parent, None
+        parent, connection.tracing.parent = connection.tracing.parent, None
         now_ns = self.context.now_ns
         due = 0 < self._trace_one_in <= self._commands_since_trace and now_ns >= self._next_trace_ns
         if due:
@@ -121,13 +122,14 @@ class TraceSampler:
         if (command := describe_command(args, name)) != span.name:
             span.fields["command"] = command
         span.ends_at_answered_commands = connection.answered_commands
-        connection.trace, connection.is_plain = span, False
+        connection.tracing.span = span
+        connection.end_plain()
         return span
 
     def on_slow(self, request: ClientRequest) -> None:
         """Trace a slow request retroactively, just before its reply, subject to a rate limit."""
         connection, info = request.connection, request.info
-        untraced = connection.trace is None and connection.number >= 0 and not connection.closed
+        untraced = connection.tracing.span is None and connection.number >= 0 and not connection.closed
         args = request.commands[0] if request.commands else ()
         if untraced and not info.may_block and not sender_of(connection, args) and self._may_trace("slow"):
             self._begin_span(connection, info.label, args, request.arrived_ns)
@@ -138,19 +140,19 @@ class TraceSampler:
         """Mark the connection's span as failed. If it has none, start one if the client supplied a parent
         span or the rate limit allows it.
         """
-        span = connection.trace
+        span = connection.tracing.span
         if span is not None and connection.answered_commands > span.ends_at_answered_commands:
             self._end_span(connection)  # It belongs to a command that was answered earlier in this turn.
-        if connection.trace is None:
-            parent, connection.trace_parent = connection.trace_parent, None
+        if connection.tracing.span is None:
+            parent, connection.tracing.parent = connection.tracing.parent, None
             if connection.number < 0 or connection.closed:
                 return
             if parent is None and (sender_of(connection, args) or not self._may_trace("failed")):
                 return
             self._begin_span(connection, name, args, began_ns, parent)
-        assert connection.trace is not None
-        connection.trace.failed = error_code(reply)
-        connection.trace.fields["error"] = describe_error(reply)
+        assert connection.tracing.span is not None
+        connection.tracing.span.failed = error_code(reply)
+        connection.tracing.span.fields["error"] = describe_error(reply)
 
     def _may_trace(self, why: str) -> bool:
         return self._rate_limiter.admit(why, self.context.now_ns)[0]
@@ -158,12 +160,12 @@ class TraceSampler:
     def on_reply(self, connection: Connection) -> None:
         """End the connection's span if the traced command has been answered."""
         if (
-            connection.trace is not None
-            and connection.answered_commands >= connection.trace.ends_at_answered_commands
+            connection.tracing.span is not None
+            and connection.answered_commands >= connection.tracing.span.ends_at_answered_commands
         ):
             self._end_span(connection)
 
     def _end_span(self, connection: Connection, failed: str = "") -> None:
-        if connection.trace is not None and connection.number >= 0:
-            self.tracer.end(connection.trace, failed)
-            connection.trace = None
+        if connection.tracing.span is not None and connection.number >= 0:
+            self.tracer.end(connection.tracing.span, failed)
+            connection.tracing.span = None

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.clients.connection import Connection, Tracking
+from comity.node.clients.client_state import Tracking
+from comity.node.clients.connection import Connection
 from comity.node.clients.ids import is_issued_by
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, subcommand
 from comity.node.dispatch.tracking import TrackingTable
@@ -59,7 +60,7 @@ class CachingCommands(Commands):
         if switch == b"OFF":
             self.tracking.disable(connection)
             return resp.OK
-        before = connection.tracking
+        before = connection.subscriber.tracking
         if {b"OPTIN", b"OPTOUT"} <= modes:
             raise CommandError(b"ERR You can't specify both OPTIN mode and OPTOUT mode")
         if b"BCAST" in modes and modes & {b"OPTIN", b"OPTOUT"}:
@@ -129,7 +130,7 @@ def _merge_prefixes(existing: tuple[bytes, ...], requested: tuple[bytes, ...]) -
 
 
 def _caching(connection: Connection, args: list[bytes]) -> bytes:
-    tracking, value = connection.tracking, args[2].upper()
+    tracking, value = connection.subscriber.tracking, args[2].upper()
     if tracking is None or not tracking.mode:
         raise CommandError(NOT_TRACKING)
     if value not in (b"YES", b"NO"):
@@ -145,11 +146,13 @@ def _caching(connection: Connection, args: list[bytes]) -> bytes:
 
 
 def _getredir(connection: Connection, args: list[bytes]) -> bytes:
-    return resp.integer(-1 if connection.tracking is None else connection.tracking.redirect)
+    return resp.integer(
+        -1 if connection.subscriber.tracking is None else connection.subscriber.tracking.redirect
+    )
 
 
 def _trackinginfo(connection: Connection, args: list[bytes]) -> bytes:
-    tracking = connection.tracking
+    tracking = connection.subscriber.tracking
     flags = ["off" if tracking is None else "on"]
     redirect, prefixes = -1, tuple[bytes, ...]()
     if tracking is not None:

@@ -75,12 +75,12 @@ class ClientCommands(Commands):
 
     def _fields(self, connection: Connection) -> ClientFields:
         """Return a connection's fields in CLIENT LIST: Redis's in Redis's order, then comity's own."""
-        now, kinds = self.context.now_ns, connection.subscription_counts
-        tracking = connection.tracking
-        pending = connection.parser.pending_bytes
+        now, kinds = self.context.now_ns, connection.subscriber.counts
+        tracking = connection.subscriber.tracking
+        pending = connection.input.parser.pending_bytes
         flags = {
-            "P": bool(connection.subscriptions),
-            "x": connection.multi_commands is not None,
+            "P": bool(connection.subscriber.subscriptions),
+            "x": connection.multi.commands is not None,
             "b": connection.number in self.blocked_clients.waiters
             or connection.number in self.feed_readers.readers
             or connection.number in self.waits.request_by_connection,
@@ -88,16 +88,16 @@ class ClientCommands(Commands):
             "R": tracking is not None and tracking.redirect_broken,
             "B": tracking is not None and bool(tracking.prefixes),
             "O": connection.number in self.clients.monitor.monitors,
-            "r": connection.reads_replicas,
-            "e": b"NO-EVICT" in connection.switches,
-            "T": b"NO-TOUCH" in connection.switches,
+            "r": connection.options.reads_replicas,
+            "e": b"NO-EVICT" in connection.options.switches,
+            "T": b"NO-TOUCH" in connection.options.switches,
         }
         return {
             "id": connection.client_id,
             "addr": connection.address,
             "laddr": self.address,
             "fd": connection.number,
-            "name": connection.name.decode("latin-1"),
+            "name": connection.options.name.decode("latin-1"),
             "age": (now - connection.connected_ns) // SECOND_NS,
             "idle": (now - connection.last_input_ns) // SECOND_NS,
             "flags": "".join(flag for flag, given in flags.items() if given) or "N",
@@ -105,12 +105,12 @@ class ClientCommands(Commands):
             "sub": kinds.get("", 0),
             "psub": kinds.get("p", 0),
             "ssub": kinds.get("s", 0),
-            "multi": len(connection.multi_commands) if connection.multi_commands is not None else -1,
-            "watch": len(connection.watches),
+            "multi": len(connection.multi.commands) if connection.multi.commands is not None else -1,
+            "watch": len(connection.multi.watches),
             "qbuf": pending,
             "qbuf-free": 0,
             "argv-mem": 0,
-            "multi-mem": connection.multi_bytes,
+            "multi-mem": connection.multi.size_bytes,
             "rbs": 0,
             "rbp": 0,
             "obl": 0,
@@ -119,15 +119,17 @@ class ClientCommands(Commands):
             "tot-mem": connection.buffered_bytes,
             "events": "r",
             "cmd": connection.last_command or "NULL",
-            "user": connection.permissions.name.decode("latin-1") if connection.permissions else "(none)",
+            "user": connection.login.permissions.name.decode("latin-1")
+            if connection.login.permissions
+            else "(none)",
             "redir": -1 if tracking is None else tracking.redirect,
             "resp": connection.protocol,
-            "lib-name": connection.library.get(b"LIB-NAME", b"").decode("latin-1"),
-            "lib-ver": connection.library.get(b"LIB-VER", b"").decode("latin-1"),
+            "lib-name": connection.options.library.get(b"LIB-NAME", b"").decode("latin-1"),
+            "lib-ver": connection.options.library.get(b"LIB-VER", b"").decode("latin-1"),
             "tot-net-in": connection.received_bytes,
             "tot-net-out": connection.sent_bytes,
             "tot-cmds": connection.answered_commands,
-            "level": connection.level or "default",
+            "level": connection.session.level or "default",
             "node": self.context.node,
         }
 
@@ -138,7 +140,7 @@ class ClientCommands(Commands):
         return known.get(self.context.node, "") or "?:0"
 
     def _list(self, connection: Connection, args: list[bytes]) -> bytes | None:
-        connection.last_command = "client|list"
+        connection.note_command("client|list")
         chosen = self._checked_filter(args)
         peers = self._peers_to_ask(connection, chosen)
         own = self._execute(args, chosen, connection)
@@ -150,7 +152,7 @@ class ClientCommands(Commands):
         return self.queries.ask(connection, args, peers, encode_reply, skips_late_peers=True)
 
     def _info(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.last_command = "client|info"
+        connection.note_command("client|info")
         return resp.verbatim((self.describe(connection) + "\n").encode(), connection.protocol)
 
     # -- closing and unblocking
@@ -179,7 +181,7 @@ class ClientCommands(Commands):
 
     def _peers_to_ask(self, connection: Connection, chosen: ClientFilter) -> list[int]:
         """Return the reachable peers within the connection's scope that can have matching clients."""
-        if connection.has_node_scope:
+        if connection.options.has_node_scope:
             return []
         return [peer for peer in self.peers.linked_with_format(WITH_PEER_CLIENT_LISTS) if chosen.covers(peer)]
 
@@ -274,7 +276,9 @@ def _switch(connection: Connection, args: list[bytes]) -> bytes:
     name, state = args[1].upper(), args[2].upper()
     if state not in (b"ON", b"OFF"):
         raise syntax_error()
-    connection.switches = connection.switches | {name} if state == b"ON" else connection.switches - {name}
+    connection.options.switches = (
+        connection.options.switches | {name} if state == b"ON" else connection.options.switches - {name}
+    )
     return resp.OK
 
 

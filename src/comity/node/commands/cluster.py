@@ -198,7 +198,7 @@ class ClusterCommands(Commands):
         slot, limit = _parse_slot(args[2]), integer(args[3])
         if limit < 0:
             raise CommandError(b"ERR Invalid slot or number of keys")
-        found = (key for key in self._keys_in_slot(slot) if may_see_key(connection.permissions, key, 0))
+        found = (key for key in self._keys_in_slot(slot) if may_see_key(connection.login.permissions, key, 0))
         return resp.array([resp.bulk(key) for _, key in zip(range(limit), found, strict=False)])
 
     def _keys_in_slot(self, slot: int) -> Iterator[bytes]:
@@ -229,7 +229,7 @@ def _parse_slot(text: bytes) -> int:
 
 
 def _set_replica_reads(enabled: bool, connection: Connection, args: list[bytes]) -> bytes:
-    connection.reads_replicas = enabled
+    connection.options.reads_replicas = enabled
     return resp.OK
 
 

@@ -281,7 +281,7 @@ class ConfigCommands(Commands):
     def _store_settings(
         self, connection: Connection, node: int, wanted: dict[str, str | None], undoes: int
     ) -> bytes | None:
-        user = connection.permissions.name if connection.permissions is not None else b""
+        user = connection.login.permissions.name if connection.login.permissions is not None else b""
         revision = Revision(
             at_ms=self.context.wall_ms,
             user=user[:128].decode(errors="backslashreplace"),

@@ -97,23 +97,13 @@ class ConnectionCommands(Commands):
         self.clients.close(connection)
 
     def _reset(self, connection: Connection, args: list[bytes]) -> bytes:
-        connection.discard_transaction()
-        for part in connection.close_callbacks:
-            part(connection)
-        connection.protocol, connection.suppressed_replies = 2, 0
-        connection.name, connection.database = b"", 0
-        connection.level = connection.follower = ""
-        connection.reads_replicas, connection.switches = False, frozenset()
-        connection.has_node_scope = connection.on_cluster_port
-        connection.session_tokens.clear()
-        connection.written.clear()
-        connection.read_quorum = connection.write_quorum = 0
-        self.admission.access.on_connect(connection, connection.certificate_user)
+        connection.reset()
+        self.admission.access.on_connect(connection, connection.login.certificate_user)
         return b"+RESET\r\n"
 
     def _hello(self, connection: Connection, args: list[bytes]) -> bytes | None:
         protocol = connection.protocol
-        name = connection.name
+        name = connection.options.name
         login: tuple[bytes, bytes] | None = None
         position = 1
         if len(args) > 1:
@@ -145,15 +135,14 @@ class ConnectionCommands(Commands):
             )
         return (
             HELLO_NEEDS_AUTH
-            if connection.permissions is None
+            if connection.login.permissions is None
             else self._finish_hello(connection, args, protocol, name)
         )
 
     def _finish_hello(self, connection: Connection, args: list[bytes], protocol: int, name: bytes) -> bytes:
         if is_probe_greeting(args) and may_be_probe(connection):
             self.clients.hide_probe(connection, args)
-        connection.protocol = protocol
-        connection.name = name
+        connection.greet(protocol, name)
         leads = self.router.default.core.leader == self.context.node
         mode = b"cluster" if connection.on_cluster_port else b"standalone"
         if connection.role == SENTINEL:
@@ -184,21 +173,20 @@ class ConnectionCommands(Commands):
         if wanted not in (b"ON", b"OFF", b"SKIP"):
             raise syntax_error()
         if wanted == b"ON":
-            connection.suppressed_replies = 0
+            connection.suppress_replies(0)
             return resp.OK
-        connection.suppressed_replies = max(
-            connection.suppressed_replies, SUPPRESS_ALL_REPLIES if wanted == b"OFF" else 1
-        )
+        count = SUPPRESS_ALL_REPLIES if wanted == b"OFF" else 1
+        connection.suppress_replies(max(connection.suppressed_replies, count))
         return None
 
 
 def _scope(connection: Connection, args: list[bytes]) -> bytes:
     """Handle COMITY.SCOPE [NODE|CLUSTER]: get or set whose clients and subscribers the connection sees."""
     if len(args) == 1:
-        return resp.bulk(b"node" if connection.has_node_scope else b"cluster")
+        return resp.bulk(b"node" if connection.options.has_node_scope else b"cluster")
     if len(args) > 2 or args[1].upper() not in (b"NODE", b"CLUSTER"):
         raise syntax_error()
-    connection.has_node_scope = args[1].upper() == b"NODE"
+    connection.options.has_node_scope = args[1].upper() == b"NODE"
     return resp.OK
 
 
@@ -209,12 +197,12 @@ def _id(connection: Connection, args: list[bytes]) -> bytes:
 def _setname(connection: Connection, args: list[bytes]) -> bytes:
     if _is_invalid_name(args[2]):
         return resp.error("ERR Client names cannot contain spaces, newlines or special characters.")
-    connection.name = args[2]
+    connection.options.name = args[2]
     return resp.OK
 
 
 def _getname(connection: Connection, args: list[bytes]) -> bytes:
-    return resp.bulk(connection.name) if connection.name else resp.null(connection.protocol)
+    return resp.bulk(connection.options.name) if connection.options.name else resp.null(connection.protocol)
 
 
 def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
@@ -225,7 +213,7 @@ def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
         return resp.error(
             f"ERR {printable(args[2]).lower()} cannot contain spaces, newlines or special characters."
         )
-    connection.library[attribute] = args[3][:128]
+    connection.options.library[attribute] = args[3][:128]
     return resp.OK
 
 

@@ -74,7 +74,9 @@ class DiagnosticCommands(Commands):
                 resp.array(
                     [
                         *(resp.integer(number) for number in (slow.number, slow.wall_s, slow.took_us)),
-                        resp.array([*map(resp.bulk, visible_command(connection.permissions, slow.words))]),
+                        resp.array(
+                            [*map(resp.bulk, visible_command(connection.login.permissions, slow.words))]
+                        ),
                         resp.bulk(slow.address.encode()),
                         resp.bulk(slow.name),
                     ]

@@ -243,7 +243,7 @@ class FunctionCommands(Commands):
         for script in self.scripts.long_scripts.running:
             if script.is_function and script.lua is not None and script.lua.program is not None:
                 duration_ms = (self.context.now_ns - script.start_ns) // MILLISECOND_NS
-                words = visible_command(connection.permissions, list(script.command))
+                words = visible_command(connection.login.permissions, list(script.command))
                 fields = [
                     (resp.bulk(b"name"), resp.bulk(script.lua.program.name)),
                     (resp.bulk(b"command"), resp.array([*map(resp.bulk, words)])),

@@ -126,7 +126,7 @@ class InfoCommand(Commands):
 
     def _clients(self) -> Fields:
         connections = self.clients.listed_connections()
-        watches = list(filter(None, map(attrgetter("watches"), connections)))
+        watches = list(filter(None, map(attrgetter("multi.watches"), connections)))
         pause = self.clients.pause
         paused_ms = max(0, pause.until_ns - self.context.now_ns) // MILLISECOND_NS
         return {
@@ -137,7 +137,7 @@ class InfoCommand(Commands):
             + len(self.waits.waits)
             + len(self.feed_readers.readers),
             "tracking_clients": len(self.tracking.tracking_connections),
-            "pubsub_clients": sum(map(bool, map(attrgetter("subscriptions"), connections))),
+            "pubsub_clients": sum(map(bool, map(attrgetter("subscriber.subscriptions"), connections))),
             "watching_clients": len(watches),
             "total_watched_keys": sum(map(len, watches)),
             **self.blocked.info_fields(),

@@ -90,7 +90,7 @@ class KeyspaceInfo:
 
     def describe(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle KEYSPACE INFO name: describe a keyspace as JSON."""
-        name, catalogue, rights = parse_name(args), self.control.catalogue, connection.permissions
+        name, catalogue, rights = parse_name(args), self.control.catalogue, connection.login.permissions
         found = definition.find(catalogue, name) if catalogue.has_keyspace(name) else None
         handle = self.router.by_name.get(name.encode() if found is None else found.name.encode())
         if handle is None:

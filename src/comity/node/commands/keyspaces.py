@@ -34,7 +34,8 @@ from comity.keyspaces.options import (
     levels_of,
 )
 from comity.node.clients.command_info import READ
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.commands.catalogue_updates import CatalogueUpdates
 from comity.node.commands.keyspace_args import decode_text, parse_count, parse_name, parse_options
 from comity.node.commands.keyspace_info import KeyspaceInfo
@@ -141,7 +142,7 @@ class KeyspaceCommands(Commands):
                 f"ERR keyspace '{printable(args[2])}' is Byzantine, and its charter defines it: see "
                 "`comity charter amend --help`"
             )
-        caught_up, connection.catalogue_refreshed = connection.catalogue_refreshed, False
+        caught_up = connection.take_refreshed(args)
         try:
             return handler(connection, args)
         except KeyspaceError as error:
@@ -163,7 +164,7 @@ class KeyspaceCommands(Commands):
             if replies[0][:1] == b"-":
                 return replies
             self.metadata.refresh_catalogue()
-            connection.catalogue_refreshed = True
+            connection.mark_refreshed(args)
             self.clients.requeue_commands(connection, [args])
             return None
 

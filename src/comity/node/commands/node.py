@@ -95,7 +95,9 @@ class NodeCommands(Commands):
         return resp.array([resp.integer(position), resp.bulk(digest.hex().encode())])
 
     def _status(self, connection: Connection, args: list[bytes]) -> bytes:
-        status = visible_diagnostics(self.admission.access.current(connection.permissions), self.status())
+        status = visible_diagnostics(
+            self.admission.access.current(connection.login.permissions), self.status()
+        )
         form = args[1].upper() if len(args) == 2 else b"JSON"
         if len(args) > 2 or form not in (b"TEXT", b"JSON"):
             return resp.error("ERR syntax error: use COMITY.STATUS [TEXT|JSON]")
@@ -105,12 +107,15 @@ class NodeCommands(Commands):
 
     def _cluster(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CLUSTER [since]: return the status of all nodes as JSON."""
-        status, rights = self.cluster_status.to_json, self.admission.access.current(connection.permissions)
+        status, rights = (
+            self.cluster_status.to_json,
+            self.admission.access.current(connection.login.permissions),
+        )
         return _reply_since(args, lambda since: json.dumps(hide_data(status(since), rights)).encode())
 
     def _events(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.EVENTS [since]: return this node's event log as JSON."""
-        rights = self.admission.access.current(connection.permissions)
+        rights = self.admission.access.current(connection.login.permissions)
 
         def render(since: int) -> bytes:
             events = msgspec.to_builtins(self.context.events.events_since(since))

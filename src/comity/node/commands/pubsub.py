@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 
 from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.commands.keyspace_events import KeyspaceEvents
 from comity.node.commands.pattern_index import PatternIndex
 from comity.node.commands.remote_subscribers import (
@@ -142,7 +143,7 @@ class PubSub(Commands):
         subscribers = self._by_kind[kind]
 
         def subscribe(connection: Connection, args: list[bytes]) -> bytes | None:
-            if len(connection.subscriptions) + len(args) - 1 > MAX_SUBSCRIPTIONS:
+            if len(connection.subscriber.subscriptions) + len(args) - 1 > MAX_SUBSCRIPTIONS:
                 return resp.error(f"ERR a connection can subscribe to at most {MAX_SUBSCRIPTIONS} channels")
             if max(map(len, args[1:])) > MAX_CHANNEL_BYTES:
                 return CHANNEL_NAME_TOO_LONG
@@ -163,10 +164,10 @@ class PubSub(Commands):
 
         def unsubscribe(connection: Connection, args: list[bytes]) -> bytes | None:
             names = args[1:]
-            if not names and connection.subscription_counts.get(kind):
-                names = [channel for of, channel in connection.subscriptions if of == kind]
+            if not names and connection.subscriber.counts.get(kind):
+                names = [channel for of, channel in connection.subscriber.subscriptions if of == kind]
             count, confirmations = _subscription_count(connection, kind), []
-            changed = [(kind, name) for name in names if (kind, name) in connection.subscriptions]
+            changed = [(kind, name) for name in names if (kind, name) in connection.subscriber.subscriptions]
             for channel in names:
                 count -= self._unsubscribe(connection, kind, subscribers, channel)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
@@ -178,31 +179,30 @@ class PubSub(Commands):
 
     def _send_confirmation(self, connection: Connection, confirmations: bytes) -> bytes | None:
         """Return a subscription confirmation as the reply, or push it if CLIENT REPLY suppresses replies."""
-        if not connection.suppressed_replies:
+        if not connection.skips_reply():
             return confirmations
-        connection.suppressed_replies -= 1
         self.clients.push(connection, confirmations)
         return None
 
     def _subscribe(self, connection: Connection, kind: str, subscribers: Subscribers, channel: bytes) -> None:
         """Add one subscription, unless it exists."""
-        if (kind, channel) in connection.subscriptions:
+        if (kind, channel) in connection.subscriber.subscriptions:
             return
         if channel not in subscribers:
             if kind == PATTERN:
                 self._pattern_index.add(channel)
             self.events.count_subscription(kind, channel, 1)
         subscribers.setdefault(channel, {})[connection.number] = connection
-        connection.subscriptions[kind, channel] = subscribers
-        connection.subscription_counts[kind] = connection.subscription_counts.get(kind, 0) + 1
+        connection.subscriber.subscriptions[kind, channel] = subscribers
+        connection.subscriber.counts[kind] = connection.subscriber.counts.get(kind, 0) + 1
 
     def _unsubscribe(
         self, connection: Connection, kind: str, subscribers: Subscribers, channel: bytes
     ) -> bool:
         """Remove one subscription, and return whether it existed."""
-        if connection.subscriptions.pop((kind, channel), None) is None:
+        if connection.subscriber.subscriptions.pop((kind, channel), None) is None:
             return False
-        connection.subscription_counts[kind] -= 1
+        connection.subscriber.counts[kind] -= 1
         del subscribers[channel][connection.number]
         if not subscribers[channel]:
             del subscribers[channel]
@@ -213,7 +213,7 @@ class PubSub(Commands):
 
     def unsubscribe_all(self, connection: Connection) -> None:
         """Remove all subscriptions of a connection."""
-        subscriptions = dict(connection.subscriptions)
+        subscriptions = dict(connection.subscriber.subscriptions)
         for (kind, channel), subscribers in subscriptions.items():
             self._unsubscribe(connection, kind, subscribers, channel)
         self.feed.announce(connection, subscriptions)
@@ -238,7 +238,7 @@ class PubSub(Commands):
         )
         for peer in self.peers.up:
             self.context.send(peer, 0, messages.KIND_PUBLICATION, publication)
-        remote = 0 if connection.has_node_scope else self.remote.receivers(args[1], sharded)
+        remote = 0 if connection.options.has_node_scope else self.remote.receivers(args[1], sharded)
         return resp.integer(self.deliver(args[1], args[2], sharded=sharded, publisher=connection) + remote)
 
     def count_receivers(self, connection: Connection, args: list[bytes]) -> int:
@@ -247,7 +247,7 @@ class PubSub(Commands):
         count = len((self.shard_channels if sharded else self.channels).get(channel, ()))
         if not sharded:
             count += sum([len(self.patterns[name]) for name in self._pattern_index.matching(channel)])
-        return count if connection.has_node_scope else count + self.remote.receivers(channel, sharded)
+        return count if connection.options.has_node_scope else count + self.remote.receivers(channel, sharded)
 
     def on_publication(self, peer: int, number: int, publication: messages.Publication) -> None:
         """Deliver a message that was published on another node."""
@@ -297,14 +297,14 @@ class PubSub(Commands):
         for connection in connections:
             if connection is publisher:
                 connection.pushes_after_reply.append(encoded[connection.protocol])
-            elif key is None or not connection.needs_acl_check or self._is_notified(connection, key):
+            elif key is None or not connection.login.needs_acl_check or self._is_notified(connection, key):
                 self.clients.push(connection, encoded[connection.protocol])
         return len(connections)
 
     def _is_notified(self, connection: Connection, key: bytes) -> bool:
         """Return whether a restricted client, or one on the cluster port, gets a key's notification."""
         group = self.context.changes.group
-        return may_see_key(connection.permissions, key, self.router.database_of(group)) and (
+        return may_see_key(connection.login.permissions, key, self.router.database_of(group)) and (
             not connection.on_cluster_port or self.slots.notifies(group, key)
         )
 
@@ -317,10 +317,12 @@ class PubSub(Commands):
     def _names(self, connection: Connection, kind: str) -> Collection[bytes]:
         """Return the channels or patterns that have subscribers within the connection's scope."""
         local = self._by_kind[kind]
-        return local if connection.has_node_scope else dict.fromkeys([*local, *self.remote.names(kind)])
+        return (
+            local if connection.options.has_node_scope else dict.fromkeys([*local, *self.remote.names(kind)])
+        )
 
     def _channels(self, connection: Connection, args: list[bytes]) -> bytes:
-        wanted, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.permissions
+        wanted, rights = matcher(args[2] if len(args) > 2 else b"*"), connection.login.permissions
         return resp.array(
             [
                 resp.bulk(channel)
@@ -332,15 +334,15 @@ class PubSub(Commands):
     def _numsub(self, connection: Connection, args: list[bytes]) -> bytes:
         kind, parts = _kind_of(args), []
         for channel in args[2:]:
-            remote = 0 if connection.has_node_scope else self.remote.count(kind, channel)
+            remote = 0 if connection.options.has_node_scope else self.remote.count(kind, channel)
             parts += [resp.bulk(channel), resp.integer(len(self._by_kind[kind].get(channel, ())) + remote)]
         return resp.array(parts)
 
 
 def _subscription_count(connection: Connection, kind: str) -> int:
     """Return the count in a confirmation. Shard channels are counted separately from the rest."""
-    sharded = connection.subscription_counts.get(SHARD_CHANNEL, 0)
-    return sharded if kind == SHARD_CHANNEL else len(connection.subscriptions) - sharded
+    sharded = connection.subscriber.counts.get(SHARD_CHANNEL, 0)
+    return sharded if kind == SHARD_CHANNEL else len(connection.subscriber.subscriptions) - sharded
 
 
 def _kind_of(args: list[bytes]) -> str:

@@ -91,7 +91,7 @@ class RouteCommands(Commands):
         """
         actual = self.locator.shards(name)
         first = self.router.serving_handle(actual.groups[0])
-        visible = visible_shards(connection.permissions, actual, connection.database)
+        visible = visible_shards(connection.login.permissions, actual, connection.database)
         shards = visible or Shards(actual.partition, actual.starts[:1], actual.groups[:1])
         parts = [
             self._encode_shard(start, group)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from comity.formats import resp
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import Commands, NodeCommand, ignoring_arguments
 from comity.node.runtime.export_messages import Outcome, Output, Size

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
@@ -13,7 +12,8 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL
-from comity.node.clients.connection import LEVELS, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.session import LEVELS
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.local import LocalReplica
 from comity.replica import KeyedProtocol
@@ -68,7 +68,7 @@ class SessionCommands(Commands):
         level = args[1].decode("latin-1").lower()
         if level not in LEVELS:
             return resp.error(UNKNOWN_LEVEL)
-        inner, quorums = args[2:], (connection.read_quorum, connection.write_quorum)
+        inner, quorums = args[2:], (connection.session.read_quorum, connection.session.write_quorum)
         if len(inner) > 3 and inner[0].upper() == b"QUORUM":
             found = _parse_quorums(inner[1], inner[2])
             if found is None:
@@ -77,20 +77,15 @@ class SessionCommands(Commands):
         info = self.admission.command_index.find(inner[0])
         if info is None or (info.kind == LOCAL and not (info.is_search and "readonly" in info.command.flags)):
             return resp.error("ERR COMITY.AT requires a command that accesses keys")
-        before = (connection.level, connection.read_quorum, connection.write_quorum)
-        rest, connection.queue = connection.queue, deque([inner])
-        waiting, connection.queue_bytes = connection.queue_bytes, sum(map(len, inner))
-        connection.level, (connection.read_quorum, connection.write_quorum) = level, quorums
+        before = (connection.session.level, connection.session.read_quorum, connection.session.write_quorum)
+        connection.session.level, (connection.session.read_quorum, connection.session.write_quorum) = (
+            level,
+            quorums,
+        )
         try:
-            self.dispatch(connection)
+            connection.dispatch_wrapped(args, inner, self.dispatch)
         finally:
-            left, connection.queue, connection.queue_bytes = connection.queue, rest, waiting
-            connection.level, connection.read_quorum, connection.write_quorum = before
-        if left and not connection.closing:
-            connection.queue.appendleft(args)  # The inner command must wait, so requeue it with its wrapper.
-            connection.covered_reads = 0
-        elif connection.outstanding:
-            connection.original_command = args
+            connection.session.level, connection.session.read_quorum, connection.session.write_quorum = before
         return None
 
     def _quorum(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -98,13 +93,15 @@ class SessionCommands(Commands):
         default.
         """
         if len(args) == 1:
-            return resp.array([resp.integer(connection.read_quorum), resp.integer(connection.write_quorum)])
+            return resp.array(
+                [resp.integer(connection.session.read_quorum), resp.integer(connection.session.write_quorum)]
+            )
         if len(args) != 3:
             return resp.error("ERR wrong number of arguments for 'comity.quorum' command")
         found = _parse_quorums(args[1], args[2])
         if found is None:
             return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MAX_QUORUM}")
-        connection.read_quorum, connection.write_quorum = found
+        connection.session.read_quorum, connection.session.write_quorum = found
         return resp.OK
 
     def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
@@ -124,21 +121,21 @@ class SessionCommands(Commands):
     def _consistency(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CONSISTENCY [level]: get or set the connection's consistency level."""
         if len(args) == 1:
-            return resp.bulk((connection.level or self.router.default.level).encode())
+            return resp.bulk((connection.session.level or self.router.default.level).encode())
         level = args[1].decode("latin-1").lower()
         if level != "default" and level not in LEVELS:
             return resp.error(f"{UNKNOWN_LEVEL}, or default")
-        connection.level = "" if level == "default" else level
+        connection.session.level = "" if level == "default" else level
         return resp.OK
 
     def _session(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.SESSION [token]: export the connection's session token, or merge another into it."""
         if len(args) == 1:
-            connection.settle_retired_replica()
+            connection.session.settle_retired_replica()
             for number, group in self.router.replicas.items():
                 if number not in self.router.proxies:
-                    group.advance_session(connection)
-            return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.session_tokens)))
+                    group.advance_session(connection.session)
+            return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.session.tokens)))
         if len(args) != 2:
             return resp.error("ERR wrong number of arguments for 'comity.session' command")
         if len(args[1]) > MAX_TOKEN_BYTES:
@@ -148,7 +145,7 @@ class SessionCommands(Commands):
             tokens = msgspec.msgpack.decode(data, type=dict[int, bytes])
         except (binascii.Error, msgspec.MsgspecError):
             return resp.error("ERR invalid session token; get one with COMITY.SESSION")
-        joined = connection.session_tokens.copy()
+        joined = connection.session.tokens.copy()
         for number, token in tokens.items():
             known = self.router.replicas.get(number) or self.router.proxies.get(number)
             before = joined.get(number, b"")
@@ -170,7 +167,7 @@ class SessionCommands(Commands):
                     "to a new connection, or connect to a replica"
                 )
             joined[number] = known.join_tokens(before, token)
-        connection.session_tokens = joined
+        connection.session.tokens = joined
         return resp.OK
 
 

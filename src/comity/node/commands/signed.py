@@ -14,7 +14,8 @@ import msgspec
 from comity.formats import resp
 from comity.node.auth.write_gate import is_write
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.log.byzantine import ByzantineReplica
 from comity.node.groups.log.signed_requests import INVALID_SIGNATURE_REPLY, batch_of

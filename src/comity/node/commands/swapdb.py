@@ -11,7 +11,8 @@ from functools import partial
 from comity.formats import resp
 from comity.keyspaces import database_swaps, databases
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import DestructiveRecorder

@@ -10,7 +10,8 @@ from functools import partial
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.commands.exports import Exports
 from comity.node.dispatch.local import ADMIN_FLAGS, Commands, NodeCommand, printable
 from comity.node.runtime.export_messages import Outcome, Output, Size
@@ -158,8 +159,8 @@ class SyncCommands(Commands):
             transfer.header += b"$%d\r\n" % message.size
         elif isinstance(message, Output):
             self._write(transfer, message.data if transfer.has_begun else transfer.header + message.data)
-            transfer.has_begun, transfer.is_blocked = True, not connection.writable
-            if connection.writable:
+            transfer.has_begun, transfer.is_blocked = True, not connection.input.writable
+            if connection.input.writable:
                 self.exports.request_output(transfer.export)
         else:
             del self._transfers[connection.number]
@@ -168,7 +169,7 @@ class SyncCommands(Commands):
                 if transfer.end_mark and not message.error:
                     self._write(transfer, transfer.end_mark)
                 self.clients.close(connection)
-                connection.suppressed_replies += 1  # The file was the reply.
+                connection.suppress_replies(connection.suppressed_replies + 1)  # The file was the reply.
             reply = resp.error(f"ERR the export failed: {message.error}") if message.error else resp.OK
             self.clients.deliver([transfer.request], [reply])
 
@@ -184,7 +185,7 @@ class SyncCommands(Commands):
                 self.exports.cancel(transfer.export, "the connection was closed")
             elif self.context.stopping:
                 self.exports.cancel(transfer.export, "the node is shutting down")
-            elif transfer.is_blocked and connection.writable:
+            elif transfer.is_blocked and connection.input.writable:
                 transfer.is_blocked = False
                 self.exports.request_output(transfer.export)
             elif transfer.is_blocked and silent_ns >= STALL_TIMEOUT_NS:

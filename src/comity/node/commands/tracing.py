@@ -37,7 +37,7 @@ class TraceCommands(Commands):
             )
         parent, traced = found
         if traced:
-            connection.trace_parent = parent
+            connection.tracing.parent = parent
         return resp.OK
 
     def _spans(self, connection: Connection, args: list[bytes]) -> bytes:

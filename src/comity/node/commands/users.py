@@ -139,7 +139,7 @@ class UserCommands(Commands):
         return resp.array([resp.bulk(name) for name in sorted(self.access.users)])
 
     def _whoami(self, connection: Connection, args: list[bytes]) -> bytes:
-        return resp.bulk(connection.permissions.name if connection.permissions else b"")
+        return resp.bulk(connection.login.permissions.name if connection.login.permissions else b"")
 
     def _getuser(self, connection: Connection, args: list[bytes]) -> bytes:
         found, protocol = self.access.users.get(args[2]), connection.protocol
@@ -414,7 +414,7 @@ def _denial_message(name: bytes, denied: Denial) -> bytes:
 
 
 def _encode_log_entry(entry: Entry, now_ms: int, reader: Connection) -> bytes:
-    age_s, protocol, rights = (now_ms - entry.updated_ms) / 1000, reader.protocol, reader.permissions
+    age_s, protocol, rights = (now_ms - entry.updated_ms) / 1000, reader.protocol, reader.login.permissions
     names_data = entry.reason == KEY or (entry.reason == CHANNEL and not may_see_channel(rights, entry.name))
     is_hidden = names_data and not reads_all_keys(rights)
     fields: dict[str, bytes] = {

@@ -1,6 +1,6 @@
 """WAIT and WAITAOF: the number of replicas that have a connection's writes.
 
-Each connection remembers where it has written (`Connection.written`). WAIT polls the replicas of those
+Each connection remembers where it has written (`Session.written`). WAIT polls the replicas of those
 groups, and replies with the lowest count. As in Redis, the first copy is not counted. A replica acknowledges
 only what is on its disk, so WAITAOF has the same count.
 
@@ -18,7 +18,9 @@ from comity.formats.versions import WITH_REPLICA_COUNTS
 from comity.keyspaces.catalogue import DEFAULT, GroupSpec
 from comity.keyspaces.migrations import METADATA_SHARDS
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, ClientRequest, Connection, Written
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.clients.session import Written
 from comity.node.commands.replica_counts import GroupCount
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import Commands, NodeCommand
@@ -111,7 +113,7 @@ class WaitCommands(Commands):
         self, connection: Connection, name: bytes, local: int, replicas: int, timeout: bytes
     ) -> bytes | None:
         timeout_ns, now_ns = self._timeout_ms(timeout) * MILLISECOND_NS, self.context.now_ns
-        if self._written_at_loss.get(connection.number) == connection.written:
+        if self._written_at_loss.get(connection.number) == connection.session.written:
             return _reply(name, 0)
         self._written_at_loss.pop(connection.number, None)
         wanted = replicas + 1 if replicas > 0 else local
@@ -164,10 +166,10 @@ class WaitCommands(Commands):
         catalogue = self.metadata.catalogue
         shard_maps = {DEFAULT: METADATA_SHARDS} | catalogue.shard_maps()
         owners = {number for shards in shard_maps.values() for number in shards.groups}
-        for (number, keyspace, term), index in connection.written.items():
+        for (number, keyspace, term), index in connection.session.written.items():
             group = self.router.serving_handle(number)
             if number in owners or group is not self.router.unknown_placeholder:
-                self._add(counts, group, term, index, connection.session_tokens.get(number, b""))
+                self._add(counts, group, term, index, connection.session.tokens.get(number, b""))
                 counts[number].origins.add(number)
             if number in owners:
                 continue
@@ -201,7 +203,7 @@ class WaitCommands(Commands):
     def _add(
         self, counts: dict[int, GroupCount], group: GroupHandle, term: int, index: int, token: bytes
     ) -> None:
-        """Add an item of `Connection.written` to the count of its group."""
+        """Add an item of `Session.written` to the count of its group."""
         number, guarantees = group.number, group.guarantees
         count = counts.setdefault(number, GroupCount(number, [], b"", guarantees.may_lose_writes))
         if not isinstance(group.protocol, KeyedProtocol):
@@ -329,11 +331,11 @@ class WaitCommands(Commands):
         for number, count in wait.counts.items():
             if count.positions and count.holders(self._live_replicas(count)):
                 newest[number] = max(count.positions)[0]  # A replica that has this term has the earlier ones.
-        for number, keyspace, term in list(connection.written):
+        for number, keyspace, term in list(connection.session.written):
             if number in lost or term < newest.get(number, term):
-                del connection.written[number, keyspace, term]
+                del connection.session.written[number, keyspace, term]
         if lost and not connection.closed:
-            self._written_at_loss[connection.number] = connection.written.copy()
+            self._written_at_loss[connection.number] = connection.session.written.copy()
             connection.call_on_close(self._on_close)
         return _reply(wait.name, copies)
 

@@ -158,7 +158,7 @@ class SlotMap:
         if info.single_key:
             slots = {slot_of(key) for key in args[info.first_key : info.first_key + 1]}
         elif info.name == "exec":
-            queued = connection.multi_commands or ()
+            queued = connection.multi.commands or ()
             slots = {slot for each, inner_args in queued for slot in _command_slots(each, inner_args)}
         else:
             slots = _command_slots(info, args)
@@ -169,7 +169,7 @@ class SlotMap:
         slot = slots.pop()
         nodes, here = self.owners(slot), self.context.node
         if nodes[0] == here or (
-            connection.reads_replicas and here in nodes and _is_read_only(connection, info)
+            connection.options.reads_replicas and here in nodes and _is_read_only(connection, info)
         ):
             return None
         address = self.addresses[nodes[0]]
@@ -183,7 +183,7 @@ class SlotMap:
         replicas. So does any node inside MULTI, or for a SCAN that has already started.
         """
         started = info.name == "scan" and args[1] != b"0"
-        if started or connection.multi_commands is not None:
+        if started or connection.multi.commands is not None:
             return None
         nodes = self.owners(_answering_slot(info, args))
         if self.context.node in (self.listed(nodes) if _is_read_only(connection, info) else nodes[:1]):
@@ -222,6 +222,6 @@ def _command_slots(info: CommandInfo, args: list[bytes]) -> set[int]:
 def _is_read_only(connection: Connection, info: CommandInfo) -> bool:
     """Return whether a command, or every queued command of an EXEC, is read-only."""
     if info.name == "exec":
-        return all(_is_read_only(connection, each) for each, _ in connection.multi_commands or ())
+        return all(_is_read_only(connection, each) for each, _ in connection.multi.commands or ())
     flags = info.command.flags
     return "readonly" in flags or flags.isdisjoint({"write", "script"})

@@ -361,7 +361,8 @@ class CatalogueReconciler:
             self.router.lineage.on_group_removed(group, self.router.serving_handle(group.number), before)
             self.factory.drop(group.number)
         if changed:
-            mark_possible_writers(before, catalogue, self.factory.clients.connections.values())
+            sessions = [each.session for each in self.factory.clients.connections.values()]
+            mark_possible_writers(before, catalogue, sessions)
         self.memory_limits.on_catalogue_changed(catalogue)
         self.factory.clients.parked.retry_all()
         self.peers.deliver_early_messages(definition.FIRST_GROUP_ID + self.metadata.catalogue.numbers - 1)

@@ -11,7 +11,7 @@ from comity.formats import resp
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.audit import AUDIT_UNAVAILABLE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.removals import only_removes
@@ -22,11 +22,6 @@ from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
-
-EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
-"""If a connection's queue holds more bytes than this, the size of a `ClientRequest` that takes only part of
-it is counted exactly. Otherwise it is estimated from the number of commands.
-"""
 
 MAX_SEQUENCE_DIGITS = 19
 """The number of digits of the largest sequence number of CLIENT ONCE, 2**63 - 1."""
@@ -61,7 +56,7 @@ class Admission:
             if name == b"FLUSHDB" and self.context.records_destructive:
                 return None
             info = self.command_index.counted_as(info, args)
-        if connection.needs_acl_check and self.access.denial(connection, info, args) is not None:
+        if connection.login.needs_acl_check and self.access.denial(connection, info, args) is not None:
             return None
         return info
 
@@ -197,17 +192,3 @@ def unsupported_level_error(group: GroupHandle, level: str) -> bytes:
         f"ERR keyspace '{group.keyspace_name}' ({group.protocol.name}) is not {level}: {reason}; "
         f"supported levels: {given}"
     )
-
-
-def account_dequeued_bytes(request: ClientRequest, total: int) -> None:
-    """Set `request.size`, and deduct it from the size of its connection's queue. `total` is the number of
-    commands that were queued before the request was dequeued.
-    """
-    connection = request.connection
-    if not connection.queue:
-        request.size = connection.queue_bytes
-    elif connection.queue_bytes > EXACT_SIZE_THRESHOLD_BYTES:
-        request.size = sum([len(word) for command in request.commands for word in command])
-    else:
-        request.size = connection.queue_bytes * len(request.commands) // total
-    connection.queue_bytes -= min(request.size, connection.queue_bytes)

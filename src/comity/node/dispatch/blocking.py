@@ -29,7 +29,8 @@ from comity.formats import resp
 from comity.formats.versions import SUPPORTED
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle, RemoteGroup
@@ -171,7 +172,7 @@ class BlockedClients(Commands):
         """Submit a command on behalf of a waiter, and pass its reply to `finish`."""
         connection, info = waiter.request.connection, waiter.request.info
         if waiter.blocked:
-            connection.outstanding -= 1  # Submitting counts the command as outstanding again.
+            connection.finish()  # Submitting counts the command as outstanding again.
             self._end_idling(waiter)
         group = self._route(waiter)
         now_ns, size = self.context.now_ns, sum(map(len, args))
@@ -186,7 +187,7 @@ class BlockedClients(Commands):
             error = group.oom_rejection()
         access = self.admission.access
         if (
-            connection.needs_acl_check
+            connection.login.needs_acl_check
             and (denied := access.denial(connection, info, waiter.args)) is not None
         ):
             # Permissions were revoked, or cannot be checked now.
@@ -242,10 +243,10 @@ class BlockedClients(Commands):
             elif (postponed or reply == NO_QUORUM) and self._is_refused_too_long(waiter):
                 reply = PARK_TIMEOUT if postponed else reply
             elif self._block(waiter, poll=reply not in NULL_REPLIES):
-                if not connection.half_closed:
+                if not connection.input.half_closed:
                     return None
                 self.clients.close(connection)  # Nothing may be consumed for a client that may be gone.
-                connection.suppressed_replies += 1
+                connection.suppress_replies(connection.suppressed_replies + 1)
             elif postponed:
                 self._requeue(waiter)
                 return None
@@ -300,7 +301,7 @@ class BlockedClients(Commands):
             for wait_key, word in enumerate(waiter.args)
         ]
         # The XREAD itself has not run yet: it may be invalid, or another stream may already have entries.
-        waiter.request.connection.outstanding -= 1
+        waiter.request.connection.finish()
         self._attempt(waiter)
         return None
 

@@ -14,7 +14,7 @@ from functools import partial
 from typing import cast
 
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import Connection
+from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.dispatch.local import Commands, Handler
 from comity.node.groups.internal_requests import submit_empty_read
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
@@ -165,12 +165,12 @@ class CatalogueLease(Commands):
                 return
             is_waiting, reply = False, error
             if error is None or not is_required:
-                connection.withdraw_outstanding()
+                connection.finish()
                 if (reply := run()) is None:
                     if not (connection.outstanding or connection.deferred):
                         self.clients.requeue_commands(connection, [])  # It is answered, and may continue.
                     return
-                connection.outstanding += 1
+                request.begin(request.mode, NO_GROUP)
             if reply is HELD and connection.reply_filter is None:
                 self.clients.requeue_commands(connection, [args], hold=True)
             else:  # A command of a committed transaction cannot be requeued.

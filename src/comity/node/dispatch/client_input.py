@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.auth.acl import AccessControl
+from comity.node.clients.client_state import Input, Options
 from comity.node.clients.connection import MASTER, Connection
 from comity.node.clients.ids import client_id
 from comity.node.clients.manager import READ_BYTES_PER_TURN, UNCOUNTED_INPUT_BYTES, ClientManager
@@ -52,9 +53,9 @@ class ClientInput:
 
     def _update_limits(self) -> None:
         for connection in self.clients.connections.values():
-            connection.is_plain = False
-            if not connection.parser.unauthenticated:
-                self.context.request_limits.apply_to(connection.parser)
+            connection.end_plain()
+            if not connection.input.parser.unauthenticated:
+                self.context.request_limits.apply_to(connection.input.parser)
 
     def dispatch(self, connection: Connection) -> None:
         """Execute a connection's queued commands until one must wait for earlier replies or the next turn.
@@ -62,7 +63,7 @@ class ClientInput:
         A command's deadline starts when the command leaves the queue; but see `Connection.has_waited`.
         """
         clients = self.clients
-        connection.is_plain = False
+        connection.end_plain()
         limit, traced = clients.bounds.connection_commands, clients.sampler
         while connection.queue and not connection.deferred and connection.outstanding < limit:
             if clients.pause.until_ns and clients.pause.hold_if_paused(
@@ -75,17 +76,21 @@ class ClientInput:
                 self.context.report_internal_error(
                     error, command=connection.queue[0][0][:128], address=connection.address
                 )
-                connection.final_error = INTERNAL_ERROR
+                connection.input.final_error = INTERNAL_ERROR
                 connection.discard_input()
                 self.clients.resumable[connection.number] = connection
                 break
             if request is None:
                 break
-            connection.last_command = request.info.label
+            connection.note_command(request.info.label)
             if connection.is_uncounted:
                 clients.discount(request)
             traced.countdown -= request.count
-            if traced.countdown <= 0 or connection.trace is not None or connection.trace_parent is not None:
+            if (
+                traced.countdown <= 0
+                or connection.tracing.span is not None
+                or connection.tracing.parent is not None
+            ):
                 traced.sample(request)
             # A sub-request is not shown or audited: the client's whole command already was.
             if clients.monitor.monitors and not (connection.is_subrequest or connection.is_uncounted):
@@ -93,7 +98,7 @@ class ClientInput:
             if clients.audit.audited_commands and not connection.is_subrequest:
                 clients.audit.record_commands(request)
             request.executor.submit(request)
-            if connection.paced_commands > connection.outstanding:
+            if connection.pace.commands > connection.outstanding:
                 self.pacing.release(connection)
 
     def on_connect(
@@ -108,17 +113,25 @@ class ClientInput:
         parser = resp.RequestParser(bounds.request_bytes, bounds.request_arguments)
         self.context.request_limits.apply_to(parser)
         now_ns = self.context.now_ns
-        connection = Connection(number, address, parser, now_ns, now_ns, on_cluster_port=clustered)
-        connection.client_id = client_id(self.context.node, self.context.incarnation, number)
+        connection = Connection(
+            number,
+            address,
+            Input(parser),
+            now_ns,
+            now_ns,
+            client_id(self.context.node, self.context.incarnation, number),
+            role,
+            on_cluster_port=clustered,
+            # Redis Cluster clients ask every node, and add up the results themselves.
+            options=Options(has_node_scope=clustered),
+        )
         self.clients.by_client_id[connection.client_id] = connection
-        # Redis Cluster clients ask every node, and add up the results themselves.
-        connection.role, connection.has_node_scope = role, clustered
         metrics = self.context.metrics
         metrics.connections += 1
         self.clients.connections[number] = connection
         self.access.on_connect(connection, certified)
         rejection = self.clients.rate_limiter.admit(address)
-        if connection.permissions is None:
+        if connection.login.permissions is None:
             self.clients.idle_reaper.start_login_timeout(connection)
         if rejection is not None:
             metrics.connections_refused += 1
@@ -147,15 +160,16 @@ class ClientInput:
         is_blocked = any(number in numbers for numbers in self.blocked)
         if connection is None or is_blocked or number in self.clients.pause.paused_connections:
             return False
-        connection.half_closed = True
-        has_input = has_backlog or connection.queue or connection.unparsed
+        connection.input.half_closed = True
+        has_input = has_backlog or connection.queue or connection.input.unparsed
         return bool(has_input or connection.outstanding) and not connection.closing
 
     def on_last_request(self, number: int) -> None:
         """Close a half-closed connection once the commands that it has delivered are answered."""
         connection = self.clients.connections.get(number)
         if connection is not None and not connection.closing:
-            connection.final_error, connection.is_plain = connection.final_error or b"", False
+            connection.input.final_error = connection.input.final_error or b""
+            connection.end_plain()
             self.clients.resumable[number] = connection
 
     def is_waiting(self, number: int) -> bool:
@@ -188,19 +202,18 @@ class ClientInput:
         Return True if reading must pause.
         """
         connection = self.clients.connections.get(number)
-        if connection is None or connection.closing or connection.final_error is not None:
+        if connection is None or connection.closing or connection.input.final_error is not None:
             return False
-        connection.last_input_ns, connection.is_plain = self.context.now_ns, False
-        connection.received_bytes += len(data)
-        has_backlog, is_large = connection.queue or connection.unparsed, len(data) > SINGLE_BYTES
-        if connection.has_waited and not (has_backlog or connection.partial_bytes):
-            connection.has_waited = (
-                is_large and self.context.now_ns - connection.unpaused_ns < PIPELINE_GAP_NS
-            )
+        connection.on_input(self.context.now_ns, len(data))
+        has_backlog, is_large = connection.queue or connection.input.unparsed, len(data) > SINGLE_BYTES
+        if connection.has_waited and not (has_backlog or connection.input.partial_bytes):
+            is_continued = is_large and self.context.now_ns - connection.input.unpaused_ns < PIPELINE_GAP_NS
+            if not is_continued:
+                connection.begin_pipeline()
         if has_backlog or is_large:
-            connection.unparsed += data
+            connection.input.unparsed += data
             self._continue(connection)
-            if connection.unparsed:
+            if connection.input.unparsed:
                 self.pacing.with_unparsed_input.add(number)
         else:
             self._parse(connection, data, args)
@@ -208,14 +221,14 @@ class ClientInput:
         if (
             crowded or connection.outstanding > self.clients.bounds.connection_commands
         ) and not self._can_read_more(connection):
-            connection.paused = True
-        return connection.paused
+            connection.input.paused = True
+        return connection.input.paused
 
     def _continue(self, connection: Connection) -> None:
         """Continue with a connection's input, now or when its turn comes."""
-        if connection.is_in_line:
+        if connection.pace.is_in_line:
             return
-        if not connection.unparsed and self.pacing.is_light(connection):
+        if not connection.input.unparsed and self.pacing.is_light(connection):
             self._dispatch_or_defer(connection)
         # A backup has its own rate limit, and writes may be waiting for its barrier.
         elif self.pacing.is_loop_busy() and connection.last_command != "comity.backup":
@@ -228,41 +241,37 @@ class ClientInput:
         pacing, read_clock_ns = self.pacing, self.context.timeout_extension.read_clock_ns
         started_ns = read_clock_ns()
         if self._needs_refill(connection):
-            data, size = connection.unparsed, len(connection.unparsed)
+            data, size = connection.input.unparsed, len(connection.input.unparsed)
             if pacing.waiting or pacing.with_unparsed_input:
-                size = max(pacing.parse_bytes(), connection.partial_bytes)
-            connection.unparsed = data[size:]
-            connection.refill_commands = self._parse(connection, data[:size], None) // 2
-            if not connection.unparsed:
+                size = max(pacing.parse_bytes(), connection.input.partial_bytes)
+            connection.input.unparsed = data[size:]
+            connection.input.refill_commands = self._parse(connection, data[:size], None) // 2
+            if not connection.input.unparsed:
                 pacing.with_unparsed_input.discard(connection.number)
         else:
             self._dispatch_or_defer(connection)
         pacing.spent_ns += read_clock_ns() - started_ns
-        if not connection.is_in_line and self._needs_refill(connection):
+        if not connection.pace.is_in_line and self._needs_refill(connection):
             pacing.wait_for_loop(connection)
 
     def _needs_refill(self, connection: Connection) -> bool:
         """Return whether to parse more of a connection's input."""
-        return bool(connection.unparsed) and (
-            len(connection.queue) <= max(MIN_REFILL_COMMANDS, connection.refill_commands)
+        return bool(connection.input.unparsed) and (
+            len(connection.queue) <= max(MIN_REFILL_COMMANDS, connection.input.refill_commands)
             or not (self.pacing.waiting or self.pacing.with_unparsed_input)
         )
 
     def _parse(self, connection: Connection, data: bytes, args: list[bytes] | None) -> int:
         """Queue the commands in `data`, dispatch the queue, and return the number of new commands."""
-        parser, queue = connection.parser, connection.queue
-        before = connection.partial_bytes
+        parser, queue = connection.input.parser, connection.queue
+        before = connection.input.partial_bytes
         commands = [args] if args else parser.feed(data)
-        partial = connection.partial_bytes = parser.pending_bytes
+        partial = connection.input.partial_bytes = parser.pending_bytes
         if commands:
-            if not queue:
-                connection.queue_bytes = 0
-                connection.serial_reads = False
-            queue.extend(commands)
-            connection.queue_bytes += before + len(data) - partial
+            connection.enqueue(commands, before + len(data) - partial)
         if queue:
             self._dispatch_or_defer(connection)
-        holds = partial or queue or connection.multi_bytes
+        holds = partial or queue or connection.multi.size_bytes
         if parser.error is not None or (holds and connection.buffered_bytes > UNCOUNTED_INPUT_BYTES):
             self._check_input(connection)
         if (
@@ -270,13 +279,14 @@ class ClientInput:
             and commands
             and self.clients.rate_limiter.charge(connection, len(commands), len(data))
         ):
-            connection.rate_limited = connection.paused = True
+            connection.input.rate_limited = connection.input.paused = True
         return len(commands)
 
     def _can_read_more(self, connection: Connection) -> bool:
         """Return whether a connection's backlog is small enough to keep reading from it."""
-        if connection.unparsed or (
-            connection.partial_bytes > UNCOUNTED_INPUT_BYTES and self.pacing.holds_large_request(connection)
+        if connection.input.unparsed or (
+            connection.input.partial_bytes > UNCOUNTED_INPUT_BYTES
+            and self.pacing.holds_large_request(connection)
         ):
             return False
         queue = connection.queue
@@ -286,15 +296,15 @@ class ClientInput:
 
     def _check_input(self, connection: Connection) -> None:
         """Reject a connection whose request is malformed, or that exceeds the limit on buffered input."""
-        if connection.parser.error is not None:
-            connection.final_error = resp.error(f"ERR {connection.parser.error}")
-            connection.unparsed = b""
+        if connection.input.parser.error is not None:
+            connection.input.final_error = resp.error(f"ERR {connection.input.parser.error}")
+            connection.input.unparsed = b""
             self.context.metrics.protocol_errors += 1
             self.context.log_event(
                 "client closed: malformed request",
                 connection=connection.number,
                 address=connection.address,
-                reason=str(connection.parser.error),
+                reason=str(connection.input.parser.error),
             )
         elif not self.clients.exceeds_input_limit(connection):
             self._expect_large_request(connection)
@@ -302,40 +312,38 @@ class ClientInput:
         elif self._skip_incomplete_request(connection):
             return
         else:
-            connection.final_error = OVERLOADED
+            connection.input.final_error = OVERLOADED
             connection.discard_input()
         if not connection.outstanding and not connection.queue:
             self._reject_and_close(connection)
 
     def _expect_large_request(self, connection: Connection) -> None:
         """Extend the cluster's timeouts if the request or transaction that is arriving is very large."""
-        arguments = connection.parser.declared_arguments if connection.partial_bytes else 0
-        arguments += TYPICAL_ARGUMENTS * len(connection.multi_commands or ())
-        size = connection.partial_bytes + connection.multi_bytes
+        arguments = connection.input.parser.declared_arguments if connection.input.partial_bytes else 0
+        arguments += TYPICAL_ARGUMENTS * len(connection.multi.commands or ())
+        size = connection.input.partial_bytes + connection.multi.size_bytes
         if self.context.timeout_extension.expect_request(arguments, size):
             # Read the rest only after the turn that tells the peers.
-            connection.paused = True
+            connection.input.paused = True
             self.clients.resumable[connection.number] = connection
 
     def _skip_incomplete_request(self, connection: Connection) -> bool:
         """Reject a large request that is still arriving, because the node has no room for it. Return False if
         the connection has none.
         """
-        large = connection.partial_bytes > UNCOUNTED_INPUT_BYTES
-        skipped = connection.parser.skip_incomplete(OVERLOADED) if large else None
+        large = connection.input.partial_bytes > UNCOUNTED_INPUT_BYTES
+        skipped = connection.input.parser.skip_incomplete(OVERLOADED) if large else None
         if skipped is None:
             return False
-        connection.partial_bytes = connection.parser.pending_bytes
-        if not connection.queue:
-            connection.queue_bytes = 0
-        connection.queue.append(skipped)
+        connection.input.partial_bytes = connection.input.parser.pending_bytes
+        connection.enqueue([skipped], 0)
         self._dispatch_or_defer(connection)
         return True
 
     def _reject_and_close(self, connection: Connection) -> None:
         """Send a connection's final error and close it. All earlier commands must have been answered."""
-        if connection.final_error and not connection.closing:
-            self.clients.answer(connection, connection.final_error)
+        if connection.input.final_error and not connection.closing:
+            self.clients.answer(connection, connection.input.final_error)
         self.clients.close(connection)
 
     def on_writable(self, number: int, ok: bool) -> None:
@@ -345,9 +353,10 @@ class ClientInput:
         connection = self.clients.connections.get(number)
         if connection is None:
             return
-        connection.writable = ok
+        connection.input.writable = ok
         if not ok:
-            connection.paused, connection.is_plain = True, False
+            connection.input.paused = True
+            connection.end_plain()
         else:
             self.clients.resumable[number] = connection
 
@@ -369,26 +378,27 @@ class ClientInput:
         while self.clients.resumable:
             resumable, self.clients.resumable = self.clients.resumable, {}
             for connection in resumable.values():
-                if (connection.queue or connection.unparsed) and connection.writable:
+                if (connection.queue or connection.input.unparsed) and connection.input.writable:
                     self._continue(connection)
                 self._close_or_read_more(connection)
             if self.pacing.waiting:
                 for connection in self.pacing.call_next():
-                    if connection.writable and not connection.closed:
+                    if connection.input.writable and not connection.closed:
                         self._take_turn(connection)
                         self._close_or_read_more(connection)
 
     def _close_or_read_more(self, connection: Connection) -> None:
         """Close a connection that has ended, or resume reading from one whose backlog has shrunk."""
-        if connection.unparsed or connection.closed:
+        if connection.input.unparsed or connection.closed:
             return
-        if connection.final_error is not None and not connection.outstanding and not connection.queue:
+        if connection.input.final_error is not None and not connection.outstanding and not connection.queue:
             self._reject_and_close(connection)
         if (
-            connection.paused
-            and connection.writable
-            and not connection.rate_limited
+            connection.input.paused
+            and connection.input.writable
+            and not connection.input.rate_limited
             and len(connection.queue) + connection.outstanding <= self.clients.bounds.connection_commands // 2
             and self._can_read_more(connection)
         ):
+            connection.input.paused, connection.input.unpaused_ns = False, self.context.now_ns
             self.clients.resume_reading(connection)

@@ -13,8 +13,9 @@ from functools import partial
 from comity.formats import resp
 from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
-from comity.node.dispatch.admission import account_dequeued_bytes, is_exec_once
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import ClientRequest
+from comity.node.dispatch.admission import is_exec_once
 from comity.node.dispatch.catalogue_lease import CatalogueLease, OnCaughtUp
 from comity.node.dispatch.local import Commands
 from comity.node.runtime.errors import HELD
@@ -77,7 +78,7 @@ class Databases(Commands):
     def _select(self, connection: Connection, args: list[bytes]) -> bytes:
         if isinstance(index := self.parse_index(connection, args[1]), bytes):
             return index
-        connection.database = index
+        connection.select(index)
         return resp.OK
 
     # -- creation
@@ -112,13 +113,13 @@ class Databases(Commands):
 
     def needs_database(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether a command can run only after the connection's database has been created."""
-        if connection.multi_commands is not None:
+        if connection.multi.commands is not None:
             return (
                 (info.name == "exec" or (info.name == "client" and is_exec_once(args)))
-                and not connection.multi_failed
-                and any(queued.kind != LOCAL for queued, _ in connection.multi_commands)
+                and not connection.multi.failed
+                and any(queued.kind != LOCAL for queued, _ in connection.multi.commands)
             )
-        if connection.subscriptions and connection.protocol == 2:
+        if connection.subscriber.subscriptions and connection.protocol == 2:
             return False
         if info.kind == LOCAL:
             return info.name == "watch" or (
@@ -156,7 +157,7 @@ class Databases(Commands):
             commands.append(queue.popleft())
         now_ns = self.context.now_ns
         request = ClientRequest(connection, self, info, READ, "", commands, now_ns, count=len(commands))
-        account_dequeued_bytes(request, total)
+        connection.on_dequeued(request, total)
         return request
 
     # -- execution
@@ -179,8 +180,8 @@ class Databases(Commands):
             elif error is HELD:
                 self.clients.requeue_commands(connection, request.commands, hold=True)
             else:
-                if connection.multi_commands is not None:
-                    connection.discard_transaction()  # The command is its EXEC.
+                if connection.multi.commands is not None:
+                    connection.multi.discard()  # The command is its EXEC.
                 self.clients.on_refused(connection, request.commands[0])
                 self.clients.deliver_error([request], error)
 

@@ -31,7 +31,8 @@ from comity.keyspaces.catalogue import Catalogue, DestructiveEvent
 from comity.keyspaces.creation import Edit
 from comity.keyspaces.migrations import FROZEN
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
-from comity.node.clients.connection import NO_EXECUTOR, ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.dispatch.admission import is_client_once
 from comity.node.dispatch.catalogue_lease import OnCaughtUp
 from comity.node.dispatch.databases import Databases
@@ -137,7 +138,7 @@ class DestructiveRecorder(Commands):
         once = args[2:] if args[0].upper() == b"CLIENT" else ()
 
         def retry() -> None:
-            connection.exec_must_catch_up = False
+            connection.multi.on_caught_up()
             self.clients.requeue([request])
 
         self.databases.catch_up(request, retry, partial(self.record, connection, targets, (), once=once))
@@ -208,7 +209,7 @@ class DestructiveRecorder(Commands):
 
         clients.hold_output(connection)
         clients.parked.forget(connection)
-        connection.deferred = True
+        connection.suspend()
         edit = partial(indexes.without_indexes, numbers=numbers)
         self.delay(0, partial(self._edit_until_stored, edit, on_result))  # Once the reply is in the output.
 
@@ -371,7 +372,7 @@ class _Recording:
     def _describe(self, catalogue: Catalogue) -> DestructiveEvent:
         connection, context = self.connection, self.recorder.context
         commands = {command for command, _, _ in self.targets | self.script_targets}
-        user = connection.permissions.name if connection.permissions is not None else b""
+        user = connection.login.permissions.name if connection.login.permissions is not None else b""
         kept = tuple(name for name in self._scope if name in catalogue.dropped_with_keys)
         token = context.random_bytes(12).hex()
         if self._once:
@@ -440,14 +441,14 @@ class _Recording:
         self.recorder.edit(edit, on_reply)
 
     def _run_command(self) -> None:
-        self.connection.recording, self.connection.is_plain = self, False
+        self.connection.record_reply(self)
         if self.connection.closed or self.connection.closing:  # Its queue is discarded.
             self.cancel()
         self.done(None)
 
     def cancel(self) -> None:
         """Remove the event of a command that has not run."""
-        self.connection.recording = None
+        self.connection.record_reply(None)
         if self._event is not None and self._event.number:
             self.recorder.store_outcome(self._event.token, is_done=False)
 
@@ -459,7 +460,7 @@ class _Recording:
         if (event := self._event) is None or not (is_done or reply.startswith(b"-INDETERMINATE")):
             self.cancel()
             return
-        self.connection.recording = None
+        self.connection.record_reply(None)
         if is_done and self._catalogue.indexes:
             self._drop_emptied_indexes(reply, has_succeeded)
         if event.is_done:  # It is that of an earlier attempt.

@@ -17,8 +17,9 @@ from operator import attrgetter, itemgetter
 
 from comity.formats.requests import parse_single
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
@@ -35,7 +36,7 @@ _Arrival = tuple[Connection, list[bytes], int]
 """A command with its connection and its size in bytes."""
 _ONCE_WORDS = 4
 """The length of `CLIENT ONCE id sequence`."""
-_connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("session_tokens")
+_connection, _args, _session_tokens = itemgetter(0), itemgetter(1), attrgetter("session.tokens")
 
 
 class DirectDispatch:
@@ -73,7 +74,7 @@ class DirectDispatch:
                 declined.append((number, None))
                 continue
             group = tables[connection.database].sole_owner or tables[connection.database].route_key(args[1])
-            sorts[group, args[0], len(args), connection.protocol, connection.level].append(
+            sorts[group, args[0], len(args), connection.protocol, connection.session.level].append(
                 (connection, args, len(data))
             )
         for (group, name, length, _, requested), arrivals in sorts.items():
@@ -148,7 +149,7 @@ class DirectDispatch:
         clients, now_ns, name, kind = self.clients, self.context.now_ns, info.label, info.kind or LOG
         requests = []
         for connection, args, size in arrivals:
-            if connection.needs_acl_check and not self._is_permitted(connection, info, args):
+            if connection.login.needs_acl_check and not self._is_permitted(connection, info, args):
                 declined.append((connection.number, args))
                 continue
             connection.last_input_ns = now_ns

@@ -17,8 +17,10 @@ from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import APPLIED, NO_GROUP, REROUTED, ClientRequest, Connection, Executor
-from comity.node.dispatch.admission import Admission, account_dequeued_bytes
+from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
+from comity.node.clients.request import ClientRequest, Executor
+from comity.node.clients.session import APPLIED
+from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.first_format import FirstFormatGate
 from comity.node.dispatch.flushes import Flushes
@@ -112,7 +114,7 @@ class Dispatcher:
                     return None
                 error = self._syntax_error(connection, info, args)
             elif (
-                connection.needs_acl_check
+                connection.login.needs_acl_check
                 and (denied := self.access.denial(connection, info, args)) is not None
             ):
                 if connection.outstanding:
@@ -120,21 +122,22 @@ class Dispatcher:
                 if denied is AWAITS_LEASE:
                     self.clients.parked.park(connection)
                     return None
-                connection.last_command = info.name
-                where = "toplevel" if connection.multi_commands is None else "multi"
+                connection.note_command(info.name)
+                where = "toplevel" if connection.multi.commands is None else "multi"
                 error = self.access.reject(connection, info, args, denied, where)
-                connection.multi_failed = connection.multi_commands is not None
+                connection.multi.on_rejected()
             elif not table.exists and databases.needs_database(connection, info, args):
                 if connection.outstanding:
                     return None  # The earlier command may be the one that defines the database.
                 error = databases.creation_rejection(connection.database) or HELD
-                if error is not HELD and connection.multi_commands is not None:
-                    connection.discard_transaction()
+                if error is not HELD and connection.multi.commands is not None:
+                    connection.multi.discard()
             elif connection.has_waited and self._needs_stalled_group(connection, info, args):
-                error, connection.multi_failed = NO_QUORUM, connection.multi_commands is not None
-            elif connection.multi_commands is not None:
+                error = NO_QUORUM
+                connection.multi.on_rejected()
+            elif connection.multi.commands is not None:
                 return self._dequeue_alone(connection, self.executors.multi, info)
-            elif connection.subscriptions and connection.protocol == 2:
+            elif connection.subscriber.subscriptions and connection.protocol == 2:
                 return self._dequeue_alone(connection, self.executors.subscribed, info)
             elif info.runs_script:
                 return self._dequeue_alone(connection, self.executors.scripts, info)
@@ -163,9 +166,9 @@ class Dispatcher:
                     if request is not None:
                         return request
                 group = table.sole_owner or self.owning_group(connection, info, args)
-                if not connection.outstanding:
-                    connection.runs_alone = False
-                elif not self.can_pipeline(connection, group, info):
+                if connection.outstanding and not (
+                    connection.can_pipeline(group.number, info.kind) and group.can_pipeline(info.kind)
+                ):
                     return None  # Wait for the outstanding commands, so that replies stay in request order.
                 if (
                     group is self.router.multi_group_placeholder
@@ -173,7 +176,7 @@ class Dispatcher:
                     and self.context.format >= WITH_TRANSACTIONS
                 ):
                     return self._dequeue_alone(connection, self.executors.cross_shard, info)
-                level = connection.level or group.level
+                level = connection.session.level or group.level
                 error = self.admission.command_rejection(group, info, level, args)
                 # A proxied command is never proxied again. Its sender has to find the right replica.
                 if connection.proxied_group not in (NO_GROUP, group.key):
@@ -198,7 +201,7 @@ class Dispatcher:
                         else:
                             queue.clear()
                             info.calls += 1
-                            request.size, connection.queue_bytes = connection.queue_bytes, 0
+                            connection.on_dequeued(request, 1)
                         if is_paced:
                             pacing.on_admitted(request, group.key)
                         return request
@@ -233,23 +236,8 @@ class Dispatcher:
             groups = table.route_keys(keys_of(info.command, args))
         return any(
             group.deadlines.is_stalled(is_read)
-            and not (is_read and group.has_log and (connection.level or group.level) != LINEARIZABLE)
+            and not (is_read and group.has_log and (connection.session.level or group.level) != LINEARIZABLE)
             for group in groups
-        )
-
-    def can_pipeline(self, connection: Connection, group: GroupHandle, info: CommandInfo) -> bool:
-        """Return whether a command for `group` may start while the connection has commands outstanding.
-
-        Those must have gone straight to the same group. Any other executor may retry its request, or change
-        the connection's state when it ends. A retried EXEC, for example, reopens its transaction, which would
-        then swallow the commands that are retried with it. A flush behind another would pass for recorded.
-        """
-        return (
-            not connection.runs_alone
-            and connection.original_command is None
-            and connection.recording is None
-            and group.number == connection.group_id
-            and group.can_pipeline(connection, info.kind)
         )
 
     def _reject_queued_as_moved(self, connection: Connection) -> None:
@@ -267,11 +255,10 @@ class Dispatcher:
         """Dequeue the first command by itself, or return None until all earlier commands are answered."""
         if connection.outstanding:
             return None
-        args = connection.queue.popleft()
+        args = connection.take_alone()
         if info.kind == LOCAL and executor is not self.executors.local:
             info = self.command_index.counted_as(info, args)
         info.calls += 1
-        connection.runs_alone = True
         return ClientRequest(connection, executor, info, LOG, "", [args], self.context.now_ns)
 
     # -- batching
@@ -288,7 +275,7 @@ class Dispatcher:
         if group.cached_rejections[ADDS] and (request.mode != READ or self.admission.disk.problems):
             limit = 1  # At `maxmemory` or on a full disk, a rejected write must not join an accepted command.
         total = len(queue)
-        alike = not (group.validates_commands or connection.needs_acl_check)
+        alike = not (group.validates_commands or connection.login.needs_acl_check)
         sole_owner = self.router.tables[connection.database].sole_owner
         plain = sole_owner and alike and info.kind != LOCAL and not group.has_locks
         # Many requests of a mixed pipeline are short, so only the start of a long queue is checked at first.
@@ -321,11 +308,10 @@ class Dispatcher:
                 commands.append(queue.popleft())
                 reads = reads + 1 if following.kind == READ else 0
             if reads and request.mode == LOG and not group.validates_commands:
-                connection.covered_reads = reads
-                queue.extendleft(reversed(commands[-reads:]))
+                connection.cover_reads(commands[-reads:])
                 del commands[-reads:]
         request.count = len(commands)
-        account_dequeued_bytes(request, total)
+        connection.on_dequeued(request, total)
 
     def _joinable_command(
         self, connection: Connection, group: GroupHandle, args: list[bytes]
@@ -341,7 +327,7 @@ class Dispatcher:
         """Dequeue the reads that need no ReadIndex round, usually because the write before them has just been
         applied on this node. If the group cannot serve them now, dispatch them normally.
         """
-        count, connection.covered_reads = connection.covered_reads, 0
+        count = connection.uncover_reads()
         group = self.router.serving_handle(connection.group_id)
         uncertain = group.has_locks or connection.proxied_group not in (NO_GROUP, group.key)
         if uncertain or self.admission.rejection(group, write=False) is not None:
@@ -353,7 +339,7 @@ class Dispatcher:
         request = ClientRequest(
             connection, group, info, READ, APPLIED, commands, self.context.now_ns, count=count
         )
-        account_dequeued_bytes(request, total)
+        connection.on_dequeued(request, total)
         return request
 
     # -- routing and validation
@@ -398,17 +384,16 @@ class Dispatcher:
         """Return the error for an unknown, malformed or oversized command, and fail an open transaction."""
         if info is not None:
             error = wrong_arity(info.command)
-        elif isinstance(args, SkippedRequest):
-            connection.last_command, error = "NULL", args.error
-        elif reason := self.command_index.unsupported_reason(args[0]):
-            connection.last_command, error = "NULL", resp.error(reason)
         else:
-            connection.last_command = "NULL"  # As in Redis, so that no real command is counted as failed.
-            error = unknown_command(args)
-        if connection.multi_commands is not None:
-            connection.multi_failed = True
+            connection.note_command("NULL")  # As in Redis, so that no real command is counted as failed.
+            if isinstance(args, SkippedRequest):
+                error = args.error
+            else:
+                reason = self.command_index.unsupported_reason(args[0])
+                error = resp.error(reason) if reason else unknown_command(args)
+        connection.multi.on_rejected()
         if info is not None and info.name == "exec":
-            connection.discard_transaction()
+            connection.multi.discard()
             error = resp.error(f"EXECABORT Transaction discarded because of: {error[5:-2].decode()}")
         return error
 

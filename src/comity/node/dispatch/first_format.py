@@ -68,8 +68,8 @@ class FirstFormatGate:
             args = connection.queue.popleft()
             clients.on_refused(connection, args)
             if args[0].upper() == b"EXEC" or is_exec_once(args):
-                connection.discard_transaction()
-            connection.multi_failed = connection.multi_commands is not None
+                connection.multi.discard()
+            connection.multi.on_rejected()
             error = error or (resp.error(LOADING_ERROR) if has_format else NOT_NEGOTIATED)
             clients.answer(connection, error, None, args)
         return False

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from comity.formats.keyspace_names import number_in_name
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import INDETERMINATE
@@ -33,7 +33,7 @@ def spare_newer_databases(router: KeyRouter, request: ClientRequest) -> None:
         newer = [
             each.number for each in router.flushed_groups() if number_in_name(each.keyspace_name) not in first
         ]
-        connection.partial_flush = request.commands[0], _emptied_before(request).union(newer)
+        connection.skip_on_retry(request.commands[0], _emptied_before(request).union(newer))
 
 
 def retry_flush(
@@ -47,7 +47,7 @@ def retry_flush(
         # After a SWAPDB, the retry would delete the keys of the other database too.
         clients.deliver_error([request], INDETERMINATE)
         return
-    connection.partial_flush = request.commands[0], numbers
+    connection.skip_on_retry(request.commands[0], numbers)
     clients.requeue_maybe_executed(request, request.commands)
 
 

@@ -14,7 +14,8 @@ from functools import partial
 from comity.formats import resp
 from comity.formats.versions import WITH_LEADERLESS_FLUSHES
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import DestructiveRecorder, Target, client_flush_target
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush, spare_newer_databases
@@ -87,7 +88,7 @@ class Flushes(Commands):
                 self.clients.deliver([request], [FLUSHALL_UNSUPPORTED % names])
                 return
         spare_newer_databases(self.router, request)
-        request.connection.withdraw_outstanding()  # Submitting counts the command as outstanding again.
+        request.connection.finish()  # Submitting counts the command as outstanding again.
         request.info = self.admission.command_index.by_name[b"FLUSHALL"]
         self.scatter_gather.submit(request)
 
@@ -167,17 +168,15 @@ class BatchedFlush:
         """
         group = self._remaining[0]
         connection = self.scatter_gather.sub_request(self.request, group, commands, []).connection
-        connection.needs_acl_check = False  # The permission to flush includes listing and deleting.
-        connection.database = self.router.database_of(group.number)
-        if connection.level not in group.guarantees.levels:
-            connection.level = ""
+        # The permission to flush includes listing and deleting.
+        connection.act_for_node(group.guarantees.levels)
+        connection.select(self.router.database_of(group.number))
         if pinned:
-            connection.proxied_group = group.key
+            connection.pin(group.key)
         replies: list[bytes] = []
 
         def on_output() -> None:
-            replies.extend(connection.output)
-            connection.output = []
+            replies.extend(connection.take_output())
             if len(replies) < len(commands):
                 return
             connection.close_internal()
@@ -188,5 +187,5 @@ class BatchedFlush:
             else:
                 done(replies)
 
-        connection.on_output = on_output
+        connection.divert_output(on_output)
         self.clients.defer(connection)

@@ -8,9 +8,10 @@ from dataclasses import KW_ONLY, dataclass
 from comity.formats import resp
 from comity.formats.versions import FIRST
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.descriptions import MAX_NAME_BYTES
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -113,9 +114,7 @@ class LocalCommands:
         """Run a command's handler and return its result, as described for `Handler`. An exception becomes an
         error reply.
         """
-        connection.last_subcommand = (
-            args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b""
-        )
+        connection.note_subcommand(args[1][:MAX_NAME_BYTES] if info.command.subcommands and args[1:] else b"")
         try:
             handler = self.handlers.get(info.name) or self._subcommand(info, args)
             return handler(connection, args)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -12,9 +12,12 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_PARTIAL_RELAYS, WITH_RELAY_PROGRESS
 from comity.node.auth.acl import NO_PERMISSIONS
+from comity.node.clients.client_state import Input, Login, Tracing
 from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import REROUTED, ClientRequest, Connection
+from comity.node.clients.connection import UNUSED_PARSER, Connection
 from comity.node.clients.probe_traffic import accesses_probe_key
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
@@ -51,10 +54,6 @@ class ProxyServer(Commands):
     buffered_bytes: int = 0
     """The total size of the replies that are buffered until their request is complete."""
     _duplicate_filter_by_peer: dict[int, DuplicateFilter] = field(default_factory=dict)
-    _unused_parser: resp.RequestParser = field(default_factory=resp.RequestParser)
-    """A parser that the connections of all proxied requests share, because creating one is expensive. They
-    never use it.
-    """
     _unanswered: dict[ProxiedRequest, int] = field(default_factory=dict)
     """The arrival time of each request in progress."""
 
@@ -144,34 +143,36 @@ class ProxyServer(Commands):
 
     def _create_connection(self, relayed: ProxiedRequest) -> Connection:
         number, relay = relayed.group_id, relayed.relay
-        connection = Connection(-self.context.next_request_id(), "", self._unused_parser, self.context.now_ns)
-        connection.protocol, connection.database = relay.protocol, self.router.database_of(number)
-        connection.level = relay.level
-        connection.read_quorum, connection.write_quorum = relay.quorums
-        if relay.token:
-            connection.session_tokens[number] = relay.token
-        if relay.user:
-            user, _, follower = relay.user.partition(b" ")
-            connection.follower = follower.decode(errors="replace")
-            if user:
-                connection.permissions = self.admission.access.users.get(user, NO_PERMISSIONS)
-        connection.queue = deque(relay.commands)
-        connection.queue_bytes = sum([len(word) for args in relay.commands for word in args])
-        connection.proxied_group = number
-        connection.is_internal = relay.importing
-        connection.is_uncounted = len(relay.commands) == 1 and accesses_probe_key(relay.commands[0])
+        span = None
         if relay.trace and (found := parse_traceparent(relay.trace)) is not None:
             name = relay.commands[0][0][:64].decode("latin-1").upper() if relay.commands else "nothing"
             name = name.removeprefix("COMITY.")  # Traces do not show the names of internal commands.
-            connection.trace = self.context.tracer.begin(name, found[0], commands=len(relay.commands))
-        connection.on_output = partial(self._on_output, connection, relayed)
+            span = self.context.tracer.begin(name, found[0], commands=len(relay.commands))
+        user, _, follower = relay.user.partition(b" ")
+        permissions = self.admission.access.users.get(user, NO_PERMISSIONS) if user else None
+        connection = Connection(
+            -self.context.next_request_id(),
+            "",
+            Input(UNUSED_PARSER),
+            self.context.now_ns,
+            is_internal=relay.importing,
+            proxied_group=number,
+            protocol=relay.protocol,
+            database=self.router.database_of(number),
+            login=Login(permissions, follower=follower.decode(errors="replace")),
+            session=Session(relay.level, *relay.quorums, {number: relay.token} if relay.token else {}),
+            tracing=Tracing(span),
+            is_uncounted=len(relay.commands) == 1 and accesses_probe_key(relay.commands[0]),
+        )
+        connection.enqueue(relay.commands, sum([len(word) for args in relay.commands for word in args]))
+        connection.divert_output(partial(self._on_output, connection, relayed))
         return connection
 
     def _on_output(self, connection: Connection, relayed: ProxiedRequest) -> None:
         """Buffer new replies, replacing those over the size limits, and send them once all have arrived or
         they are large.
         """
-        output, connection.output = connection.output, []
+        output = connection.take_output()
         bounds, relay, number = self.context.bounds, relayed.relay, relayed.group_id
         limits = self.context.request_limits
         is_pipeline = len(relay.commands) > 1 and not relay.importing
@@ -194,22 +195,22 @@ class ProxyServer(Commands):
                     self.router.serving_handle(number).deadlines.on_progress(connection.connected_ns)
                 return
             if connection.outstanding:
-                connection.proxied_group = REROUTED  # The dispatcher rejects the commands behind them.
+                connection.return_to_sender()  # The dispatcher rejects the commands behind them.
                 return
             connection.queue.clear()
             relayed.replies += [MOVED] * missing
         self.buffered_bytes -= relayed.reply_bytes
         self._unanswered.pop(relayed, None)
         connection.close_internal()
-        if connection.trace is not None:
-            self.context.tracer.end(connection.trace)
+        if connection.tracing.span is not None:
+            self.context.tracer.end(connection.tracing.span)
         group = self.router.replicas.get(number)
         if group is not None:
             # The session's next command may go to another replica, which must have applied at least as much.
-            group.advance_session(connection)
-        token = connection.session_tokens.get(number, b"")
+            group.advance_session(connection.session)
+        token = connection.session.tokens.get(number, b"")
         answer = messages.Relayed(
-            relay.incarnation, relay.request, relayed.replies, token, connection.written, is_partial
+            relay.incarnation, relay.request, relayed.replies, token, connection.session.written, is_partial
         )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
 

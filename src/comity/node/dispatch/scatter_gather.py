@@ -22,15 +22,17 @@ import msgspec
 from comity.formats import resp
 from comity.formats.versions import WITH_SHORT_CURSORS
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import LEVELS, NO_GROUP, ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
-from comity.node.dispatch.admission import Admission, account_dequeued_bytes, unsupported_level_error
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import LEVELS
+from comity.node.dispatch.admission import Admission, unsupported_level_error
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
 from comity.node.groups.base import GroupGuarantees, GroupHandle
-from comity.node.groups.internal_requests import UNUSED_PARSER, anonymous_session, size_of
+from comity.node.groups.internal_requests import anonymous_session, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
@@ -139,7 +141,7 @@ class ScatterGather(GroupHandle):
         request.connection.add_outstanding(request.mode, self.number, request.count)
         for part in parts:
             if part.local_read is None:
-                part.connection.on_output = partial(self._on_output, fan_out, part)
+                part.connection.divert_output(partial(self._on_output, fan_out, part))
                 fan_out.unstarted_parts.append(part)
                 continue
             group, now_ns = part.group, self.context.now_ns
@@ -158,14 +160,15 @@ class ScatterGather(GroupHandle):
         if (
             not (group.has_log and group.takes_direct_commands)
             or group.has_locks
-            or (client.level or group.level) != LINEARIZABLE
-            or client.trace is not None
+            or (client.session.level or group.level) != LINEARIZABLE
+            or client.tracing.span is not None
         ):
             return None
         reader = self._local_readers.get((group.number, client.protocol))
         if reader is None:
-            reader = self._local_readers[group.number, client.protocol] = anonymous_session()
-            reader.protocol, reader.is_subrequest = client.protocol, True
+            reader = self._local_readers[group.number, client.protocol] = anonymous_session(
+                client.protocol, is_subrequest=True
+            )
         return reader
 
     def _on_local_read(self, fan_out: FanOut, part: SubRequest, replies: list[bytes]) -> None:
@@ -176,15 +179,19 @@ class ScatterGather(GroupHandle):
             return
         assert part.local_read is not None
         part.connection = self.sub_request(fan_out.request, part.group, [part.local_read], []).connection
-        part.connection.on_output = partial(self._on_output, fan_out, part)
+        part.connection.divert_output(partial(self._on_output, fan_out, part))
         self.clients.defer(part.connection)
 
     def _part_rejection(
         self, connection: Connection, group: GroupHandle, info: CommandInfo, removes: bool
     ) -> bytes | None:
         """Return the error if a group cannot execute its part now, otherwise None."""
-        if connection.level and connection.level not in group.guarantees.levels and not group.frozen:
-            return unsupported_level_error(group, connection.level)
+        if (
+            connection.session.level
+            and connection.session.level not in group.guarantees.levels
+            and not group.frozen
+        ):
+            return unsupported_level_error(group, connection.session.level)
         return self.admission.rejection(group, info.kind != READ, removes)
 
     # -- pipelines
@@ -199,7 +206,7 @@ class ScatterGather(GroupHandle):
         if (
             connection.proxied_group != NO_GROUP
             or connection.is_subrequest
-            or connection.tracking is not None
+            or connection.subscriber.tracking is not None
         ):
             return None
         info = self.admission.batchable_command(connection, queue[0])
@@ -219,7 +226,7 @@ class ScatterGather(GroupHandle):
         self.clients.stats.add_calls(commands, 1)
         now_ns = self.context.now_ns
         request = ClientRequest(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
-        account_dequeued_bytes(request, total)
+        connection.on_dequeued(request, total)
         return request
 
     def _parallel_group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
@@ -232,7 +239,7 @@ class ScatterGather(GroupHandle):
         if info is None or not info.first_key or info.kind != kind:
             return None
         group = self.router.tables[connection.database].route_command(info, args)
-        if group.closed_reason or group.frozen or (connection.level or group.level) != LINEARIZABLE:
+        if group.closed_reason or group.frozen or (connection.session.level or group.level) != LINEARIZABLE:
             return None
         return group
 
@@ -292,8 +299,8 @@ class ScatterGather(GroupHandle):
                 args = [args[0], position_argument(cursor.position), *args[2:]]
         for group in remaining_groups(self.router, request):
             part = self.sub_request(request, group, [args], [])
-            part.connection.database = self.router.database_of(group.number)
-            part.connection.proxied_group = group.key  # This part must not be rerouted to another group.
+            part.connection.select(self.router.database_of(group.number))
+            part.connection.pin(group.key)  # This part must not be rerouted to another group.
             parts.append(part)
         return parts
 
@@ -301,24 +308,8 @@ class ScatterGather(GroupHandle):
         self, request: ClientRequest, group: GroupHandle, commands: list[list[bytes]], positions: list[int]
     ) -> SubRequest:
         """Return a part of a request, queued on a new connection that has the client's settings."""
-        client = request.connection
-        connection = Connection(
-            -self.context.next_request_id(),
-            client.address,
-            UNUSED_PARSER,
-            self.context.now_ns,
-            queue=deque(commands),
-            queue_bytes=size_of(commands),
-            watches=client.watches.copy(),
-            session_tokens=client.session_tokens,  # Shared, so that each part advances the client's session.
-            written=client.written,
-        )
-        connection.is_subrequest = connection.is_uncounted = True
-        connection.trace, connection.has_waited = client.trace, client.has_waited
-        connection.protocol, connection.database = client.protocol, client.database
-        connection.permissions, connection.needs_acl_check = client.permissions, client.needs_acl_check
-        connection.level = client.level
-        connection.read_quorum, connection.write_quorum = client.read_quorum, client.write_quorum
+        connection = request.connection.fork(-self.context.next_request_id(), self.context.now_ns)
+        connection.enqueue(commands, size_of(commands))
         return SubRequest(group, connection, len(commands), positions)
 
     def _start_next(self, fan_out: FanOut) -> None:
@@ -335,7 +326,7 @@ class ScatterGather(GroupHandle):
 
     def _on_output(self, fan_out: FanOut, part: SubRequest) -> None:
         """Gather the new replies on a sub-request's own connection."""
-        output, part.connection.output = part.connection.output, []
+        output = part.connection.take_output()
         if self._gather(fan_out, part, output):
             part.connection.close_internal()
             if part.local_read is None:
@@ -394,9 +385,9 @@ class ScatterGather(GroupHandle):
         if RETRY_LATER in replies:
             answered = replies.index(RETRY_LATER)
             retry, request.commands = request.commands[answered:], request.commands[:answered]
-            request.count, request.connection.serial_reads = answered, True
-            self.clients.requeue_reads(request.connection, retry)
-            request.connection.covered_reads = 0
+            request.count = answered
+            self.clients.requeue_reads(request, retry)
+            request.connection.read_serially()
         if request.count:
             self.clients.deliver([request], replies[: request.count])
 

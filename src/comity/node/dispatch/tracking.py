@@ -13,7 +13,8 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from comity.formats import resp
-from comity.node.clients.connection import Connection, Tracking
+from comity.node.clients.client_state import Tracking
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
@@ -56,13 +57,13 @@ class TrackingTable:
 
     def enable(self, connection: Connection, tracking: Tracking) -> None:
         """Turn tracking on for a connection, or update its options. An update keeps its prefixes."""
-        if connection.tracking is None:
-            connection.tracking = tracking
+        if connection.subscriber.tracking is None:
+            connection.subscriber.tracking = tracking
         else:  # Update in place, because `readers_by_key` refers to the existing object.
             for name in tracking.__struct_fields__:
-                setattr(connection.tracking, name, getattr(tracking, name))
+                setattr(connection.subscriber.tracking, name, getattr(tracking, name))
         for prefix in tracking.prefixes:
-            self.by_prefix.setdefault(prefix, {})[connection.number] = connection.tracking
+            self.by_prefix.setdefault(prefix, {})[connection.number] = connection.subscriber.tracking
         connection.call_on_close(self.disable)
         self.tracking_connections[connection.number] = connection
         self.context.changes.listen(self._on_change, wanted=True)
@@ -72,11 +73,11 @@ class TrackingTable:
         """Turn tracking off for a connection."""
         if self.tracking_connections.pop(connection.number, None) is None:
             return
-        for prefix in connection.tracking.prefixes if connection.tracking else ():
+        for prefix in connection.subscriber.tracking.prefixes if connection.subscriber.tracking else ():
             del self.by_prefix[prefix][connection.number]
             if not self.by_prefix[prefix]:
                 del self.by_prefix[prefix]
-        connection.tracking = None
+        connection.subscriber.tracking = None
         if not self.tracking_connections:
             self._invalidate_all()
             self.context.changes.listen(self._on_change, wanted=False)
@@ -87,7 +88,7 @@ class TrackingTable:
         """Record the keys that a tracking client's answered commands have read. `writes` is how many of the
         commands went through the log.
         """
-        changes, tracking = self.context.changes, connection.tracking
+        changes, tracking = self.context.changes, connection.subscriber.tracking
         if changes.entry_command_count:  # An entry is being applied.
             if changes.published_entry_count != self._counted_entry:
                 self._counted_entry, self._writes_by_connection = changes.published_entry_count, {}
@@ -192,8 +193,8 @@ class TrackingTable:
     def _may_see(self, tracking: Tracking, key: bytes) -> bool:
         """Return whether a client's ACL allows it to see a key that matches one of its BCAST prefixes."""
         connection = self.tracking_connections[tracking.number]
-        return not connection.needs_acl_check or may_see_key(
-            connection.permissions, key, self.router.database_of(self.context.changes.group)
+        return not connection.login.needs_acl_check or may_see_key(
+            connection.login.permissions, key, self.router.database_of(self.context.changes.group)
         )
 
     def _invalidate_all(self) -> None:
@@ -205,12 +206,16 @@ class TrackingTable:
 
     def _active_trackings(self) -> list[Tracking]:
         """Return the tracking state of each connection that has tracking on."""
-        return [each.tracking for each in self.tracking_connections.values() if each.tracking is not None]
+        return [
+            each.subscriber.tracking
+            for each in self.tracking_connections.values()
+            if each.subscriber.tracking is not None
+        ]
 
     def _invalidate(self, tracking: Tracking, keys: list[bytes] | None) -> None:
         """Send an invalidation for `keys`, or for all keys if it is None."""
         connection = self.tracking_connections.get(tracking.number)
-        if connection is None or connection.tracking is not tracking or keys == []:
+        if connection is None or connection.subscriber.tracking is not tracking or keys == []:
             return
         target = self.clients.connections.get(tracking.redirect_number or tracking.number)
         if target is None or target.closing:
@@ -223,7 +228,7 @@ class TrackingTable:
         names = resp.null(target.protocol) if keys is None else resp.array([resp.bulk(key) for key in keys])
         if target.protocol == 3:
             self.clients.push(target, resp.push([resp.bulk(b"invalidate"), names]))
-        elif target.subscriptions and target is not connection:
+        elif target.subscriber.subscriptions and target is not connection:
             self.clients.push(target, resp.array([resp.bulk(b"message"), resp.bulk(CHANNEL), names]))
 
 
@@ -239,5 +244,7 @@ def keys_read(args: list[bytes]) -> list[bytes]:
 
 def track_reads(connection: Connection, commands: Iterable[list[bytes]]) -> None:
     """If a client has tracking on, note the keys that commands inside its transaction or script read."""
-    if connection.tracking is not None:
-        connection.tracking.script_reads.update(key for args in commands for key in keys_read(args))
+    if connection.subscriber.tracking is not None:
+        connection.subscriber.tracking.script_reads.update(
+            key for args in commands for key in keys_read(args)
+        )

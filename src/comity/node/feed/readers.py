@@ -20,7 +20,8 @@ from comity.formats.keyspace_names import key_prefix
 from comity.formats.versions import WITH_CHANGE_FEED
 from comity.keyspaces import database_swaps, databases, feeds
 from comity.node.auth.acl import AWAITS_LEASE
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.catalogue_lease import CatalogueLease
@@ -211,11 +212,11 @@ class FeedReaders(Commands):
             cursor.epoch,
             *cursor.positions,
         )
-        if not connection.needs_acl_check and checked in views:
+        if not connection.login.needs_acl_check and checked in views:
             return views[checked]
         name = query.keyspace_name(catalogue)
         database = databases.database_of(catalogue, name)
-        if connection.needs_acl_check:
+        if connection.login.needs_acl_check:
             # Only the catalogue knows which database a keyspace stores, and permissions may have changed.
             args = [NAME, query.keyspace if key_prefix(name) else b"%d" % database, *request.commands[0][2:]]
             if denied := access.denial(connection, request.info, args):
@@ -424,7 +425,7 @@ class FeedReaders(Commands):
     # -- waiting
 
     def _may_wait(self, reader: Reader) -> bool:
-        return self.context.now_ns < reader.deadline_ns and not reader.request.connection.half_closed
+        return self.context.now_ns < reader.deadline_ns and not reader.request.connection.input.half_closed
 
     def _wait(self, reader: Reader, cursor: Cursor) -> None:
         """Let a reader that has consumed all events wait for a change or its deadline."""

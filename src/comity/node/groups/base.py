@@ -21,7 +21,8 @@ import msgspec
 from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces.options import LEVELS, AnyProtocol, has_managed_membership, is_log_replicated
 from comity.node.clients.command_info import READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
 from comity.replica import NEVER, View
@@ -176,7 +177,7 @@ class GroupHandle:
         """
         return False
 
-    def can_pipeline(self, connection: Connection, kind: int) -> bool:
+    def can_pipeline(self, kind: int) -> bool:
         """Return whether a command of this kind may start before the connection's earlier ones finish."""
         return False
 
@@ -235,7 +236,7 @@ class GroupHandle:
 
     # -- sessions
 
-    def advance_session(self, connection: Connection) -> None:
+    def advance_session(self, session: Session) -> None:
         """Advance the connection's session token to the applied index, if this is a local log replica."""
 
     def join_tokens(self, first: bytes, second: bytes) -> bytes:

@@ -6,7 +6,7 @@ import msgspec
 
 from comity.formats.resp import OK
 from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
@@ -85,7 +85,7 @@ class ProxyRequestIds:
             for route, _, _ in request.validated
             if UNWRAPPABLE_FLAGS.isdisjoint(route.command.flags)
         ]
-        if len(kinds) != len(request.commands) or request.connection.is_internal:
+        if len(kinds) != len(request.commands) or request.is_internal:
             return InflightRequest(
                 request, target, request.commands, retryable=request.commands[0][0] in IDEMPOTENT_COMMANDS
             )

@@ -10,9 +10,11 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import chain
 
-from comity.formats import resp
+from comity.node.clients.client_state import Input, Tracing
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import UNUSED_PARSER, Connection
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import OVERLOADED
@@ -23,11 +25,6 @@ from comity.store.command_table import INTERNAL, TABLE
 COMMAND_INFO_BY_NAME = {name: CommandInfo(command) for name, command in {**TABLE, **INTERNAL}.items()}
 
 OnReplies = Callable[[list[bytes]], None]
-
-UNUSED_PARSER = resp.RequestParser()
-"""The parser that internal connections share. They receive no bytes, and a parser is expensive to
-create.
-"""
 
 
 def are_valid_group_commands(commands: list[list[bytes]]) -> bool:
@@ -44,20 +41,35 @@ def size_of(commands: list[list[bytes]]) -> int:
     return sum(map(len, chain.from_iterable(commands)))
 
 
-def anonymous_session() -> Connection:
+def anonymous_session(protocol: int = 2, is_subrequest: bool = False) -> Connection:
     """Return an internal connection for commands to a local replica whose caller needs only the replies."""
-    return Connection(-1, "", UNUSED_PARSER, 0)
+    return Connection(-1, "", Input(UNUSED_PARSER), 0, is_subrequest=is_subrequest, protocol=protocol)
 
 
-def new_session(context: NodeContext, protocol: int = 2, trace: ActiveSpan | None = None) -> Connection:
+def new_session(
+    context: NodeContext,
+    protocol: int = 2,
+    trace: ActiveSpan | None = None,
+    session: Session | None = None,
+    is_subrequest: bool = False,
+) -> Connection:
     """Return an internal connection for commands that may be proxied. The receiving node also treats them as
     internal.
 
     The connection collects the session tokens of its commands. `protocol` is the RESP version of the replies.
     """
-    session = Connection(-context.next_request_id(), "", UNUSED_PARSER, context.now_ns)
-    session.is_internal, session.protocol, session.trace = True, protocol, trace
-    return session
+    number, now_ns = -context.next_request_id(), context.now_ns
+    return Connection(
+        number,
+        "",
+        Input(UNUSED_PARSER),
+        now_ns,
+        is_internal=True,
+        is_subrequest=is_subrequest,
+        session=session or Session(),
+        protocol=protocol,
+        tracing=Tracing(trace),
+    )
 
 
 def submit_empty_read(replica: GroupHandle, finish: OnReplies) -> None:
@@ -84,7 +96,7 @@ def submit(
     route = COMMAND_INFO_BY_NAME[commands[0][0]]
     size = size_of(commands)
     now_ns = group.context.now_ns
-    mode, level = (READ, session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
+    mode, level = (READ, session.session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
     run = ClientRequest(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
     if group.validates_commands:
         run.commands = []

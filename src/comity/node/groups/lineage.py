@@ -11,7 +11,8 @@ from dataclasses import dataclass, field
 
 from comity.keyspaces.catalogue import DEFAULT, Catalogue, GroupSpec
 from comity.keyspaces.migrations import CLEARING
-from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.connection import NO_GROUP
+from comity.node.clients.session import Session
 from comity.node.groups.base import GroupHandle
 from comity.protocols.primary_backup.terms import epoch_of, make_term
 
@@ -47,13 +48,13 @@ class Lineage:
         )
 
 
-def mark_possible_writers(before: Catalogue, after: Catalogue, connections: Collection[Connection]) -> None:
+def mark_possible_writers(before: Catalogue, after: Catalogue, sessions: Collection[Session]) -> None:
     """If a new keyspace has taken keys from `default`, record it in each connection that has written there.
 
     A connection does not remember its keys, so the record has `NO_GROUP` in place of a group ID.
     """
     for name in sorted(after.shard_maps().keys() - before.shard_maps().keys() - {DEFAULT}):
         if any(spec.floor for spec in after.groups_of(name)):
-            for connection in connections:
-                if any(keyspace == DEFAULT for _, keyspace, _ in connection.written):
-                    connection.written[NO_GROUP, name, 0] = 0
+            for session in sessions:
+                if any(keyspace == DEFAULT for _, keyspace, _ in session.written):
+                    session.written[NO_GROUP, name, 0] = 0

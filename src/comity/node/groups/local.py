@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal
 
 from comity.keyspaces.options import AnyProtocol
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest, record_writes
 from comity.node.groups.base import ActiveGroup
 from comity.node.runtime.context import NodeContext
 from comity.protocols.byzantine import ByzantineCore
@@ -221,10 +221,9 @@ class LogReplicaBase(LocalReplica):
     """The last log index of each recent term whose end this replica has applied since it started."""
 
     def record_write(self, requests: Iterable[ClientRequest]) -> None:
-        """Record that the entry being applied has writes of these requests; see `Connection.written`."""
+        """Record that the entry being applied has writes of these requests; see `Session.written`."""
         scope, index = (self.number, self.keyspace_name, self.machine.applied_term), self.machine.applied
-        for request in requests:
-            request.connection.written[scope] = index
+        record_writes(requests, scope, index)
 
     @property
     def observes_changes(self) -> bool:

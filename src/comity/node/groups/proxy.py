@@ -13,8 +13,9 @@ from typing import Any
 
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
-from comity.node.clients.connection import NO_GROUP, ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, RemoteGroup
 from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
@@ -103,24 +104,21 @@ class GroupProxy(RemoteGroup):
 
     def submit(self, request: ClientRequest) -> None:
         """Send a batch of commands to a replica."""
-        connection = request.connection
-        connection.settle_retired_replica()
-        connection.add_outstanding(LOG, self.number, request.count)
+        request.session.settle_retired_replica()
+        request.begin(LOG, self.number)
         request.size = sum([len(word) for args in request.commands for word in args])
         self.waiting_bytes += request.size
         inflight = self.request_ids.build_request(request, 0, self.has_log)
         inflight.swap_epoch = self.swap_epoch
-        inflight.retried = bool(connection.maybe_executed) and any(
-            map(connection.may_have_executed, request.commands)
-        )
+        inflight.retried = request.may_have_executed
         self._send(inflight)
         self.admission_epoch = STALE_EPOCH  # This request may fill the queue, so make admission check again.
 
     def _send(self, inflight: InflightRequest) -> None:
         """Send a request to the most suitable replica."""
-        context, run, connection = self.context, inflight.client_request, inflight.client_request.connection
+        context, run = self.context, inflight.client_request
         level = run.level
-        if level == EVENTUAL and any(number == self.number for number, _ in connection.watches):
+        if level == EVENTUAL and run.follows_watch(self.number):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidate_replicas()
         inflight.target, inflight.may_decline = self._choose_replica(able, run, level), len(able) > 1
@@ -132,17 +130,16 @@ class GroupProxy(RemoteGroup):
                 "proxy", run.trace.context, keyspace=self.name, to=inflight.target
             )
             trace = inflight.trace.context.traceparent()
-        user = connection.permissions.name if connection.needs_acl_check and connection.permissions else b""
         relay = messages.Relay(
             context.incarnation,
             request,
-            connection.protocol,
+            run.protocol,
             level,
-            connection.session_tokens.get(self.number, b""),
+            run.session.tokens.get(self.number, b""),
             inflight.commands,
-            (connection.read_quorum, connection.write_quorum),
-            b"%b %b" % (user, connection.follower.encode()) if connection.follower else user,
-            connection.is_internal,
+            (run.session.read_quorum, run.session.write_quorum),
+            run.credentials,
+            run.is_internal,
             inflight.may_decline,
             trace,
             inflight.swap_epoch,
@@ -205,7 +202,7 @@ class GroupProxy(RemoteGroup):
         if self.has_log and self.preferred_leader in able and (request.mode != READ or level == LINEARIZABLE):
             return self.preferred_leader
         near = self.peers.nearest(able)
-        return near[request.connection.number % len(near)]
+        return near[request.sender % len(near)]
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
         """Handle a replica's replies to proxied commands. Replies to requests from before this node restarted
@@ -242,16 +239,14 @@ class GroupProxy(RemoteGroup):
         elif self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns:
             self.deadlines.on_timeout(affects_reads=run.info.kind == READ)
         if relayed.token:
-            run.connection.session_tokens[self.number] = relayed.token
+            run.session.tokens[self.number] = relayed.token
         if relayed.written:
-            run.connection.written |= relayed.written
+            run.session.written.update(relayed.written)
         elif relayed.written is None and run.mode == LOG:
-            self._assume_write(run.connection, relayed.token)
+            self._assume_write(run.session, relayed.token)
         # A blocking command or COMITY.AT would be repeated without its request ID, and a prepare as a new
         # transaction.
-        loses_id = run.connection.is_internal or (
-            inflight.client_ids and (run.finish or run.connection.original_command)
-        )
+        loses_id = run.is_internal or (inflight.client_ids and (run.finish or run.is_rewritten))
         if inflight.retried and run.mode == LOG and (loses_id or inflight.swap_epoch != self.swap_epoch):
             # The new group could not recognize commands that an earlier attempt has executed.
             replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]
@@ -261,25 +256,25 @@ class GroupProxy(RemoteGroup):
             done = replies.index(MOVED)
             commands = inflight.commands if inflight.retried else run.commands
             if inflight.retried:
-                run.connection.mark_maybe_executed(commands[done:])
+                run.mark_maybe_executed(commands[done:])
             run.count = done
             if done and relayed.is_partial:
-                self.clients.requeue_commands(run.connection, commands[done:])
+                self.clients.requeue_rest(run, commands[done:])
                 self.clients.deliver([run], replies[:done])
                 return True
             if done:  # First, because holding the others may time them out.
                 self.clients.deliver([run], replies[:done])
-            self.clients.requeue_commands(run.connection, commands[done:], hold=True)
+            self.clients.requeue_rest(run, commands[done:], hold=True)
         else:
             self.clients.deliver([run], replies)
         return True
 
-    def _assume_write(self, connection: Connection, token: bytes) -> None:
+    def _assume_write(self, session: Session, token: bytes) -> None:
         """Record a write that a node of an earlier release has executed without reporting its position."""
         if self.has_log:
-            connection.written[self.number, self.keyspace_name, UNKNOWN_TERM] = int.from_bytes(token, "big")
+            session.written[self.number, self.keyspace_name, UNKNOWN_TERM] = int.from_bytes(token, "big")
         else:
-            connection.written[self.number, self.keyspace_name, connection.write_quorum] = self.context.now_ns
+            session.written[self.number, self.keyspace_name, session.write_quorum] = self.context.now_ns
 
     def rejection(self) -> bytes | None:
         """Reject commands while too many requests or bytes are in flight."""
@@ -319,7 +314,7 @@ class GroupProxy(RemoteGroup):
 
     def retire(self) -> None:
         for inflight in self.requests.values():
-            inflight.client_request.connection.group_id = NO_GROUP
+            inflight.client_request.bar_pipelining()
 
     def fail_pending(self) -> None:
         for request in list(self.requests):

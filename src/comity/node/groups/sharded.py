@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
 from comity.placement import HASH, RANGE, Shards, slot_of

@@ -7,8 +7,8 @@ import msgspec
 from comity.formats import resp
 from comity.keyspaces.catalogue import GroupSpec
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime.context import NodeContext

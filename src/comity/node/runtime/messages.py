@@ -284,7 +284,7 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     # The read and write quorums, or 0 for the keyspace's default.
     quorums: tuple[int, int] = (0, 0)
     # The user whose permissions apply inside scripts, if any. The sender has checked all other permissions.
-    # From format 10 on, a space and the client's `Connection.follower` can follow.
+    # From format 10 on, a space and the client's `Connection.login.follower` can follow.
     user: bytes = b""
     # Whether these are internal commands, such as those that copy migrating keys.
     importing: bool = False
@@ -304,7 +304,7 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     replies: list[bytes]
     token: bytes
     written: dict[tuple[int, str, int], int] | None = None
-    """Where the commands have written; see `Connection.written`. Earlier releases leave it out."""
+    """Where the commands have written; see `Connection.session.written`. Earlier releases leave it out."""
     is_partial: bool = False
     """Whether the replies are so large that the last commands may have been left unexecuted. Their replies
     are then `MOVED`, and they can be sent again at once. Since cluster format 10.

@@ -12,7 +12,8 @@ from comity.formats.versions import WITH_SEARCH
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
 from comity.keyspaces.creation import Edit
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS, DestructiveRecorder, Target
 from comity.node.dispatch.local import Commands, Handler, NodeCommand

@@ -16,7 +16,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.dispatch.admission import unsupported_level_error
 from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.local import Commands
@@ -113,13 +115,13 @@ class Runner(Commands):
         else to the client.
         """
         request = self.clients.reply_later(connection, args)
-        run = Run(request, start, on_end or self.deliver, connection.level)
+        run = Run(request, start, on_end or self.deliver, connection.session.level)
         run.give_up_ns = self.context.now_ns + self.context.request_timeout_ns
         if timeout_ms != NO_TIMEOUT:
             run.cancel_ns = min(self.context.now_ns + timeout_ms * MILLISECOND_NS, NEVER)
             self._timer.advance(run.cancel_ns)
         self._runs[connection.number] = run
-        connection.settle_retired_replica()
+        connection.session.settle_retired_replica()
         connection.call_on_close(self._on_close)
         self._attempt(run)
 
@@ -261,10 +263,10 @@ class Runner(Commands):
         command = asked.command(shard, run.version)
         if run.version != self.context.catalogue_version or self._must_wait(group, asked, level):
             return
-        session = run.sessions[shard.number] = new_session(self.context, trace=run.request.trace)
-        session.is_subrequest, session.level = True, level
-        session.session_tokens, session.written = client.session_tokens, client.written
-        session.on_output = partial(self._on_output, run, shard, session)
+        shared = Session(level, tokens=client.session.tokens, written=client.session.written)
+        session = new_session(self.context, trace=run.request.trace, session=shared, is_subrequest=True)
+        run.sessions[shard.number] = session
+        session.divert_output(partial(self._on_output, run, shard, session))
         run.has_written |= asked.writes
         # With a callback, a command that cannot run gets an error instead of going back to the dispatcher.
         if error := submit(group, [command], lambda found: found, session):

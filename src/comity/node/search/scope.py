@@ -104,9 +104,9 @@ class Scopes:
 
     def check_permission(self, connection: Connection, args: list[bytes], definition: Definition) -> None:
         """Check a command's ACLs and the write state, which may have changed while it was running."""
-        if not connection.needs_acl_check:
+        if not connection.login.needs_acl_check:
             return
-        control, rights = self.admission.access, connection.permissions
+        control, rights = self.admission.access, connection.login.permissions
         info = self.admission.command_index.by_name[args[0].upper()]
         denied = control.denial(connection, info, args)
         if denied is None and rights is not None:

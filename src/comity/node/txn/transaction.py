@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 
 from comity.node.clients.command_info import CommandInfo
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.disk_reads import Fetch
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
@@ -17,7 +17,7 @@ QueuedCommands = list[tuple[CommandInfo, list[bytes]]]
 ResolvedCommands = list[list[bytes] | bytes]
 """The commands of a MULTI. Those whose reply is already known are replaced by it."""
 Watched = dict[tuple[int, bytes], tuple[int, int]]
-"""See `Connection.watches`."""
+"""See `Connection.multi.watches`."""
 DatabaseKey = tuple[int, bytes]
 """A key, as (database, name)."""
 

@@ -38,9 +38,9 @@ class Session:
         self._client = driver.clients.loopback(self._receive, rights.name, address)
         connection = driver.host.clients.connections.get(self._client.number)
         # The node falls back to the default user if it does not know the given one.
-        self._closed = connection is None or connection.permissions is not rights
+        self._closed = connection is None or connection.login.permissions is not rights
         if connection is not None:
-            connection.name, connection.library[b"LIB-NAME"] = CLIENT_NAME, TOOL_LIB_NAME
+            connection.options.name, connection.options.library[b"LIB-NAME"] = CLIENT_NAME, TOOL_LIB_NAME
             connection.call_on_close(lambda _: self._on_closed())
 
     def _receive(self, data: bytes) -> None:

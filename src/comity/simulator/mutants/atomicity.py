@@ -10,11 +10,10 @@ from typing import Any
 import hiredis
 
 from comity.formats.resp import OK
-from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.connection import Connection
 from comity.node.dispatch import catalogue_lease
 from comity.node.dispatch.catalogue_lease import CatalogueLease
-from comity.node.dispatch.dispatcher import Dispatcher
 from comity.node.groups.base import GroupHandle
 from comity.node.txn.lua.memory import OomCheck
 from comity.node.txn.validate import read_only, read_sets
@@ -43,15 +42,13 @@ def parse_with_shared_reader(self: Lua, reply: bytes) -> Any:
     return reader.gets()
 
 
-def pipeline_behind_exec(
-    self: Dispatcher, connection: Connection, group: GroupHandle, info: CommandInfo
-) -> bool:
+def pipeline_behind_exec(self: Connection, group_id: int, kind: int) -> bool:
     """Let a command start while the EXEC before it may still be requeued."""
     return (
-        (not connection.runs_alone or connection.last_command == "exec")
-        and connection.original_command is None
-        and group.number == connection.group_id
-        and group.can_pipeline(connection, info.kind)
+        (not self.runs_alone or self.last_command == "exec")
+        and self.original_command is None
+        and group_id == self.group_id
+        and (self.pending_reads is not None if kind == READ else self.mode == LOG)
     )
 
 
@@ -105,7 +102,7 @@ MUTANTS = (
         "command-joins-exec",
         "A command that is pipelined behind EXEC joins the transaction when that is retried",
         "A connection's commands run in order",
-        (Dispatcher, "can_pipeline", pipeline_behind_exec),
+        (Connection, "can_pipeline", pipeline_behind_exec),
     ),
     _mutant(
         "oom-stops-script-halfway",

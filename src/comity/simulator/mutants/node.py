@@ -8,8 +8,8 @@ from typing import Any
 
 from comity.formats.snapshots import decode_chunk, encode_chunk
 from comity.node import Host, WriteAheadLog
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.log.batching import InflightBatch
 from comity.node.groups.log.writes import WritePipeline
 from comity.node.runtime import messages

@@ -89,7 +89,7 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "node.clients.manager.READ_BYTES_PER_TURN": (64,),
     "node.clients.manager.UNCOUNTED_INPUT_BYTES": (64,),
     "node.dispatch.client_input.MAX_QUEUE_BYTES": (64,),
-    "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": (32,),
+    "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES": (32,),
     "node.dispatch.tracking.MAX_EVICTED_KEYS": (1,),
     "node.dispatch.proxy_server.PARTIAL_AFTER_BYTES": (1, 20),
     # JSON and search

@@ -175,7 +175,7 @@ class LimitedProcess(Process):
     def _read_socket(self, connection: int) -> None:
         """Pass the node some bytes of a client, unless it has paused that connection."""
         state = self.host.clients.connections.get(connection) if self.host else None
-        if connection not in self._unread or (state is not None and state.paused):
+        if connection not in self._unread or (state is not None and state.input.paused):
             return
         unread, size = self._unread.pop(connection), self._hardware.socket_read_bytes
         if len(unread) > size:

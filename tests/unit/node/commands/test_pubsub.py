@@ -159,7 +159,9 @@ def test_node_collects_changes_only_while_a_subscription_could_match_a_notificat
     cluster: Cluster, command: str, name: str, count: int
 ) -> None:
     for node, host in cluster.hosts.items():
-        for number in [number for number, each in host.clients.connections.items() if each.subscriptions]:
+        for number in [
+            number for number, each in host.clients.connections.items() if each.subscriber.subscriptions
+        ]:
             host.client_input.on_disconnect(number)
         cluster.turn(node)
     cluster.call(1, ("CONFIG", "SET", "notify-keyspace-events", "KEA"))

@@ -139,7 +139,9 @@ def test_counts_converge_after_lost_duplicated_and_reordered_updates():
         cluster.turn(peer)
     cluster.cut = set()
     cluster.run(1600)
-    expected = Counter(name.decode() for each in clients for _, name in each.connection.subscriptions)
+    expected = Counter(
+        name.decode() for each in clients for _, name in each.connection.subscriber.subscriptions
+    )
     assert expected
     assert [numsub(cluster, 2, name) for name in "abc"] == [expected[name] for name in "abc"]
 

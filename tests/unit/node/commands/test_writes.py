@@ -109,7 +109,7 @@ def test_block_ends_open_transactions_and_blocked_consumers_but_not_expiry():
     assert queued.pipeline("SET k 2", "XADD s 1-1 f v") == [OK, b"1-1"]
     assert len(reader.receive()) == 1
     assert not any(
-        each.needs_acl_check for each in admin.cluster.hosts[queued.node].clients.connections.values()
+        each.login.needs_acl_check for each in admin.cluster.hosts[queued.node].clients.connections.values()
     )
 
 

@@ -175,7 +175,7 @@ def test_session_token_survives_the_removal_of_the_local_replica() -> None:
     assert isinstance(group, LogReplica)
     assert keyspace_command(cluster, "ALTER", "k", "REPLICAS", 2) == OK
     cluster.run(3000)
-    tokens = cluster.hosts[nodes[-1]].clients.connections[connection].session_tokens
+    tokens = cluster.hosts[nodes[-1]].clients.connections[connection].session.tokens
     assert int.from_bytes(tokens[group.number], "big") > 0
 
 

@@ -156,12 +156,12 @@ def test_waiting_pipelines_stay_unparsed_and_run_in_order() -> None:
     cluster.begin(node, [SET] * 100, clients=80)
     (last,) = cluster.begin(node, [("INCR", "k:n")] * 3000)
     connection = cluster.hosts[node].clients.connections[last]
-    assert connection.paused
+    assert connection.input.paused
     assert len(connection.queue) < 500
-    while connection.outstanding or connection.queue or connection.unparsed:
+    while connection.outstanding or connection.queue or connection.input.unparsed:
         cluster.step()
     assert cluster.received(node, last) == b"".join(b":%d\r\n" % n for n in range(1, 3001))
-    assert not connection.paused
+    assert not connection.input.paused
 
 
 def test_disconnected_clients_leave_their_room_to_others() -> None:

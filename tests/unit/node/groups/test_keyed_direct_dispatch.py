@@ -56,7 +56,7 @@ def run_clients(mode):
     assert (group.waiting_bytes, host.context.keyed_output_bytes, group.pending_requests) == (0, 0, {})
     return {
         "replies": [cluster.received(1, client) for client in clients],
-        "tokens": [host.clients.connections[client].session_tokens for client in clients],
+        "tokens": [host.clients.connections[client].session.tokens for client in clients],
         "calls": {n: (i.calls, i.rejected, i.failed) for n, i in host.clients.command_index.by_name.items()},
         "latencies": {name: histogram.count for name, histogram in metrics.latency.items()},
         "counts": (metrics.keyspace_hits, metrics.keyspace_misses, metrics.errors, group.submitted_commands),

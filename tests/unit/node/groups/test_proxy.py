@@ -96,7 +96,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     cluster.send(node, connection, ("COMITY.CONSISTENCY", "session"), ("SET", "k:a", 1))
     cluster.run(50)
     assert cluster.received(node, connection) == b"+OK\r\n" * 2
-    token = cluster.hosts[node].clients.connections[connection].session_tokens[remote.number]
+    token = cluster.hosts[node].clients.connections[connection].session.tokens[remote.number]
     applied = max(
         cluster.hosts[replica].router.replicas[remote.number].machine.applied
         for replica in remote.replica_nodes
@@ -108,7 +108,7 @@ def test_proxied_write_updates_the_session_token() -> None:
     given = cluster.received(node, connection).split(b"\r\n")[1]
     cluster.send(node, other, ("COMITY.SESSION", given))
     assert cluster.received(node, other) == b"+OK\r\n"
-    assert cluster.hosts[node].clients.connections[other].session_tokens[remote.number] == token
+    assert cluster.hosts[node].clients.connections[other].session.tokens[remote.number] == token
 
 
 @pytest.mark.slow

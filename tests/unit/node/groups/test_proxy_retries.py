@@ -6,7 +6,7 @@ import pytest
 from tests.support.memory_cluster import Cluster
 
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX, InflightRequest
 from comity.node.groups.log.replica import LogReplica
 from comity.node.runtime.errors import INDETERMINATE, MOVED, STOPPING

@@ -21,6 +21,7 @@ from comity.keyspaces.catalogue import DEFAULT, Catalogue, Migration
 from comity.keyspaces.migrations import CLEARING, COPYING, FROZEN
 from comity.keyspaces.options import is_external, is_lattice
 from comity.node.clients.connection import Connection
+from comity.node.clients.session import Session
 from comity.node.clients.wording import reworded
 from comity.node.control.feed_activation import FeedActivation
 from comity.node.control.index_activation import IndexActivation
@@ -468,12 +469,10 @@ class MigrationWorker:
                 self.fatal_error = error.text[4:].decode("utf-8", "replace")
                 return
         size = size_of(commands)
-        connection = new_session(self.context)
+        session = None
         if commands[0][0] == EXPORT_KEY:
-            connection.level, connection.session_tokens[number] = (
-                group.guarantees.levels[0],
-                self.read_tokens.get(number, b""),
-            )
+            session = Session(group.guarantees.levels[0], tokens={number: self.read_tokens.get(number, b"")})
+        connection = new_session(self.context, session=session)
         self.inflight_commands += len(commands)
         self.inflight_bytes += size
         now_ns, at_full_speed = self.context.now_ns, self.pacing.at_full_speed
@@ -515,8 +514,8 @@ class MigrationWorker:
                 self.error = reworded(failed[0])[13:].strip().decode("utf-8", "replace")
             elif unexpected := [reply for reply in failed if not reply.startswith(transient)]:
                 self.error = reworded(unexpected[0])[1:].strip().decode("utf-8", "replace")
-        group.advance_session(connection)
-        if sent.keys and (token := connection.session_tokens.get(group.number)):
+        group.advance_session(connection.session)
+        if sent.keys and (token := connection.session.tokens.get(group.number)):
             before = self.read_tokens.get(group.number, b"")
             self.read_tokens[group.number] = group.join_tokens(before, token)
         if sent.on_done is not None:

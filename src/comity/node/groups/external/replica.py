@@ -7,8 +7,8 @@ from typing import TypeVar
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import NO_GROUP, ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.background import ExpirySweeper, ExternalWatch
 from comity.node.groups.external.scan import ExternalScan
@@ -93,16 +93,16 @@ class ExternalGroup(KeyedReplica):
         if request.info.name not in LISTING_OR_COUNTING_COMMANDS:
             super().submit(request)
         elif len(self.listings) >= MAX_LISTINGS:
-            self.clients.answer(request.connection, OVERLOADED)
+            self.clients.reject(request, OVERLOADED)
         else:
-            request.connection.add_outstanding(LOG, self.number, request.count)
+            request.begin(LOG, self.number)
             listing = ExternalScan(self.context, self.core, request, self._on_listing_finished)
             self.listings[listing] = None
             listing.begin()
 
     def _on_listing_finished(self, listing: ExternalScan, answer: bytes) -> None:
         del self.listings[listing]
-        if answer is MOVED and listing.request.connection.queue:
+        if answer is MOVED and listing.request.precedes_others:
             # On MOVED, the proxying node would resend the later commands, which do get executed here.
             answer = KEY_MOVED
         self.clients.deliver([listing.request], [answer])
@@ -122,13 +122,13 @@ class ExternalGroup(KeyedReplica):
         run, done = owner.client_request, len(answers)
         while done and answers[done - 1] is KEY_MOVED and run.finish is None:
             done -= 1
-        if run.connection.proxied_group != NO_GROUP:
-            answers[done:] = [KEY_MOVED if run.connection.queue else MOVED] * (len(answers) - done)
+        if run.is_pinned:
+            answers[done:] = [KEY_MOVED if run.precedes_others else MOVED] * (len(answers) - done)
         elif done < len(answers):
             if done:  # First, because holding the others may time them out.
                 run.count = done
                 self.clients.deliver([run], answers[:done])
-            self.clients.requeue_commands(run.connection, run.commands[done:], hold=True)
+            self.clients.requeue_rest(run, run.commands[done:], hold=True)
             return
         if answers:
             self.clients.deliver([run], answers)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from comity.formats import resp
 from comity.formats.versions import WITH_SHORT_CURSORS
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import MOVED
 from comity.protocols.engine.contract import PLACE_BYTES, VALUES, EngineError, Fenced, Row, end_of
@@ -123,7 +123,7 @@ class ExternalScan:
         if self.name == "dbsize":
             return resp.integer(self.matched_keys * HASH_SPACE_SIZE // (following or HASH_SPACE_SIZE))
         if self.name == "randomkey":
-            return self.encoded_keys[0] if self.encoded_keys else resp.null(self.request.connection.protocol)
+            return self.encoded_keys[0] if self.encoded_keys else resp.null(self.request.protocol)
         keys = resp.array(self.encoded_keys)
         return (
             keys if self.name == "keys" else resp.array([resp.bulk(self.cursor.encode_next(following)), keys])

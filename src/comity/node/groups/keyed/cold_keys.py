@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
 from comity.node.runtime.disk_reads import Fetch

@@ -10,7 +10,7 @@ from functools import partial
 from operator import itemgetter
 
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
 from comity.replica import Answered, KeyOperation, Outcome
@@ -50,31 +50,29 @@ class DirectOperations:
     def submit(self, requests: list[ClientRequest]) -> None:
         """Start accepted commands that have the same name, RESP version and consistency level."""
         group, context, first = self.group, self.context, requests[0]
-        info, level, protocol = first.info, first.level, first.connection.protocol
+        info, level, protocol = first.info, first.level, first.protocol
         writes = "write" in info.command.flags
         must_check = group.access_tracker is not None or context.clock_unchecked or group.jobs.disk_is_behind
         max_output_bytes = 0 if must_check else group.bounds.register_bytes
         number, min_token, next_id = group.number, group.min_read_token(), context.next_request_id
         payload, execute, on_outcome = group.semantics.payload, group.core.execute, self._on_outcome
         for request in requests:
-            connection = request.connection
+            session = request.session
             (args,) = request.commands
             key = args[1]
             request.output_bytes = stored_bytes = group.key_size(key)
-            if context.keyed_output_bytes >= max_output_bytes or connection.trace is not None:
+            if context.keyed_output_bytes >= max_output_bytes or request.trace is not None:
                 request.validated.append((info, args, [key]))
                 group.submit(request)
                 continue
-            connection.mode = LOG
-            connection.group_id = number
-            connection.outstanding = 1
+            request.begin(LOG, number)
             request.size = size = sum(map(len, args))
             group.submitted_commands += 1
             group.waiting_bytes += size
             context.keyed_output_bytes += stored_bytes + size
-            read_quorum, write_quorum = quorums = connection.read_quorum, connection.write_quorum
+            read_quorum, write_quorum = quorums = session.read_quorum, session.write_quorum
             if writes:
-                connection.written[number, group.keyspace_name, write_quorum] = request.arrived_ns
+                session.written[number, group.keyspace_name, write_quorum] = request.arrived_ns
             owner = KeyedRequest(next_id(), request, quorums, [b""], 1, True)
             group.pending_requests[owner.number] = owner
             operation_id = next_id()
@@ -85,7 +83,7 @@ class DirectOperations:
                 payload=payload(protocol, [args], key),
                 writes=writes,
                 level=level,
-                token=connection.session_tokens.get(number) or min_token,
+                token=session.tokens.get(number) or min_token,
                 read_quorum=read_quorum,
                 write_quorum=write_quorum,
             )
@@ -101,7 +99,7 @@ class DirectOperations:
         request = owner.client_request
         del owner.in_flight[operation_id], group.pending_requests[owner.number]
         if outcome.token:
-            group.extend_session(request.connection, outcome.token)
+            group.extend_session(request.session, outcome.token)
         group.waiting_bytes -= request.size
         self.context.keyed_output_bytes -= request.output_bytes + request.size
         self.answered.append(request)

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.groups.base import GroupGuarantees
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
@@ -64,4 +65,4 @@ class DirectReplica(KeyedReplica, Protocol):
 
     def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None: ...
 
-    def extend_session(self, connection: Connection, token: bytes) -> None: ...
+    def extend_session(self, session: Session, token: bytes) -> None: ...

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from comity.formats import resp
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.pages import END_POSITION, PAGE_RECORDS
 from comity.node.runtime.messages import ListedKey, PageReply
 from comity.store.commands.keys import scan_options
@@ -103,6 +103,6 @@ class KeyWalk:
         self.records_per_page = min(2 * self.records_per_page, PAGE_RECORDS)
         if following == END_POSITION:
             if not self._may_wrap_around:
-                return resp.null(self.client_request.connection.protocol)
+                return resp.null(self.client_request.protocol)
             self._may_wrap_around = False
         return None

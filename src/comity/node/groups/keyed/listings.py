@@ -11,7 +11,7 @@ from functools import partial
 
 from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_SHORT_CURSORS
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.interface import KeyedReplica
 from comity.node.groups.keyed.key_walks import KeyWalk
 from comity.node.groups.keyed.pages import merge_pages, read_page
@@ -59,16 +59,16 @@ class Listings:
 
     def begin(self, request: ClientRequest) -> None:
         """Start a KEYS, SCAN, DBSIZE or RANDOMKEY command, or reject it if too many are in progress."""
-        group, connection = self.group, request.connection
+        group = self.group
         if len(self.walks) >= MAX_WALKS:
-            group.clients.answer(connection, OVERLOADED)
+            group.clients.reject(request, OVERLOADED)
             return
         try:
             walk = KeyWalk(request, self.context.next_request_id(), self.context.format >= WITH_SHORT_CURSORS)
         except CommandError as error:
-            group.clients.answer(connection, replies.error(error.text))
+            group.clients.reject(request, replies.error(error.text))
             return
-        connection.add_outstanding(LOG, group.number, request.count)
+        request.begin(LOG, group.number)
         self.walks[walk] = None
         self.context.dirty_groups[group.key] = None
         if group.semantics.kind == "lattice":
@@ -105,7 +105,7 @@ class Listings:
         del self.walks[walk]
         self.group.clients.deliver([walk.client_request], [reply])
         # Listings are expensive, so a connection runs at most one per turn.
-        self.group.clients.defer(walk.client_request.connection)
+        self.group.clients.defer_sender(walk.client_request)
 
     # -- pages
 

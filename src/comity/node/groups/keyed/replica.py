@@ -18,8 +18,9 @@ from typing import Any
 from comity.formats import resp
 from comity.formats.requests import SINGLE_BYTES
 from comity.node.clients.command_info import LOG, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.idempotency import NODE_CLIENT_PREFIX
@@ -181,7 +182,7 @@ class KeyedReplica(KeyedReplicaBase):
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
         error = self.semantics.size_limit_error(args, keys, self.has_key)
-        if error and not (request.connection.is_internal and self._may_import(error, args)):
+        if error and not (request.is_internal and self._may_import(error, args)):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
@@ -249,11 +250,10 @@ class KeyedReplica(KeyedReplicaBase):
     def submit(self, request: ClientRequest) -> None:
         """Start a batch of commands, or hold it until the node has capacity."""
         self.submitted_commands += request.count
-        connection = request.connection
         if request.info.name in scan.LISTING_OR_COUNTING_COMMANDS:
             self.key_listings.begin(request)
             return
-        connection.add_outstanding(LOG, self.number, request.count)
+        request.begin(LOG, self.number)
         if self.context.has_slow_disk:
             self.cold.prepare(request, self._on_keys_loaded)
         else:
@@ -263,8 +263,8 @@ class KeyedReplica(KeyedReplicaBase):
         """Apply the size limits of `check_command` again, now that the sizes of the keys are known."""
         sizes = list(accumulate(starmap(self._estimate_bytes, request.validated)))
         count = max(1, bisect_right(sizes, self.max_batch_output_bytes))
-        if count < request.count and request.finish is None and not request.connection.is_internal:
-            self.clients.requeue_commands(request.connection, request.commands[count:])
+        if count < request.count and request.finish is None and not request.is_internal:
+            self.clients.requeue_rest(request, request.commands[count:])
             request.commands, request.count = request.commands[:count], count
             del request.validated[count:]
         request.output_bytes = sizes[request.count - 1]
@@ -275,12 +275,11 @@ class KeyedReplica(KeyedReplicaBase):
             self._accept(request, fetch)
 
     def _accept(self, request: ClientRequest, fetch: Fetch | None = None) -> None:
-        connection = request.connection
         if self.access_tracker is not None and request.finish is None:
             self.access_tracker.record_local(used_keys(request.commands))
         request.size = sum([sum(map(len, args)) for args in request.commands])
         self.waiting_bytes += request.size
-        quorums = (connection.read_quorum, connection.write_quorum)
+        quorums = (request.session.read_quorum, request.session.write_quorum)
         owner = KeyedRequest(
             self.context.next_request_id(), request, quorums, [b""] * request.count, request.count
         )
@@ -334,7 +333,7 @@ class KeyedReplica(KeyedReplicaBase):
         for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
             if writes:
-                run.connection.written[self.number, self.keyspace_name, owner.quorums[1]] = run.arrived_ns
+                run.session.written[self.number, self.keyspace_name, owner.quorums[1]] = run.arrived_ns
             if len(keys) == 1:
                 self._start_or_queue_operation(KeyedSubRequest(owner, slot, keys[0], args, writes))
                 continue
@@ -373,10 +372,10 @@ class KeyedReplica(KeyedReplicaBase):
         owner = part.batch
         operation = KeyOperation(
             key=part.key,
-            payload=self.semantics.payload(owner.client_request.connection.protocol, [part.args], part.key),
+            payload=self.semantics.payload(owner.client_request.protocol, [part.args], part.key),
             writes=part.writes,
             level=owner.client_request.level,
-            token=owner.client_request.connection.session_tokens.get(self.number) or self.min_read_token(),
+            token=owner.client_request.session.tokens.get(self.number) or self.min_read_token(),
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
         )
@@ -460,7 +459,7 @@ class KeyedReplica(KeyedReplicaBase):
         """Call `then` once this replica has caught up with the session token of the client that sent
         `request`, or has failed to. Return the ID of the internal read that waits for this.
         """
-        tokens = request.connection.session_tokens
+        tokens = request.session.tokens
         operation = KeyOperation(
             key=b"",
             payload=self.semantics.payload(2, [[b"EXISTS", b""]], b""),
@@ -505,16 +504,16 @@ class KeyedReplica(KeyedReplicaBase):
         if isinstance(outcome, Answered):
             self.deadlines.on_progress(owner.client_request.arrived_ns)
             if outcome.token:
-                self.extend_session(owner.client_request.connection, outcome.token)
+                self.extend_session(owner.client_request.session, outcome.token)
             self._finish_operation(part, outcome.reply)
         elif isinstance(outcome, Refused):
             self._finish_operation(part, self._rejection_reply(outcome))
         else:
             self._finish_operation(part, INDETERMINATE)
 
-    def extend_session(self, connection: Connection, token: bytes) -> None:
+    def extend_session(self, session: Session, token: bytes) -> None:
         """Make a connection's session token cover `token` too."""
-        tokens = connection.session_tokens
+        tokens = session.tokens
         before = tokens.get(self.number)
         if before != token:
             tokens[self.number] = self.core.join_tokens(before, token) if before else token

@@ -7,7 +7,7 @@ from collections import deque
 import msgspec
 
 from comity.formats import resp
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.disk_reads import Fetch
 from comity.node.runtime.errors import PARTLY_EXECUTED
 from comity.node.runtime.spans import ActiveSpan

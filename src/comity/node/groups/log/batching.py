@@ -10,7 +10,7 @@ from operator import attrgetter
 import msgspec
 
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest, begin_writes
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.spans import ActiveSpan
@@ -94,11 +94,10 @@ class BatchQueue:
 
     def submit(self, request: ClientRequest) -> None:
         """Add a client request's commands to the open batch."""
-        connection = request.connection
-        connection.add_outstanding(LOG, self.replica.number, request.count)
+        request.begin(LOG, self.replica.number)
         self.waiting_commands += request.count
         bounds = self.bounds
-        builder = self.builders[connection.protocol]
+        builder = self.builders[request.protocol]
         if builder.size + request.size > bounds.batch_bytes:
             builder = self._split(request, builder)
         else:
@@ -115,7 +114,7 @@ class BatchQueue:
         if not self.closed_batches:
             self.submit(request)
             return
-        request.connection.add_outstanding(LOG, self.replica.number, request.count)
+        request.begin(LOG, self.replica.number)
         self.waiting_commands += request.count
         builder = self.closed_batches[0]
         builder.commands += request.commands
@@ -124,18 +123,14 @@ class BatchQueue:
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
-        builder = self.builders[requests[0].connection.protocol]
+        builder = self.builders[requests[0].protocol]
         bounds, group_id = self.bounds, self.replica.number
         size, waiting = builder.size + sum(map(_size, requests)), self.waiting_commands + len(requests)
         if size >= bounds.batch_bytes or waiting >= bounds.batch_commands:
             for request in requests:
                 self.submit(request)
             return
-        for request in requests:
-            connection = request.connection
-            connection.mode = LOG
-            connection.group_id = group_id
-            connection.outstanding = 1
+        begin_writes(requests, group_id)
         builder.commands += chain.from_iterable(map(_commands, requests))
         builder.requests += requests
         builder.size = size
@@ -145,13 +140,12 @@ class BatchQueue:
 
     def _split(self, request: ClientRequest, builder: BatchBuilder) -> BatchBuilder:
         """Split a large client request over as many batches as it needs, and return the last, open one."""
-        connection = request.connection
         part: ClientRequest | None = None
         for command in request.commands:
             size = sum(map(len, command))
             if builder.commands and builder.size + size > self.bounds.batch_bytes:
                 self.close_batch(builder)
-                builder, part = self.builders[connection.protocol], None
+                builder, part = self.builders[request.protocol], None
             if part is None:
                 part = msgspec.structs.replace(request, commands=[], count=0)
                 builder.requests.append(part)

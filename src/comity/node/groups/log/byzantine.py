@@ -10,8 +10,8 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import ByzantineReplicaBase
@@ -97,9 +97,7 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         block.
         """
         max_bytes = self.core.options.block_bytes - BATCH_OVERHEAD_BYTES
-        if (
-            request.connection.proxied_group >= 0 and not request.connection.is_subrequest
-        ) or request.connection.is_internal:
+        if (request.is_pinned and not request.is_part) or request.is_internal:
             error = f"ERR keyspace '{self.name}' is Byzantine and does not accept proxied commands"
         elif (
             request.mode != READ
@@ -107,13 +105,13 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
             and max(sizes := list(map(_encoded_command_size, request.commands))) > max_bytes
         ):
             fitting_count = next(at for at, size in enumerate(sizes) if size > max_bytes)
-            if fitting_count or request.connection.outstanding:
+            if fitting_count or request.follows_others:
                 # The error must not overtake the replies to the earlier commands.
-                self._keep_first(request, fitting_count)
+                self.clients.shorten(request, fitting_count)
                 if fitting_count:
                     super().submit(request)
                 return
-            self._keep_first(request, 1)
+            self.clients.shorten(request, 1)
             error = (
                 f"ERR a command for '{self.name}' can have at most {max_bytes} bytes (block_bytes): "
                 "nothing was done"
@@ -121,21 +119,8 @@ class ByzantineReplica(LogReplica, ByzantineReplicaBase):
         else:
             super().submit(request)
             return
-        request.connection.add_outstanding(request.mode, self.number, request.count)
+        request.begin(request.mode, self.number)
         self.clients.deliver_error([request], resp.error(error))
-
-    def _keep_first(self, request: ClientRequest, count: int) -> None:
-        """Requeue all but the first `count` commands of a request, until the earlier ones are answered."""
-        connection, rest = request.connection, request.commands[count:]
-        if not rest:
-            return
-        size = sum([len(word) for args in rest for word in args])
-        request.commands, request.count = request.commands[:count], count
-        request.size = max(0, request.size - size)
-        connection.queue_bytes = size + (connection.queue_bytes if connection.queue else 0)
-        connection.outstanding += len(rest)
-        connection.runs_alone = True
-        self.clients.requeue_commands(connection, rest)
 
     @property
     def groups(self) -> Sequence[GroupHandle]:

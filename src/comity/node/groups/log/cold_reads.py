@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log import read_ahead
 from comity.node.runtime.disk_reads import Fetch

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 
 from comity.node.clients.command_info import LOG
-from comity.node.clients.connection import ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.internal_requests import COMMAND_INFO_BY_NAME, anonymous_session, size_of
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget

@@ -11,8 +11,8 @@ from functools import partial
 import msgspec
 
 from comity.node.clients.command_info import LOCAL
-from comity.node.clients.connection import NO_GROUP, ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.turn import LongTask
 from comity.store.machine.long_read import LongRead
@@ -35,16 +35,16 @@ def start_long_read(
     """Continue an outstanding request whose first commands have `replies`, and whose next one is long. The
     commands after that one are dispatched again once it is answered.
     """
-    context, connection = replica.context, request.connection
+    context = replica.context
     args, later = request.commands[len(replies)], request.commands[len(replies) + 1 :]
-    read = replica.machine.begin_long_read(args, connection.protocol)
+    read = replica.machine.begin_long_read(args, request.protocol)
     if later:
-        clients.requeue_commands(connection, later)
+        clients.requeue_rest(request, later)
     deliver_first(clients, request, replies)
     request.commands, request.count = [args], 1
-    if connection.proxied_group != NO_GROUP and not connection.is_subrequest:
+    if request.is_pinned and not request.is_part:
         context.timeout_extension.begin_wait(request)  # Or else the proxying node would give up.
-    task = LongTask(partial(read.run, lambda: connection.closed))
+    task = LongTask(partial(read.run, lambda: request.is_abandoned))
     context.offload(task, partial(_finish, replica, clients, request, read))
     context.on_fast_path, context.dirty_groups[replica.key] = False, None
 
@@ -55,6 +55,7 @@ def _finish(replica: LogReplicaBase, clients: ClientManager, request: ClientRequ
     if read.reply is None:
         clients.requeue([request])
         return
-    if (tracking := request.connection.tracking) is not None:
-        tracking.has_stale_reply = replica.installing_snapshot or not read.is_current(replica.machine.context)
+    request.check_freshness(
+        lambda: replica.installing_snapshot or not read.is_current(replica.machine.context)
+    )
     clients.deliver([request], [read.reply])

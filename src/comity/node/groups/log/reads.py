@@ -13,9 +13,10 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, READ
-from comity.node.clients.connection import APPLIED, ClientRequest
 from comity.node.clients.manager import READ_BYTES_PER_TURN, ClientManager
 from comity.node.clients.pacing import LIGHT_COMMANDS
+from comity.node.clients.request import ClientRequest, begin_reads, protocol_and_kind, seal_reads
+from comity.node.clients.session import APPLIED
 from comity.node.groups.base import STALE_EPOCH
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.cold_reads import ColdReads
@@ -35,20 +36,17 @@ ROUND_TIMEOUT_NS = 1000 * MILLISECOND_NS
 LATE_READ_NS = 100 * MILLISECOND_NS
 ROUND_RETRY_DELAY_NS = 10 * MILLISECOND_NS
 
-_protocol_and_kind = attrgetter("connection.protocol", "info.kind")
 _commands = attrgetter("commands")
 
 
 def _needs_all_replies(run: ClientRequest) -> bool:
     """Return whether a component of a node has sent these reads, and needs their replies at once."""
-    return run.finish is not None or run.connection.is_internal
+    return run.finish is not None or run.is_internal
 
 
 def _is_independent(run: ClientRequest) -> bool:
     """Return whether such reads are one command that may be answered late: a search, or a part of a read."""
-    return run.connection.is_subrequest or (
-        run.count == 1 and run.commands[0][0] in INTERNAL_READS_OF_ANY_KEY
-    )
+    return run.is_part or (run.count == 1 and run.commands[0][0] in INTERNAL_READS_OF_ANY_KEY)
 
 
 class ReadIndexRound(msgspec.Struct):
@@ -84,43 +82,36 @@ class ReadPipeline:
 
     def submit(self, request: ClientRequest) -> None:
         """Execute one connection's reads now, or queue them until the state is recent enough."""
-        connection, log = request.connection, self.replica
-        if connection.outstanding and connection.pending_reads is not None:
-            # These follow linearizable reads of the same connection, so they join them whatever their level.
-            joined = connection.pending_reads
-            joined.commands += request.commands
-            joined.count += request.count
-            joined.is_uniform = False
-            connection.outstanding += request.count
-        elif request.level == LINEARIZABLE:
-            connection.add_outstanding(READ, log.number, request.count)
-            connection.pending_reads = request if request.info.kind == READ else None
+        log = self.replica
+        if request.join_pending_reads():
+            return
+        if request.level == LINEARIZABLE:
+            request.await_round(log.number)
             self.awaiting_round.append(request)
             if self.wave is not None:
                 self.wave.on_submitted(1)
             if len(self.awaiting_round) >= self.context.bounds.commands_waiting:
                 log.admission_epoch = STALE_EPOCH  # Make admission notice that the queue is full.
         elif log.min_read_tokens and (floor := self._min_read_index()):
-            connection.add_outstanding(READ, log.number, request.count)
+            request.begin(READ, log.number)
             self.awaiting_apply.append((floor, 0, [request]))
         elif (
             request.level != APPLIED
-            and (request.level != EVENTUAL or connection.watches)
-            and (seen := int.from_bytes(connection.session_tokens.get(log.number, b""), "big"))
+            and (request.level != EVENTUAL or request.follows_watch(log.number))
+            and (seen := int.from_bytes(request.session.tokens.get(log.number, b""), "big"))
             > log.machine.applied
         ):
-            connection.add_outstanding(READ, log.number, request.count)
+            request.begin(READ, log.number)
             self.awaiting_apply.append((seen, 0, [request]))
         else:
-            connection.group_id = log.number
             replies = read_slice(
-                log.machine, self.clients, request.commands, connection.protocol, READ_BYTES_PER_TURN
+                log.machine, self.clients, request.commands, request.protocol, READ_BYTES_PER_TURN
             )
             if log.machine.stopped_at_long_read:
-                connection.add_outstanding(READ, log.number, request.count)
+                request.begin(READ, log.number)
                 self._deliver_partly([request], replies)
             else:
-                self.clients.answer_reads(connection, request.commands, replies)
+                self.clients.answer_reads(request, log.number, replies)
 
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Queue linearizable reads for the next ReadIndex round, or execute weaker ones now. See
@@ -128,33 +119,26 @@ class ReadPipeline:
         """
         group_id = self.replica.number
         if requests[0].level != LINEARIZABLE:
-            for request in requests:
-                request.connection.group_id = group_id
             machine, clients = self.replica.machine, self.clients
             commands = list(chain.from_iterable(map(_commands, requests)))
             budget = READ_BYTES_PER_TURN - clients.read_bytes
-            replies = read_slice(machine, clients, commands, requests[0].connection.protocol, budget)
+            replies = read_slice(machine, clients, commands, requests[0].protocol, budget)
             if machine.stopped_at_long_read and self.context.has_slow_disk:
                 for request in requests:
-                    request.connection.add_outstanding(READ, group_id)
+                    request.begin(READ, group_id)
                 self._deliver_partly(requests, replies)
                 return
             if machine.stopped_at_long_read:
                 del commands[len(replies)]
                 long = requests[len(replies)]
                 requests = [request for request in requests if request is not long]
-                long.connection.add_outstanding(READ, group_id)
+                long.begin(READ, group_id)
                 start_long_read(self.replica, clients, long, [])
                 if not requests:
                     return
-            clients.answer_direct_reads(requests, commands, replies)
+            clients.answer_direct_reads(requests, group_id, commands, replies)
             return
-        for request in requests:
-            connection = request.connection
-            connection.mode = READ
-            connection.group_id = group_id
-            connection.outstanding = 1
-            connection.pending_reads = request
+        begin_reads(requests, group_id)
         self.awaiting_round += requests
         if self.wave is not None:
             self.wave.on_submitted(len(requests))
@@ -186,10 +170,7 @@ class ReadPipeline:
         if not self.awaiting_round or self.held or now_ns < self.next_round_ns:
             return
         runs, self.awaiting_round = self.awaiting_round, []
-        for run in runs:
-            run.connection.pending_reads = (
-                None  # Reads that arrive after the round has started need a later round.
-            )
+        seal_reads(runs)
         context = self.context
         request = context.next_request_id()
         self.round = ReadIndexRound(request, now_ns, context.wall_ms, runs)
@@ -213,7 +194,7 @@ class ReadPipeline:
             self.next_round_ns = self.context.now_ns + ROUND_RETRY_DELAY_NS
             return
         if self.context.tracer.open_spans:
-            for trace in [run.trace for run in found.reads if run.connection.trace and run.trace]:
+            for trace in [run.trace for run in found.reads if run.trace]:
                 self.context.tracer.record(
                     "read index", trace.context, found.started_ns, keyspace=self.replica.name
                 )
@@ -262,11 +243,11 @@ class ReadPipeline:
             self.linger.on_answered(self.context.now_ns, runs[0].arrived_ns, len(runs), waiting)
         if self.clients.read_bytes >= READ_BYTES_PER_TURN and (own := list(filter(_needs_all_replies, runs))):
             runs = own + [run for run in runs if not _needs_all_replies(run)]  # Such as a lease's renewal.
-        if len(runs) == 1 or len(set(map(_protocol_and_kind, runs))) == 1:
+        if len(runs) == 1 or len(set(map(protocol_and_kind, runs))) == 1:
             self._execute_alike(runs)
             return
-        for alike in dict.fromkeys(map(_protocol_and_kind, runs)):
-            self._execute_alike([run for run in runs if _protocol_and_kind(run) == alike])
+        for alike in dict.fromkeys(map(protocol_and_kind, runs)):
+            self._execute_alike([run for run in runs if protocol_and_kind(run) == alike])
 
     def _resume(self, run: ClientRequest, fetch: Fetch) -> None:
         """Execute reads whose records have arrived. Their read index was applied before they first ran."""
@@ -302,10 +283,10 @@ class ReadPipeline:
             if not runs:
                 return
         commands = list(chain.from_iterable(map(_commands, runs)))
-        protocol = runs[0].connection.protocol
+        protocol = runs[0].protocol
         if len(commands) > LIGHT_COMMANDS and not _needs_all_replies(runs[0]):
             # What is left of a proxied request or a sub-request needs another round, so it gets more time.
-            slices = 1 if runs[0].connection.number > 0 else SLICES_PER_TURN - 1
+            slices = 1 if runs[0].sender > 0 else SLICES_PER_TURN - 1
             replies = read_slice(machine, clients, commands, protocol, READ_BYTES_PER_TURN, slices)
         else:
             replies = machine.read(commands, protocol, None, READ_BYTES_PER_TURN, True)
@@ -350,7 +331,7 @@ class ReadPipeline:
                 start_long_read(self.replica, self.clients, run, read)
                 continue
             if is_long:
-                read = machine.read(run.commands, run.connection.protocol, None, READ_BYTES_PER_TURN)
+                read = machine.read(run.commands, run.protocol, None, READ_BYTES_PER_TURN)
             if needs_all and len(read) < run.count:
                 if run is runs[0]:
                     # The replies exceed the budget even on their own.
@@ -360,7 +341,7 @@ class ReadPipeline:
                 self.awaiting_round.append(run)
                 self.context.dirty_groups[self.replica.key] = None
                 continue
-            self.clients.requeue_reads(run.connection, run.commands[len(read) :])
+            self.clients.requeue_reads(run, run.commands[len(read) :])
             run.count = len(read)
             if read:
                 self.clients.deliver([run], read)

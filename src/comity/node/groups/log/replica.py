@@ -16,9 +16,10 @@ from typing import Any
 import msgspec
 
 from comity.formats.requests import SINGLE_BYTES
-from comity.node.clients.command_info import LOG, READ
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.command_info import READ
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
+from comity.node.clients.session import Session
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log import catch_up
@@ -172,7 +173,7 @@ class LogReplica(LogReplicaBase):
         """Return whether a request is one command such as SORT that stores nothing, and follows no write."""
         return (
             request.count == 1
-            and not request.connection.outstanding
+            and not request.follows_others
             and LINEARIZABLE in self.guarantees.levels
             and stores_nothing(request.commands[0])
         )
@@ -210,11 +211,8 @@ class LogReplica(LogReplicaBase):
             return None
         return self.keyspace_name, members.voters
 
-    def can_pipeline(self, connection: Connection, kind: int) -> bool:
-        """Allow writes to follow writes, and reads to follow reads whose ReadIndex round has not started."""
-        if kind == READ:
-            return connection.pending_reads is not None
-        return connection.mode == LOG and not self.writes.draining
+    def can_pipeline(self, kind: int) -> bool:
+        return kind == READ or not self.writes.draining
 
     def rejection(self) -> bytes | None:
         """Reject commands if this node is not a member of the metadata group, or if its queues are full. If
@@ -281,9 +279,9 @@ class LogReplica(LogReplicaBase):
         (reply,) = self.machine.read([[b"MEMORY", b"USAGE", key]], 2)
         return int(reply[1:-2]) if reply[:1] == b":" else 0
 
-    def advance_session(self, connection: Connection) -> None:
-        seen = connection.session_tokens.get(self.number, b"")
-        connection.session_tokens[self.number] = max(seen, self.machine.applied.to_bytes(8, "big"))
+    def advance_session(self, session: Session) -> None:
+        seen = session.tokens.get(self.number, b"")
+        session.tokens[self.number] = max(seen, self.machine.applied.to_bytes(8, "big"))
 
     # -- the event loop
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections import OrderedDict
 
 from comity.formats import resp
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, OVERLOADED
 from comity.protocols.byzantine import ByzantineCore, signatures
@@ -102,7 +102,7 @@ class SignedRequests:
                 ):
                     self.clients.deliver([run], [reply])
                 if at not in genuine:
-                    self.clients.close(run.connection)
+                    self.clients.close_sender(run)
 
         self.context.offload(work, then)
 
@@ -115,9 +115,7 @@ class SignedRequests:
             return b"-ERR malformed order\r\n"
         # Sequence 0 is a handshake. It lifts the limits on unauthenticated connections.
         if not batch.sequence:
-            connection = run.connection
-            self.context.request_limits.apply_to(connection.parser)
-            self.clients.idle_reaper.cancel_login_timeout(connection.number)
+            self.clients.trust_sender(run)
             return resp.OK
         if digest in self.reply_cache:
             return self._reply(self.reply_cache[digest])

@@ -10,8 +10,8 @@ from operator import attrgetter, countOf, itemgetter
 
 import msgspec
 
-from comity.node.clients.connection import ClientRequest
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, BatchBuilder, BatchQueue, InflightBatch
 from comity.node.groups.log.linger import BatchLinger
@@ -193,7 +193,7 @@ class WritePipeline:
         """
 
         def has_request(builder: BatchBuilder) -> bool:
-            return any(run.connection is request.connection for run in builder.requests)
+            return any(map(request.has_same_sender, builder.requests))
 
         for pending in self.inflight_batches.values():
             if has_request(pending.builder):
@@ -204,7 +204,7 @@ class WritePipeline:
         ):
             return False
         queue = self.queue
-        if has_request(builder := queue.builders[request.connection.protocol]):
+        if has_request(builder := queue.builders[request.protocol]):
             queue.close_batch(builder)
         if queue.closed_batches and has_request(queue.closed_batches[0]):
             self._put_in_flight(queue.closed_batches.popleft())
@@ -266,7 +266,7 @@ class WritePipeline:
 
     def _trace(self, pending: InflightBatch) -> None:
         """Start a span for a batch that contains traced commands."""
-        runs = [run for run in pending.builder.requests if run.connection.trace and run.trace]
+        runs = [run for run in pending.builder.requests if run.trace]
         if not runs:
             return
         marks = [run.trace.context for run in runs if run.trace is not None]

@@ -300,11 +300,11 @@ class TxnCoordinator(Stage):
         self, pending: deque[Request], group: GroupHandle, connection: Connection, replies: list[bytes]
     ) -> None:
         """Handle a participant's replies to the oldest requests in `pending`."""
-        group.advance_session(connection)
+        group.advance_session(connection.session)
         for reply in replies:
             self._on_reply(pending.popleft(), reply, connection)
-        if connection.trace is not None and not pending:
-            self.context.tracer.end(connection.trace)
+        if connection.tracing.span is not None and not pending:
+            self.context.tracer.end(connection.tracing.span)
         self._schedule()
 
     def _on_reply(self, request: Request, reply: bytes, session: Connection) -> None:

@@ -162,5 +162,4 @@ class TxnBatch(msgspec.Struct, eq=False):
             for position in part.reply_positions:
                 plan.replies[position] = next(replies)
             part.answered = True
-            plan.txn.request.connection.session_tokens |= session.session_tokens
-            plan.txn.request.connection.written |= session.written
+            plan.txn.request.connection.session.include(session.session)

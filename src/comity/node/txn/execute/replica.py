@@ -167,7 +167,7 @@ class ReplicaExecutor(Stage):
             if (each.catalogue_version, each.swap_epoch) == (version, group.swap_epoch)
             for position, txn in each.items.items()
             if not (each.effects[position] or txn.watches or txn.is_long)
-            and txn.request.connection.tracking is None
+            and txn.request.connection.subscriber.tracking is None
         }
         answered: dict[Transaction, bytes] = {}
         overlay, max_work = None, self.runner.work + MAX_BATCH_WORK

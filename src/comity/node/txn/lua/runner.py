@@ -218,7 +218,7 @@ class ScriptRunner(Commands):
             if (rejection := oom_check.start_rejection(program, script_call.keys)) is not None:
                 return rejection
         only = table.sole_owner
-        guarded = connection.permissions is not None and not connection.permissions.unrestricted
+        guarded = connection.login.permissions is not None and not connection.login.permissions.unrestricted
 
         def call(words: list[bytes]) -> bytes:
             """Execute one `redis.call` of the script on the overlay, and return the encoded reply."""
@@ -289,8 +289,9 @@ class ScriptRunner(Commands):
                 return None
             return (
                 not guarded
-                or connection.permissions is None
-                or connection.permissions.denial(command, words, overlay.selected_database(database)) is None
+                or connection.login.permissions is None
+                or connection.login.permissions.denial(command, words, overlay.selected_database(database))
+                is None
             )
 
         overlay.set_protocol(2)
@@ -306,9 +307,9 @@ class ScriptRunner(Commands):
             if long_script is not None and isinstance(group, LogReplicaBase):
                 run_command = with_preparation(group, long_script, self.long_scripts.wake, run_command)
         gate = self.admission.access.gate
-        if (gate.state.since or connection.follower) and (reason := gate.reason(connection)):
+        if (gate.state.since or connection.login.follower) and (reason := gate.reason(connection)):
             run_command = partial(_call_unless_write, run_command, overlay, resp.error(reason))
-        if guarded or connection.tracking is not None or self.clients.monitor.monitors:
+        if guarded or connection.subscriber.tracking is not None or self.clients.monitor.monitors:
             run_command = partial(self._call_with_checks, run_command, connection, overlay, database)
         reply = lua.run(
             program,

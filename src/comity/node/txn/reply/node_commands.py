@@ -15,7 +15,8 @@ from comity.formats import resp
 from comity.formats.reply_arrays import split_array
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import LOCAL, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands, entry_of, subcommand_error
 from comity.node.groups.internal_requests import anonymous_session
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
@@ -67,25 +68,26 @@ class NestedNodeCommands(Commands):
             for position, (info, args) in enumerate(commands)
             if info.kind == LOCAL and runs_after_commit(info, args)
         ]
-        connection.reply_filter = _AfterCommit(self, connection, pending).on_reply if pending else None
+        connection.filter_replies(_AfterCommit(self, connection, pending).on_reply if pending else None)
 
     def run_in_transaction(
         self, connection: Connection, info: CommandInfo, args: list[bytes]
     ) -> bytes | None:
         """Run one command of a committed transaction. Return its reply, or None if that comes later."""
         access = self.admission.access
-        denied = access.denial(connection, info, args) if connection.needs_acl_check else None
+        denied = access.denial(connection, info, args) if connection.login.needs_acl_check else None
         if denied is not None and denied is not AWAITS_LEASE:  # The transaction began under a lease.
             return access.reject(connection, info, args, denied, "multi")
         if info.command.name in _STREAMING_COMMANDS:
             return NEEDS_OWN_REPLY_STREAM % info.command.name
         if connection.closed and info.name.endswith("subscribe"):
             return resp.OK  # Nothing would ever remove the subscription.
-        connection.last_command = info.name
+        connection.note_command(info.name)
         # CLIENT REPLY applies to the reply to EXEC as a whole.
-        suppressed, connection.suppressed_replies = connection.suppressed_replies, 0
+        suppressed = connection.suppressed_replies
+        connection.suppress_replies(0)
         reply = self._run(connection, info, args)
-        connection.suppressed_replies = suppressed
+        connection.suppress_replies(suppressed)
         return PARK_TIMEOUT if reply is HELD else reply
 
     def run_in_script(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
@@ -94,10 +96,8 @@ class NestedNodeCommands(Commands):
             return error
         if "noscript" in entry_of(info, args).flags:
             return NOT_ALLOWED_IN_SCRIPT
-        protocol, last_command = connection.protocol, connection.last_command
-        connection.protocol = 2
-        reply = self._run(connection, info, args)
-        connection.protocol, connection.last_command = protocol, last_command
+        with connection.in_script():
+            reply = self._run(connection, info, args)
         assert reply is not None, f"'{info.name}' replies later, so it needs the flag noscript"
         return reply
 
@@ -135,7 +135,7 @@ class _AfterCommit:
         elif request.info.name == "exec" and reply[:1] == b"*" and reply[1:2] != b"-":
             self._replies = split_array(reply)
         else:  # The transaction did not commit.
-            self._connection.reply_filter = None
+            self._connection.filter_replies(None)
             return reply
         return None if self._is_running else self._run_pending()
 
@@ -155,5 +155,6 @@ class _AfterCommit:
             elif len(self._pending) == count:  # Otherwise the handler has already delivered its reply.
                 self._is_running = False
                 return None
-        self._connection.reply_filter, self._connection.last_command = None, "exec"
+        self._connection.filter_replies(None)
+        self._connection.note_command("exec")
         return resp.array(self._replies)

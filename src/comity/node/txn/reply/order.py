@@ -1,7 +1,7 @@
 """Keeps a connection's replies in the order of its commands, however often a transaction starts again.
 
 A transaction runs alone: the dispatcher hands it over once all earlier commands are answered, and starts no
-later one while it is outstanding (`Dispatcher.can_pipeline`). It ends in exactly one of two ways. It is
+later one while it is outstanding (`Connection.can_pipeline`). It ends in exactly one of two ways. It is
 answered, or it goes back to the head of the queue.
 
 The scripts of a pipeline are the exception, so that they can share a log entry. Once the first has run, the
@@ -14,7 +14,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
-from comity.node.clients.connection import NO_EXECUTOR, NO_GROUP, REROUTED, ClientRequest, Connection
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import MOVED
@@ -35,7 +36,7 @@ class ReplyOrder(Commands):
 
     def accept(self, txn: Transaction, group_id: int = NO_GROUP) -> None:
         """Make the connection wait for a transaction that will be answered later."""
-        txn.request.connection.group_id = group_id
+        txn.request.connection.move_to(group_id)
         if not txn.is_outstanding:
             txn.is_outstanding = True
             txn.request.connection.add_outstanding(LOG, group_id)
@@ -86,13 +87,11 @@ class ReplyOrder(Commands):
         txn.release()
         request.done = True
         if txn.multi is not None:
-            connection.multi_commands, connection.watches = txn.multi
+            connection.multi.reopen(*txn.multi)
         if txn.is_pipelined:  # The script before it is still outstanding.
-            connection.outstanding -= 1
+            connection.finish()
             request.info.calls -= 1
-            if not (connection.closed or connection.closing):
-                connection.queue_bytes = request.size + (connection.queue_bytes if connection.queue else 0)
-                connection.queue.appendleft(txn.command)
+            connection.put_back([txn.command], request.size)
         elif txn.is_outstanding:
             self.clients.requeue_commands(connection, [txn.command], hold=True)
         else:
@@ -100,7 +99,7 @@ class ReplyOrder(Commands):
 
     def return_to_sender(self, txn: Transaction) -> None:
         """Reject a proxied script as misrouted, and those behind it too, for the sender to retry in order."""
-        txn.request.connection.proxied_group = REROUTED
+        txn.request.connection.return_to_sender()
         self.send(txn, MOVED)
 
     # -- commands that skip the dispatcher
@@ -110,9 +109,9 @@ class ReplyOrder(Commands):
         clients = self.clients
         return bool(
             connection.queue
-            and connection.writable
-            and connection.tracking is None
-            and connection.trace is None
+            and connection.input.writable
+            and connection.subscriber.tracking is None
+            and connection.tracing.span is None
             and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
         )
 
@@ -120,10 +119,10 @@ class ReplyOrder(Commands):
         """Dequeue the valid data commands that follow in an open MULTI. The caller answers each at once."""
         if (
             not self._may_skip_dispatcher(connection)
-            or connection.needs_acl_check
-            or connection.multi_late_changes
+            or connection.login.needs_acl_check
+            or connection.multi.late_changes
             or connection.is_uncounted
-            or connection.trace_parent is not None
+            or connection.tracing.parent is not None
             or not self.router.tables[connection.database].exists
         ):
             return
@@ -137,7 +136,7 @@ class ReplyOrder(Commands):
                 return
             info.calls += 1
             sampler.countdown -= 1
-            connection.last_command = info.name
+            connection.note_command(info.name)
             yield info, queue.popleft()
 
     def peek_script(self, connection: Connection) -> tuple[CommandInfo, list[bytes]] | None:
@@ -148,7 +147,10 @@ class ReplyOrder(Commands):
         info = self.admission.command_index.find(args[0])
         if info is None or not info.runs_script or not info.min_args <= len(args) <= info.max_args:
             return None
-        if connection.needs_acl_check and self.admission.access.denial(connection, info, args) is not None:
+        if (
+            connection.login.needs_acl_check
+            and self.admission.access.denial(connection, info, args) is not None
+        ):
             return None
         return info, args
 
@@ -156,6 +158,6 @@ class ReplyOrder(Commands):
         """Dequeue the script that `peek_script` has found."""
         txn = self.open(connection, info, connection.queue.popleft())
         txn.request.size, txn.is_pipelined = sum(map(len, txn.command)), True
-        connection.queue_bytes -= min(txn.request.size, connection.queue_bytes)
+        connection.release_bytes(txn.request.size)
         info.calls += 1
         return txn

@@ -9,7 +9,8 @@ from functools import partial
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
 from comity.node.clients.command_info import ADDS, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import track_reads

@@ -10,8 +10,9 @@ from typing import cast
 from comity.formats import resp
 from comity.formats.versions import WITH_GROUP_LOCKS, WITH_TRANSACTIONS
 from comity.node.clients.command_info import LOCAL, READ, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import client_once_error
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.destructive import Target, client_flush_target
@@ -95,7 +96,7 @@ class ExecRouter(Stage):
     def submit(self, request: ClientRequest) -> None:
         """Handle EXEC, or CLIENT ONCE with EXEC."""
         connection, args, index = request.connection, request.commands[0], self.admission.command_index
-        if connection.exec_must_catch_up and not connection.multi_failed:
+        if connection.multi.must_catch_up and not connection.multi.failed:
             if self.retries.recorder.must_record(connection) and (targets := self._flush_targets(connection)):
                 self.retries.recorder.record_and_retry(request, targets)
             else:
@@ -108,24 +109,24 @@ class ExecRouter(Stage):
 
     def _flush_targets(self, connection: Connection) -> list[Target]:
         """Return the targets of the flushes that a connection has queued."""
-        commands = connection.multi_commands or []
+        commands = connection.multi.commands or []
         queued = zip(commands, self._databases_of(connection, commands), strict=True)
         return [*filter(None, [client_flush_target(*command, database) for command, database in queued])]
 
     def _on_caught_up(self, request: ClientRequest) -> None:
         """Dispatch EXEC again, now that its FLUSHALL or SELECT knows every database."""
-        request.connection.exec_must_catch_up = False
+        request.connection.multi.on_caught_up()
         self.clients.requeue([request])
 
     def _close_multi(self, txn: Transaction) -> bytes | None:
         """Take the queued commands and the watches from the connection, and route them if they may run."""
         connection = txn.request.connection
-        commands, watched = txn.multi = connection.multi_commands or [], connection.watches.copy()
-        failed, is_unguarded = connection.multi_failed, connection.unconfirmed_watch is not None
-        if connection.multi_bytes > UNCOUNTED_INPUT_BYTES and not failed:
+        commands, watched = txn.multi = connection.multi.commands or [], connection.multi.watches.copy()
+        failed, is_unguarded = connection.multi.failed, connection.multi.unconfirmed_watch is not None
+        if connection.multi.size_bytes > UNCOUNTED_INPUT_BYTES and not failed:
             arguments = sum([len(args) for _, args in commands]) + len(watched)
-            self.context.timeout_extension.expect_request(arguments, connection.multi_bytes)
-        connection.discard_transaction()
+            self.context.timeout_extension.expect_request(arguments, connection.multi.size_bytes)
+        connection.multi.discard()
         if failed:
             if self.context.script_rejections:
                 for queued, args in commands:
@@ -135,7 +136,7 @@ class ExecRouter(Stage):
         if is_unguarded:
             # A client with other watches retries after a null. Any other might take that for success.
             return CHANGED if watched else WATCH_FAILED
-        connection.executing_commands = commands
+        connection.begin_exec(commands)
         self.node_commands.run_after_commit(connection, commands)
         databases = self._databases_of(connection, commands)
         placed = [
@@ -276,7 +277,8 @@ class ExecRouter(Stage):
             if info.kind == LOCAL and info.name == "select":
                 index = self.databases.parse_index(connection, args[1])
                 denied = (
-                    connection.needs_acl_check and access.denial(connection, info, args, selected) is not None
+                    connection.login.needs_acl_check
+                    and access.denial(connection, info, args, selected) is not None
                 )
                 if isinstance(index, int) and not denied:
                     selected = index
@@ -298,7 +300,7 @@ class ExecRouter(Stage):
                 resolved.append(resp.OK)
                 continue
             if (
-                connection.needs_acl_check
+                connection.login.needs_acl_check
                 and (denied := access.denial(connection, info, args, database)) is not None
             ):
                 # The ACL changed since queueing.

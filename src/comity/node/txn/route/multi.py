@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from comity.formats import resp
 from comity.formats.versions import WITH_DATABASES
 from comity.node.clients.command_info import LOCAL, CommandInfo
-from comity.node.clients.connection import ClientRequest, Connection
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import is_exec_once
 from comity.node.dispatch.databases import CATALOGUE_ERRORS
 from comity.node.dispatch.destructive import client_flush_target
@@ -54,7 +55,7 @@ class MultiQueue(Commands):
             self.exec.submit(request)
             return
         if info.name == "discard":
-            connection.discard_transaction()
+            connection.multi.discard()
             reply = resp.OK
         elif info.name == "multi":
             reply = resp.error("ERR MULTI calls can not be nested")
@@ -62,10 +63,10 @@ class MultiQueue(Commands):
             reply = resp.error("ERR WATCH inside MULTI is not allowed")
         elif "skips_multi" in info.command.flags:
             reply = self.exec.node_commands.run_local(connection, info, args)
-        elif (info.kind == LOCAL or connection.multi_late_changes) and (
+        elif (info.kind == LOCAL or connection.multi.late_changes) and (
             reply := _queueing_error(connection, info, args)
         ):
-            connection.multi_failed = True
+            connection.multi.failed = True
         else:
             self.clients.answer(connection, self._queue(connection, info, args))
             if len(connection.queue) > 1:  # The last command is usually EXEC.
@@ -76,37 +77,42 @@ class MultiQueue(Commands):
             self.clients.answer(connection, reply)
 
     def _queue(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes:
-        queued, limits = connection.multi_commands, self.context.request_limits
+        queued, limits = connection.multi.commands, self.context.request_limits
         assert queued is not None
         if self.exec.adds_data(info, args) and (rejection := self._oom_error(connection, info, args)):
-            connection.multi_failed = True
+            connection.multi.failed = True
             return rejection
         if self.context.script_rejections and (busy := busy_error(self, connection, info, args)):
-            connection.multi_failed = True
+            connection.multi.failed = True
             return busy
         size = sum(map(len, args)) + ARGUMENT_OVERHEAD_BYTES * len(args)
-        before = connection.multi_bytes
-        connection.multi_bytes += size
-        connection.queue_bytes = max(0, connection.queue_bytes - size)
-        if len(queued) >= limits.transaction_commands or connection.multi_bytes > limits.transaction_bytes:
+        before = connection.multi.size_bytes
+        connection.multi.size_bytes += size
+        connection.release_bytes(size)
+        if (
+            len(queued) >= limits.transaction_commands
+            or connection.multi.size_bytes > limits.transaction_bytes
+        ):
             error = too_large_error(self.context)
-        elif before >> 16 != connection.multi_bytes >> 16 and self.clients.exceeds_input_limit(connection):
+        elif before >> 16 != connection.multi.size_bytes >> 16 and self.clients.exceeds_input_limit(
+            connection
+        ):
             error = OVERLOADED
         else:
             queued.append((info, args))
             if info.all_databases and self.context.format >= WITH_DATABASES:
-                connection.exec_must_catch_up = True
+                connection.multi.must_catch_up = True
             if (info.is_flush or info.kind == LOCAL) and self.context.records_destructive:
-                connection.exec_must_catch_up |= client_flush_target(info, args, 0) is not None
+                connection.multi.must_catch_up |= client_flush_target(info, args, 0) is not None
             if info.name == "select":
                 if isinstance(index := self.exec.databases.parse_index(connection, args[1]), int):
-                    connection.multi_database = index
+                    connection.multi.database = index
                 elif index in CATALOGUE_ERRORS:
-                    connection.exec_must_catch_up = True
+                    connection.multi.must_catch_up = True
             return QUEUED
-        connection.multi_failed = True
+        connection.multi.failed = True
         queued.clear()
-        connection.multi_bytes = 0
+        connection.multi.size_bytes = 0
         return error
 
     def _oom_error(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
@@ -127,10 +133,10 @@ def _queueing_error(connection: Connection, info: CommandInfo, args: list[bytes]
         if "no_multi" in entry.flags or info.command.group == "comity":
             return NOT_ALLOWED_IN_MULTI
         if entry.name in _LIBRARY_CHANGES or _changes_login(connection, info, args):
-            connection.multi_late_changes.add(entry.name)
+            connection.multi.late_changes.add(entry.name)
         if entry.name != b"CLIENT|ONCE":
             return subcommand_error(info, args)
-    for name in sorted(connection.multi_late_changes):
+    for name in sorted(connection.multi.late_changes):
         if name not in _LIBRARY_CHANGES or info.name.startswith("fcall"):
             return TAKES_EFFECT_TOO_LATE % (info.name.encode(), name.lower(), name.lower())
     return None
@@ -144,7 +150,7 @@ def _changes_login(connection: Connection, info: CommandInfo, args: list[bytes])
 
 
 def _multi(connection: Connection, args: list[bytes]) -> bytes:
-    connection.multi_commands = []
+    connection.multi.commands = []
     return resp.OK
 
 

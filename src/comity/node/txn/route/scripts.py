@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from functools import partial
 
 from comity.formats.versions import WITH_TRANSACTIONS
-from comity.node.clients.connection import REROUTED, ClientRequest
+from comity.node.clients.connection import REROUTED
+from comity.node.clients.request import ClientRequest
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import MOVED

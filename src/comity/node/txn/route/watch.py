@@ -33,27 +33,27 @@ class WatchCommands(Stage):
 
         After a transient error, EXEC aborts. Any other error is the client's mistake, and changes nothing.
         """
-        before = connection.unconfirmed_watch
-        connection.begin_watch(args[1:])
+        before = connection.multi.unconfirmed_watch
+        connection.multi.begin_watch(connection.database, args[1:])
         error = self._read_versions(connection, args)
         if error is not None and not error.startswith(TRANSIENT_PREFIXES):
-            connection.unconfirmed_watch = before
+            connection.multi.unconfirmed_watch = before
         return error
 
     def _read_versions(self, connection: Connection, args: list[bytes]) -> bytes | None:
         keys, bounds = args[1:], self.context.bounds
-        if not connection.watches:
-            connection.watch_epoch = max(self.router.swap_epochs.values(), default=0)
+        if not connection.multi.watches:
+            connection.multi.watch_epoch = max(self.router.swap_epochs.values(), default=0)
         table = self.router.tables[connection.database]
         by_group = table.split_keys(dict.fromkeys(keys))
         group = table.common_group(by_group)
         several = group is self.router.multi_group_placeholder and self.context.format >= WITH_TRANSACTIONS
         if not several and (rejection := one_group_rejection(self, group, write=False)):
             return rejection
-        if len(connection.watches) + len(keys) > bounds.watched_keys:
+        if len(connection.multi.watches) + len(keys) > bounds.watched_keys:
             return resp.error(f"ERR too many watched keys: at most {bounds.watched_keys}")
         max_bytes = self.context.request_limits.transaction_bytes
-        if sum(map(len, keys)) + connection.multi_bytes > max_bytes:
+        if sum(map(len, keys)) + connection.multi.size_bytes > max_bytes:
             return resp.error(f"ERR watched keys are too large: at most {max_bytes} bytes")
         txn = self.order.open(connection, self.admission.command_index.by_name[b"WATCH"], args)
         if not several:
@@ -78,12 +78,12 @@ class WatchCommands(Stage):
         if errors:
             self.retries.fail(txn, errors[0])
         else:
-            txn.request.connection.confirm_watch()
+            txn.request.connection.multi.confirm_watch()
             self.order.send(txn, resp.OK)
 
 
 def _add(connection: Connection, group: GroupHandle, keys: list[bytes], replies: list[bytes]) -> None:
-    connection.add_watches(group.number, keys, decode_versions_reply(replies[0]))
+    connection.multi.add_watches(group.number, keys, decode_versions_reply(replies[0]))
 
 
 def _on_reply(connection: Connection, group: GroupHandle, keys: list[bytes], reply: bytes) -> bytes:
@@ -91,10 +91,10 @@ def _on_reply(connection: Connection, group: GroupHandle, keys: list[bytes], rep
     if reply[:1] != b"$":
         return reply
     _add(connection, group, keys, [reply])
-    connection.confirm_watch()
+    connection.multi.confirm_watch()
     return resp.OK
 
 
 def _unwatch(connection: Connection, args: list[bytes]) -> bytes:
-    connection.unwatch()
+    connection.multi.unwatch()
     return resp.OK

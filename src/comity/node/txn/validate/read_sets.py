@@ -21,7 +21,7 @@ from comity.store.scripts.overlay import Overlay
 
 def has_swapped_watches(router: KeyRouter, txn: Transaction) -> bool:
     """Return whether SWAPDB has replaced the database of a watched key."""
-    epoch = txn.request.connection.watch_epoch
+    epoch = txn.request.connection.multi.watch_epoch
     return any(router.swap_epochs.get(database, 0) > epoch for database, _ in txn.watches)
 
 

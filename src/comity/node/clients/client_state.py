@@ -1,0 +1,136 @@
+"""The small parts of a `Connection`. Anyone may read a part, but only its owner assigns its fields."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from comity.formats.resp import RequestParser
+from comity.node.runtime.spans import ActiveSpan, SpanContext
+from comity.security.rights import Permissions
+
+if TYPE_CHECKING:
+    from comity.node.clients.connection import Connection
+
+
+class Input(msgspec.Struct, eq=False):
+    """The bytes that are not commands yet, and the flow control of the socket. `ClientInput` owns it."""
+
+    parser: RequestParser
+    partial_bytes: int = 0
+    """The buffered bytes of an incomplete request."""
+    unparsed: bytes = b""
+    """Input that is parsed only when the queue runs low. The connection is paused meanwhile."""
+    refill_commands: int = 0
+    """The length of the queue at which it runs low."""
+    # Whether the I/O driver has been told to stop reading from the socket.
+    paused: bool = False
+    unpaused_ns: int = 0
+    """When reading from the socket was last resumed."""
+    rate_limited: bool = False
+    """Whether the connection is paused because its user exceeded a rate limit."""
+    writable: bool = True
+    """False while the I/O driver reports that the client's output buffer is full."""
+    final_error: bytes | None = None
+    """The error to send before closing, once all earlier commands are answered. No more input is read. It
+    is empty if the client has ended its input, and there is nothing to send.
+    """
+    half_closed: bool = False
+    """Whether the client has closed its direction of the connection, and so may be gone."""
+
+    def end_rate_limit(self) -> None:
+        """Allow reading again, because the delay for exceeding a rate limit has passed."""
+        self.rate_limited = False
+
+
+class Login(msgspec.Struct, eq=False):
+    """Who the client is. `AccessControl` owns it."""
+
+    permissions: Permissions | None = None
+    """The permissions of the authenticated user, or None before authentication."""
+    certificate_user: bytes = b""
+    """The user named in the client's TLS certificate."""
+    follower: str = ""
+    """The token with which a standby's follower has marked its connection; see `WriteGate`."""
+    needs_acl_check: bool = False
+    """Whether each command must pass `AccessControl.denial`. If false, that check is skipped."""
+    has_audited_backup: bool = False
+    """Whether the audit log has recorded a COMITY.BACKUP of this connection. It records only the first."""
+
+    def take_backup_audit(self) -> bool:
+        """Return whether this is the connection's first COMITY.BACKUP."""
+        is_first, self.has_audited_backup = not self.has_audited_backup, True
+        return is_first
+
+
+class Options(msgspec.Struct, eq=False):
+    """What the client has chosen without effect on its requests. The commands that set it own it."""
+
+    name: bytes = b""
+    """The name from CLIENT SETNAME or HELLO."""
+    library: dict[bytes, bytes] = {}
+    """The client library's name and version, from CLIENT SETINFO."""
+    switches: frozenset[bytes] = frozenset()
+    """Which of CLIENT NO-EVICT and NO-TOUCH are on. Only the flags of CLIENT LIST depend on them."""
+    reads_replicas: bool = False
+    """Whether the client has sent READONLY, to read slots that other nodes own."""
+    has_node_scope: bool = False
+    """Whether subscriber counts and CLIENT LIST, KILL and UNBLOCK cover only this node, see COMITY.SCOPE."""
+
+
+class Tracking(msgspec.Struct, eq=False):
+    """The CLIENT TRACKING options and state of one connection."""
+
+    number: int
+    """The number of the tracking connection."""
+    redirect: int = 0
+    """The client ID that receives the invalidations, or 0 for the tracking connection itself."""
+    redirect_number: int = 0
+    """The connection number of that client."""
+    prefixes: tuple[bytes, ...] = ()
+    """The BCAST prefixes. The client is notified of all keys under them, whether it read them or not."""
+    mode: str = ""
+    """`optin` tracks only reads after CLIENT CACHING YES; `optout` all but those after CLIENT CACHING NO."""
+    noloop: bool = False
+    """Whether the client is not notified of its own writes."""
+    caching: bool | None = None
+    """The CLIENT CACHING choice for the next command, or None."""
+    script_reads: set[bytes] = set()
+    """The keys that the client's script has read, kept until the script is answered."""
+    redirect_broken: bool = False
+    """Whether the redirect target has disconnected."""
+    has_stale_reply: bool = False
+    """Whether the keys of the reply that is being delivered have changed since they were read."""
+
+
+class Subscriber(msgspec.Struct, eq=False):
+    """The push messages that the client has asked for. Pub/sub and client tracking own it."""
+
+    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
+    """The subscriptions as (kind, channel), each with the subscriber table that it is registered in.
+
+    The kind is `p` for a pattern and `s` for a shard channel.
+    """
+    counts: dict[str, int] = {}
+    """The number of `subscriptions` of each kind that the connection has used."""
+    tracking: Tracking | None = None
+    """The CLIENT TRACKING state, or None if tracking is off."""
+
+
+class Pace(msgspec.Struct, eq=False):
+    """The client's place among those that take turns. `Pacing` owns it."""
+
+    is_in_line: bool = False
+    """Whether the connection waits in one of the lines of `Pacing`."""
+    commands: int = 0
+    """The number of outstanding commands that take room in an `AdmissionWindow`."""
+
+
+class Tracing(msgspec.Struct, eq=False):
+    """The trace of the client's command. `TraceSampler` owns it."""
+
+    span: ActiveSpan | None = None
+    """The span of the command that is being traced."""
+    parent: SpanContext | None = None
+    """The parent span that the client supplied for its next command."""

@@ -1,0 +1,194 @@
+"""`ClientRequest`: consecutive commands that are dispatched together.
+
+A request is all that a group sees of a client. The group calls `begin` if it will answer later, and
+hands the request to `ClientManager` with its replies, or to be requeued.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from operator import attrgetter
+from typing import Protocol
+
+import msgspec
+
+from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.connection import NO_GROUP, Connection, begin_reads, begin_writes, seal_reads
+from comity.node.clients.session import Session
+from comity.node.runtime.spans import ActiveSpan
+
+__all__ = [
+    "NO_EXECUTOR",
+    "ClientRequest",
+    "Executor",
+    "begin_reads",
+    "begin_writes",
+    "protocol_and_kind",
+    "record_writes",
+    "seal_reads",
+]
+
+protocol_and_kind = attrgetter("connection.protocol", "info.kind")
+"""Returns what requests must share to be read together."""
+_written = attrgetter("connection.session.written")
+
+
+class Executor(Protocol):
+    """A replication group, or a component of this node, that executes commands."""
+
+    def submit(self, request: ClientRequest) -> None:
+        """Execute the commands of a request and reply to its connection, now or later."""
+
+
+class ClientRequest(msgspec.Struct, eq=False):
+    """Consecutive commands of one connection that are dispatched and answered together."""
+
+    connection: Connection
+    executor: Executor
+    info: CommandInfo
+    """The metadata of the first command."""
+    mode: int
+    """`LOG` if the commands take the write path, or `READ` if they take the read path."""
+    level: str
+    """The consistency level, or an empty string if the executor does not use it."""
+    commands: list[list[bytes]]
+    """The arguments of each command, starting with its name."""
+    arrived_ns: int
+    size: int = 0
+    """The approximate size of the commands in bytes."""
+    count: int = 1
+    """The number of commands, and therefore of replies."""
+    finish: Callable[[list[bytes]], list[bytes] | None] | None = None
+    """An optional callback that receives the replies and returns those to send to the client. If it returns
+    None, nothing is sent.
+    """
+    done: bool = False
+    """Whether the commands were answered or requeued. A late reply, as after a timeout, is then dropped."""
+    validated: list[tuple[CommandInfo, list[bytes], list[bytes]]] = []
+    """The (metadata, arguments, keys) of each command, if the executor validates commands individually."""
+    output_bytes: int = 0
+    """The estimated size of the values and replies that the commands produce."""
+    follows_traced: bool = False
+    """Whether these commands were pipelined behind the traced one, and so are not part of its trace."""
+    is_uniform: bool = False
+    """Whether there are several commands, and `info` is known to describe all of them."""
+
+    @property
+    def trace(self) -> ActiveSpan | None:
+        """The span of the request that these commands belong to, or None if they are not traced."""
+        return None if self.follows_traced else self.connection.tracing.span
+
+    # -- the sender
+
+    @property
+    def session(self) -> Session:
+        """The sender's consistency settings and positions."""
+        return self.connection.session
+
+    @property
+    def protocol(self) -> int:
+        """The RESP version of the replies."""
+        return self.connection.protocol
+
+    @property
+    def sender(self) -> int:
+        """A number that the requests of one sender share. It is positive only for a client of this node."""
+        return self.connection.number
+
+    @property
+    def credentials(self) -> bytes:
+        """The user and the follower token that another node has to check, if any."""
+        login = self.connection.login
+        user = login.permissions.name if login.needs_acl_check and login.permissions else b""
+        return b"%b %b" % (user, login.follower.encode()) if login.follower else user
+
+    @property
+    def is_internal(self) -> bool:
+        """Whether a node has sent the commands for itself, as in a migration."""
+        return self.connection.is_internal
+
+    @property
+    def is_part(self) -> bool:
+        """Whether this is one group's part of a client's command or pipeline."""
+        return self.connection.is_subrequest
+
+    @property
+    def is_pinned(self) -> bool:
+        """Whether the sender has chosen the group, and so has to reroute commands whose keys have moved."""
+        return self.connection.proxied_group != NO_GROUP
+
+    @property
+    def is_rewritten(self) -> bool:
+        """Whether a retry would start from another command, which the client has sent."""
+        return self.connection.original_command is not None
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the sender has left."""
+        return self.connection.closed
+
+    @property
+    def follows_others(self) -> bool:
+        """Before `begin`: whether earlier commands of the sender are unanswered."""
+        return self.connection.outstanding > 0
+
+    @property
+    def precedes_others(self) -> bool:
+        """Whether later commands of the sender are queued."""
+        return bool(self.connection.queue)
+
+    @property
+    def may_have_executed(self) -> bool:
+        """Whether an earlier attempt may have executed one of the commands."""
+        connection = self.connection
+        return bool(connection.maybe_executed) and any(map(connection.may_have_executed, self.commands))
+
+    def has_same_sender(self, other: ClientRequest) -> bool:
+        """Return whether two requests have to stay in order."""
+        return self.connection is other.connection
+
+    def follows_watch(self, group_id: int) -> bool:
+        """Return whether the sender watches a key of a group, and so must not read older versions there."""
+        return any(number == group_id for number, _ in self.connection.multi.watches)
+
+    # -- transitions
+
+    def begin(self, mode: int, group_id: int) -> None:
+        """Make the sender wait for the replies from a group's write path (`LOG`) or read path (`READ`)."""
+        self.connection.add_outstanding(mode, group_id, self.count)
+
+    def await_round(self, group_id: int) -> None:
+        """Like `begin`, for reads that later ones may join until `seal_reads`."""
+        self.connection.await_round(self, group_id)
+
+    def join_pending_reads(self) -> bool:
+        """Add these reads to the sender's earlier ones and return True, if their round has not started."""
+        return self.connection.join_pending_reads(self)
+
+    def bar_pipelining(self) -> None:
+        """Let no later command of the sender start until its outstanding ones are answered."""
+        self.connection.bar_pipelining()
+
+    def mark_maybe_executed(self, commands: list[list[bytes]]) -> None:
+        """Record that commands which are about to be requeued may have been executed."""
+        self.connection.mark_maybe_executed(commands)
+
+    def check_freshness(self, is_stale: Callable[[], bool]) -> None:
+        """If the sender caches replies, invalidate this one if its keys have changed since the read."""
+        if (tracking := self.connection.subscriber.tracking) is not None:
+            tracking.has_stale_reply = is_stale()
+
+
+def record_writes(requests: Iterable[ClientRequest], scope: tuple[int, str, int], index: int) -> None:
+    """Record in their sessions that a log entry has writes of these requests; see `Written`."""
+    for written in map(_written, requests):
+        written[scope] = index
+
+
+class _NoExecutor:
+    def submit(self, request: ClientRequest) -> None:
+        raise AssertionError("a command group that only awaits its reply was dispatched")
+
+
+NO_EXECUTOR: Executor = _NoExecutor()
+"""The executor of a `ClientRequest` that is never dispatched and only carries a delayed reply."""

@@ -1,0 +1,72 @@
+"""What a group knows about the sender of a request: the consistency that it wants and has seen."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+import msgspec
+
+from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
+
+LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
+"""The consistency levels that a client can request."""
+
+APPLIED = "applied"
+"""An internal consistency level for reads that are pipelined behind a write. Once this replica has applied
+the write, its local state is recent enough for them.
+"""
+
+Written = dict[tuple[int, str, int], int]
+"""Where a connection has written: the log index of its last write, by (group ID, keyspace name, term).
+
+A group without a log has the requested write quorum in place of the term, and the time of the write in place
+of the index.
+"""
+
+
+class RetiredReplica(Protocol):
+    """A replica that no longer serves its group, but still answers the commands that it accepted earlier."""
+
+    def advance_session(self, session: Session) -> None:
+        """Advance a session's token to the state applied on this replica."""
+
+
+class Session(msgspec.Struct, eq=False):
+    """A client's consistency settings, and its position in each group. The groups advance the positions."""
+
+    level: str = ""
+    """The requested consistency level, or an empty string for the keyspace's default."""
+    read_quorum: int = 0
+    """The read quorum that the client chose with COMITY.QUORUM, or 0 for the keyspace's default."""
+    write_quorum: int = 0
+    """The write quorum that the client chose with COMITY.QUORUM, or 0 for the keyspace's default."""
+    tokens: dict[int, bytes] = {}
+    """The session token for each replication group ID. A token records which of the group's writes the client
+    has observed, so that later reads are not older.
+    """
+    written: Written = {}
+    """The positions of the connection's writes, for WAIT."""
+    retired_replica: RetiredReplica | None = None
+    """The replica that still owes this connection replies, although it no longer serves its group."""
+
+    def fork(self) -> Session:
+        """Return the session for a part of a command. It shares the positions, so the part advances them."""
+        return Session(self.level, self.read_quorum, self.write_quorum, self.tokens, self.written)
+
+    def include(self, other: Session) -> None:
+        """Take over the positions of a session that has acted for this one."""
+        self.tokens |= other.tokens
+        self.written |= other.written
+
+    def await_retired_replica(self, replica: RetiredReplica) -> None:
+        """Record that the outstanding replies will come from a replica that has stopped serving its group."""
+        self.settle_retired_replica()
+        self.retired_replica = replica
+
+    def settle_retired_replica(self) -> None:
+        """If the last reply came from a replica that no longer serves its group, advance the session token to
+        that replica's applied state.
+        """
+        if self.retired_replica is not None:
+            self.retired_replica.advance_session(self)
+            self.retired_replica = None
