@@ -26,6 +26,8 @@ class DistantCluster(Cluster):
         frames, self.on_links = self.on_links, deque()
         self.run(delay_ms)
         for sender, receiver, envelopes in frames:
+            if receiver not in self.hosts:
+                continue
             self.hosts[receiver].set_time(self.now_ns, self.wall_ms)
             self.hosts[receiver].peer_input.on_frame(sender, envelopes)
         for node in self.hosts:

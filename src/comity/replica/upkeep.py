@@ -43,6 +43,14 @@ class TrimmingCore(Protocol):
 
 
 @runtime_checkable
+class CollectingCore(Protocol):
+    """A replication core that needs round trips to collect tombstones, so that writes can outpace it."""
+
+    def take_late_collections(self) -> int | None:
+        """Return the number of tombstones collected since the last call, or None unless it is behind."""
+
+
+@runtime_checkable
 class StabilityCore(Protocol):
     """A replication core that tracks causal stability: whether a write concurrent with a given one can still
     arrive.

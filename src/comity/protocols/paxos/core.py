@@ -402,6 +402,10 @@ class PaxosCore(RegisterCore):
         for key in self.collector.pop_due_keys(now_ns):
             self.proposers.schedule_tombstone_round(now_ns, key)
 
+    def take_late_collections(self) -> int | None:
+        """Return the number of tombstones collected since the last call, or None unless it is behind."""
+        return self.collector.take_late_collections()
+
     # -- introspection
 
     def client_value(self, cell: bytes) -> bytes | None:

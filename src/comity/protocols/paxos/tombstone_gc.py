@@ -85,6 +85,14 @@ class TombstoneCollector:
         """The (hash, storage key) of the last entry that the sweep scanned."""
         self.sweep_again = False
         """Whether another sweep must follow the current one."""
+        self._is_behind = False
+        """Whether due tombstones wait for long, or the queue is filling up."""
+        self._collected = 0
+
+    def take_late_collections(self) -> int | None:
+        """Return the number of tombstones collected since the last call, or None unless it is behind."""
+        collected, self._collected = self._collected, 0
+        return collected if self._is_behind else None
 
     # -- finding tombstones
 
@@ -108,9 +116,11 @@ class TombstoneCollector:
         for key in due:
             del self.tombstones[key]
             yield key
+        options, earliest_ns = self.options, min(self.tombstones.values(), default=NEVER)
+        is_filling = earliest_ns <= now_ns and 2 * len(self.tombstones) >= options.max_tombstones
+        self._is_behind = is_filling or earliest_ns <= now_ns - options.collect_ns
         if self.tombstones:
-            earliest_ns = max(min(self.tombstones.values()), now_ns + self.options.collect_ns // 8)
-            self.common.timers.arm(self.collect_timer, earliest_ns)
+            self.common.timers.arm(self.collect_timer, max(earliest_ns, now_ns + options.collect_ns // 8))
 
     def start_sweep(self, now_ns: int) -> None:
         """Schedule an incremental scan of all registers, or another pass if one is already running."""
@@ -186,6 +196,7 @@ class TombstoneCollector:
         collection = self.record_response(now_ns, sender, item, Erase, item.gone)
         if collection is not None:
             self.common.report.count("collected")
+            self._collected += 1
             self.end(now_ns, collection)
 
     def record_response(

@@ -10,6 +10,7 @@ from tests.support.settled_cluster import settled_cluster
 
 from comity.node.control import memory_limits
 from comity.node.groups.keyed import deadline_index, eviction, expiry
+from comity.protocols.paxos import tombstone_gc
 
 pytestmark = pytest.mark.slow
 
@@ -139,3 +140,58 @@ def test_eviction_continues_when_every_turn_outlasts_the_catalogue_lease(monkeyp
     cluster, leader = started("CONFIG SET maxmemory 100kb maxmemory-policy allkeys-lru")
     for _ in write(cluster, leader, sets(), 40, 100):
         assert cluster.hosts[leader].default.machine.context.weight < 250_000
+
+
+def set_and_delete(keys):
+    return sets()(keys) + [("DEL", key) for key in keys]
+
+
+def test_writes_slow_down_when_paxos_collects_tombstones_at_its_limit(monkeypatch):
+    monkeypatch.setattr(tombstone_gc, "MAX_WINDOW_GROWTH", 4)
+    cluster, replica = leaderless("paxos OPTION collect_window 8")
+    assert max(len(replica.machine) for _ in write(cluster, 1, set_and_delete, 50, 25)) < 600
+
+
+def test_writes_that_wait_for_cleanup_keep_their_order_and_delay_no_other_reader():
+    cluster, replica = leaderless("gossip")
+    replica.throttle.on_behind(cluster.now_ns, "expiry", 1)
+    replica.throttle.on_written(100)
+    client = Client(cluster, 1)
+    client.send(("SET", "c:a", "1"))
+    client.send(("GET", "c:a"))
+    for _ in range(30):
+        cluster.run(500)
+        replica.throttle.on_behind(cluster.now_ns, "expiry", 1)
+    assert cluster.call(1, ("GET", "c:a")) == b"$-1\r\n"
+    cluster.run(1100)
+    assert cluster.received(1, client.connection) == b"+OK\r\n$1\r\n1\r\n"
+
+
+def test_writes_keep_their_pace_when_a_dead_replica_blocks_collection():
+    cluster, _ = leaderless("paxos OPTION max_tombstones 64")
+    cluster.kill(3)
+    cluster.run(3000)
+    first, second = (len(list(write(cluster, 1, set_and_delete, 20, 10))) for _ in range(2))
+    assert second <= 1.1 * first
+
+
+@pytest.mark.parametrize("mode", ["paxos", "quorum", "gossip"])
+def test_writes_slow_down_when_leaderless_expiry_is_at_its_limit(mode, monkeypatch):
+    monkeypatch.setattr(expiry, "MAX_BYTES_PER_STEP", 1)
+    cluster, replica = leaderless(mode)
+    sizes, end_ms = [], cluster.wall_ms + 12_000
+    for _ in write(cluster, 1, sets("PX", 20), 1000, 5 if mode == "gossip" else 10):
+        sizes.append(replica.reclaimer.index.size_bytes)
+        if cluster.wall_ms > end_ms:
+            break
+    assert sizes[-1] < sizes[-60]
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_writes_slow_down_when_leaderless_eviction_is_at_its_limit(node, monkeypatch):
+    monkeypatch.setattr(eviction, "STEP_RECORDS", 16)
+    monkeypatch.setattr(eviction, "MAX_SPEEDUP", 1)
+    cluster, replica = leaderless("gossip", "CONFIG SET c:maxmemory 100kb c:maxmemory-policy allkeys-lru")
+    for _ in write(cluster, node, sets(), 100, 40):
+        pass
+    assert replica.count_keys()[0] < 1500  # About 430 fit.

@@ -53,7 +53,7 @@ class DirectOperations:
         info, level, protocol = first.info, first.level, first.protocol
         writes = "write" in info.command.flags
         must_check = group.access_tracker is not None or context.clock_unchecked or group.jobs.disk_is_behind
-        max_output_bytes = 0 if must_check else group.bounds.register_bytes
+        max_output_bytes = 0 if must_check or group.throttle.allowances else group.bounds.register_bytes
         number, min_token, next_id = group.number, group.min_read_token(), context.next_request_id
         payload, execute, on_outcome = group.semantics.payload, group.core.execute, self._on_outcome
         for request in requests:

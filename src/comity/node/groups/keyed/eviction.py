@@ -3,7 +3,7 @@
 Each replica scans its stored records in small steps. One pass yields the size of the shard, and during the
 next pass the first reachable replica evicts the excess. If no replica has all keys, each evicts a share. The
 limit is approximate: writes can exceed it for about two passes. The further they exceed it, the larger the
-steps become.
+steps become. If the largest steps do not suffice, writes slow down.
 
 Only the `allkeys-*` policies are supported. A DEL is unconditional, so under a `volatile-*` policy it could
 delete a key whose TTL was just removed on another replica.
@@ -27,6 +27,8 @@ STEP_RECORDS, STEP_BYTES = 256, 4 << 20
 """The stored records that the scan reads in one step near the limit, and the most bytes that it reads."""
 TOLERATED_FILL, MAX_SPEEDUP = 1.1, 64
 """Above this multiple of the limit the steps grow, and at 0.5 more they reach this multiple of their size."""
+THROTTLED_FILL = 1.6
+"""Above this multiple of the limit, writes slow down."""
 HASHES = 1 << 64
 STEP_NS = 10 * MILLISECOND_NS
 """The pause between two steps of a scan."""
@@ -84,9 +86,10 @@ class LeaderlessEviction:
             self._bytes_to_evict = self._share_of_excess(
                 min(budget.excess_bytes(self), self.weight), reachable
             )
-            if self._bytes_to_evict <= 0 and (
-                now_ns < self._resume_ns or replica.machine.applied == self._measured_at_record
-            ):
+            is_measured = (
+                replica.machine.applied == self._measured_at_record and not replica.waiting_for_capacity
+            )
+            if self._bytes_to_evict <= 0 and (now_ns < self._resume_ns or is_measured):
                 return PAUSE_NS
             self._position, self._counted_bytes, self._began_ns = 0, 0, now_ns
             self._measured_at_record = replica.machine.applied
@@ -96,12 +99,22 @@ class LeaderlessEviction:
         weights, self._position = self._scan(start)
         # Hashes are uniform, so one step estimates the current size long before the pass has measured it.
         estimate = self._of_all_nodes(sum(weights.values())) * HASHES // ((self._position or HASHES) - start)
-        overfill = estimate * budget.shard_count / budget.limit - TOLERATED_FILL
+        fill = estimate * budget.shard_count / budget.limit
+        overfill = fill - TOLERATED_FILL
         self._speedup = max(1, self._speedup // 2, min(MAX_SPEEDUP, int(2 * MAX_SPEEDUP * overfill)))
         self._evict(budget, weights)
+        self.weight = max(self.weight, self._of_all_nodes(self._counted_bytes))
+        # One large key can distort a step's estimate, so a pass must have counted an excess too.
+        if fill > THROTTLED_FILL and budget.excess_bytes(self) > 0:
+            # Another replica may be the one that evicts, so the fill is the only measure of its progress.
+            replica.throttle.on_behind(now_ns, "eviction", max(1, len(weights) / EVICT_ONE_IN / fill**2))
+        else:
+            replica.throttle.on_caught_up("eviction")
         if self._position is None:
             self.weight = self._of_all_nodes(self._counted_bytes)
-            self._resume_ns = now_ns + max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
+            pause_ns = max(PAUSE_NS, PAUSE_FACTOR * (now_ns - self._began_ns))
+            is_overfull = self.weight * budget.shard_count > TOLERATED_FILL * budget.limit
+            self._resume_ns = now_ns if is_overfull and budget.excess_bytes(self) > 0 else now_ns + pause_ns
         return STEP_NS
 
     def _share_of_excess(self, excess: int, reachable: Collection[int]) -> int:

@@ -51,6 +51,10 @@ KEYS_PER_WRITE = 4
 """The further keys that a step examines for each write with a TTL since the previous step. A key can come up
 three times: at its deadline, after `STAGGER_MS`, and when its removal rewrites the record.
 """
+MAX_LAG_MS = 3000
+"""Writes slow down while a key that could have been reclaimed this long ago is still waiting."""
+THROTTLED_SPEEDUP = 8
+"""While writes wait for clean-up, a step grows by this multiple of `MIN_KEYS_PER_STEP`."""
 MAX_IN_FLIGHT = 4096
 MAX_BYTES_PER_STEP = 8 << 20
 
@@ -210,6 +214,8 @@ class ExpiryReclaimer:
             )
             self._request_clocks()
         self._is_behind, self._extra_keys = busy or index.scanning, 0
+        if busy and self.group.throttle.holds_writes(context.now_ns):
+            self._extra_keys = THROTTLED_SPEEDUP * MIN_KEYS_PER_STEP
         if self._is_behind:
             self.deadline_ns = context.now_ns + BUSY_INTERVAL_NS
         else:
@@ -244,6 +250,7 @@ class ExpiryReclaimer:
     def _reclaim(self, before_ms: int) -> bool:
         """Reclaim a batch of keys that expired by `before_ms`, and return True if more are due."""
         index, size = self.index, sum(self._in_flight_sizes.values())
+        examined = 0
         for done in range(max(0, MIN_KEYS_PER_STEP - len(self._in_flight_sizes)) + self._extra_keys):
             if done and not done % MIN_KEYS_PER_STEP:
                 self.context.timeout_extension.on_progress(0)
@@ -251,10 +258,15 @@ class ExpiryReclaimer:
             if is_full or not index.has_due(before_ms):
                 break
             key = index.pop()
+            examined += 1
             cell = None if key is None else self.group.machine.peek(CLIENT + key)
             if key is not None and cell is not None:
                 size += len(cell)
                 self._reclaim_key(key, cell, before_ms)
+        if index.has_due(before_ms - MAX_LAG_MS):
+            self.group.throttle.on_behind(self.context.now_ns, "expiry", examined / KEYS_PER_WRITE)
+        elif examined:
+            self.group.throttle.on_caught_up("expiry")
         if self._stability_core is not None and not index.has_due(before_ms):
             self._write_marker()
         return index.has_due(before_ms)

@@ -11,6 +11,7 @@ from comity.node.clients.session import Session
 from comity.node.groups.base import GroupGuarantees
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
+from comity.node.groups.keyed.write_throttle import WriteThrottle
 from comity.node.runtime.config import NodeLimits
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
@@ -33,6 +34,7 @@ class KeyedReplica(Protocol):
     semantics: Semantics
     protocol: KeyedProtocol
     guarantees: GroupGuarantees
+    throttle: WriteThrottle
 
     def execute_internal(self, operation: KeyOperation, then: Callable[[Outcome], None]) -> int: ...
 

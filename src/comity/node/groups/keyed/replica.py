@@ -29,6 +29,7 @@ from comity.node.groups.keyed.direct import DirectOperations
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
 from comity.node.groups.keyed.listings import Listings
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
+from comity.node.groups.keyed.write_throttle import WriteThrottle
 from comity.node.groups.local import KeyedReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
@@ -53,6 +54,7 @@ from comity.replica import (
     View,
 )
 from comity.replica.core import SharedBuffer
+from comity.replica.upkeep import CollectingCore
 from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.leaderless import scan
@@ -74,6 +76,9 @@ progress have already reached that memory limit.
 
 CAPACITY_POLL_NS = 5_000_000
 """The polling interval for batches that wait for memory or WAL capacity, which other groups may free."""
+
+COLLECTIONS_PER_WRITE = 2
+"""While the collection of tombstones is behind, a write waits for this many, so that the backlog shrinks."""
 
 MAX_WAL_TRACE_PARENTS, MAX_TRACE_PARENT_AGE_NS = 100, 1_000_000_000
 """The maximum number and age of the traced writes whose spans wait for the next WAL record."""
@@ -138,8 +143,8 @@ class KeyedReplica(KeyedReplicaBase):
         """The number of operations that wait for an earlier operation of the same request."""
         self.waiting_for_capacity: dict[int, KeyedRequest] = {}
         """The requests that wait to start, because those in progress have reached
-        `NodeLimits.register_bytes`, the disk is behind, or the node's clock has not been checked against its
-        peers yet.
+        `NodeLimits.register_bytes`, the disk or clean-up is behind, or the node's clock has not been checked
+        against its peers yet.
         """
         self.capacity_poll_ns = NEVER
         """The next time to check whether the requests that wait for memory or for the disk can start."""
@@ -149,6 +154,8 @@ class KeyedReplica(KeyedReplicaBase):
         """The (time added, span context) of each traced write that the next WAL record belongs to."""
         self.buffered_reply_bytes = 0
         """The total size of the large replies that wait for the rest of their request."""
+        self.throttle = WriteThrottle()
+        self._collecting_core = core if isinstance(core, CollectingCore) else None
         self.key_listings = Listings(self)
         self.reclaimer = ExpiryReclaimer(self)
         self.direct = DirectOperations(self)
@@ -285,7 +292,8 @@ class KeyedReplica(KeyedReplicaBase):
         )
         owner.fetch = fetch
         self.pending_requests[owner.number] = owner
-        if self._may_begin(request):
+        must_queue = self.waiting_for_capacity and self.throttle.allowances and _throttled_keys(request)
+        if not must_queue and self._may_begin(request):
             self._start_request(owner)
         else:
             self.waiting_for_capacity[owner.number] = owner
@@ -312,20 +320,27 @@ class KeyedReplica(KeyedReplicaBase):
 
     def _may_begin(self, request: ClientRequest) -> bool:
         """Return whether a batch may start now. It waits while the batches in progress use too much memory or
-        the node's clock is unchecked, and, if it writes, while the disk is behind.
+        the node's clock is unchecked, and, if it writes, while the disk or clean-up is behind.
         """
         full = self.context.keyed_output_bytes >= self.bounds.register_bytes
         if (
             full and request.output_bytes + request.size > self.small_batch_bytes
         ) or self.context.clock_unchecked:
             return False
+        if self.throttle.allowances and self._is_throttled(request):
+            return False
         return not self.jobs.disk_is_behind or not any(
             "write" in route.command.flags for route, _, _ in request.validated
         )
 
+    def _is_throttled(self, request: ClientRequest) -> bool:
+        return self.throttle.holds_writes(self.context.now_ns) and _throttled_keys(request) > 0
+
     def _start_request(self, owner: KeyedRequest) -> None:
         run = owner.client_request
         owner.begun = True
+        if self.throttle.allowances:
+            self.throttle.on_written(_throttled_keys(run))
         self.context.keyed_output_bytes += run.output_bytes + run.size
         # CRDT operations run locally and so are in order anyway. Register operations could overtake each
         # other.
@@ -603,10 +618,17 @@ class KeyedReplica(KeyedReplicaBase):
             self.key_listings.on_timer()
         if self.reclaimer.deadline_ns <= now_ns:
             self.reclaimer.on_timer()
+        if self._collecting_core is not None:
+            if (collected := self._collecting_core.take_late_collections()) is None:
+                self.throttle.on_caught_up("tombstones")
+            else:
+                self.throttle.on_behind(now_ns, "tombstones", collected / COLLECTIONS_PER_WRITE)
         self.capacity_poll_ns = NEVER
         while self.waiting_for_capacity:
             owner = next(iter(self.waiting_for_capacity.values()))
             if not self._may_begin(owner.client_request):
+                if self._is_throttled(owner.client_request):  # Only clean-up that advances holds writes.
+                    self.deadlines.on_progress(owner.client_request.arrived_ns)
                 self.capacity_poll_ns = now_ns + CAPACITY_POLL_NS
                 return
             del self.waiting_for_capacity[owner.number]
@@ -755,6 +777,13 @@ class KeyedReplica(KeyedReplicaBase):
         assert len(self.core_callbacks) - self.internal_operations == in_flight, (
             "the operations in flight do not match those of the pending requests"
         )
+
+
+def _throttled_keys(request: ClientRequest) -> int:
+    """Return the number of keys that a request writes, or 0 for the node's own requests, such as eviction."""
+    if request.finish is not None or request.connection.is_internal:
+        return 0
+    return sum(len(keys) for route, _, keys in request.validated if "write" in route.command.flags)
 
 
 def rejection_reply(outcome: Refused) -> bytes:
