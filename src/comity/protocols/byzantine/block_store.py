@@ -222,13 +222,21 @@ class BlockStore:
         """Return the decision at `height`, which must be above the compaction point."""
         return self.decisions[height - self.base.height - 1]
 
-    def compact(self, height: int, keep_bytes: int) -> None:
-        """Drop decisions up to `height` while more than `keep_bytes` are stored.
+    def compaction_point(self, height: int, keep_bytes: int) -> int:
+        """Return how far to compact, up to `height`, so that at most `keep_bytes` are stored.
 
         The last decision always stays, because this replica may be the only one that has its certificate.
         """
-        keep_bytes = min(keep_bytes, self.share_bytes)
-        while self.base.height < min(height, self.last_height - 1) and self.size_bytes > keep_bytes:
+        point, excess_bytes = self.base.height, self.size_bytes - min(keep_bytes, self.share_bytes)
+        for decision in self.decisions:
+            if point >= min(height, self.last_height - 1) or excess_bytes <= 0:
+                break
+            point, excess_bytes = point + 1, excess_bytes - decision.size
+        return point
+
+    def compact(self, height: int) -> None:
+        """Drop the decisions up to a height from `compaction_point`."""
+        while self.base.height < height:
             decision = self.decisions.popleft()
             self.size_bytes -= decision.size
             self.base = Base(decision.certificate.height, decision.charter)

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
-from collections import deque
-from collections.abc import Callable
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+
+import msgspec
 
 from comity.protocols.byzantine.block_store import BlockStore
-from comity.protocols.byzantine.messages import Certificate, Proposal, Status, Vote
-from comity.replica import Effects, NodeId, Send
+from comity.protocols.byzantine.messages import Certificate, Proposal, Status, Vote, encode
+from comity.protocols.byzantine.state_transfer import TERM
+from comity.replica import Effects, EntryKind, NodeId, Send
+from comity.replica.effects import BacklogRead
+from comity.replica.logged.backlog import Backlog
+from comity.replica.logged.messages import Entry
+from comity.replica.pipeline import Pipeline
 
 ConsensusMessage = Vote | Proposal | Certificate
 MAX_HEIGHTS_AHEAD, MAX_BUFFERED_PER_PEER = 3, 8
@@ -15,23 +22,60 @@ MAX_HEIGHTS_AHEAD, MAX_BUFFERED_PER_PEER = 3, 8
 MAX_DECISIONS_PER_BATCH = 64
 """The maximum number of decisions per batch. The receiver verifies them all in one turn."""
 
+_decode_certificate = msgspec.msgpack.Decoder(Certificate).decode
+
+
+class DecisionLog:
+    """Presents the decisions of a block store to a `Backlog`, as entries with encoded certificates."""
+
+    def __init__(self, block_store: BlockStore) -> None:
+        self._block_store = block_store
+
+    @property
+    def base(self) -> int:
+        """The highest compacted height."""
+        return self._block_store.base.height
+
+    def term(self, index: int) -> int:
+        """Return the term that all entries have."""
+        return TERM
+
+    def slice(self, first: int, last: int, max_bytes: int) -> tuple[list[Entry], int]:
+        """Return about `max_bytes` of the entries from `first` to `last`, and their total size."""
+        entries, size_bytes = [], 0
+        for height in range(first, last + 1):
+            payload = encode(self._block_store.decision_at(height).certificate)
+            entries.append(Entry(TERM, EntryKind.COMMAND, payload))
+            if (size_bytes := size_bytes + len(payload)) >= max_bytes:
+                break
+        return entries, size_bytes
+
 
 class CatchUp:
     """Sends decisions to lagging peers, requests them from peers ahead, and buffers early messages."""
 
-    def __init__(self, block_store: BlockStore, effects: Callable[[], Effects]) -> None:
-        self.block_store, self.effects = block_store, effects
+    def __init__(
+        self,
+        block_store: BlockStore,
+        effects: Callable[[], Effects],
+        in_transit: Callable[[NodeId, int], bool],
+    ) -> None:
+        self.block_store, self.effects, self.in_transit = block_store, effects, in_transit
         self.options = block_store.charter.options
         self.early_messages: dict[NodeId, deque[ConsensusMessage]] = {}
         """Each peer's buffered messages for heights that this replica has not reached."""
         self._height_at_last_request: dict[NodeId, int] = {}
         """For each peer, our last decided height when we last asked it."""
-        self._last_sent_by_peer: dict[NodeId, tuple[int, int]] = {}
-        """For each peer, the last height sent to it and the time of sending."""
+        self._batches: defaultdict[NodeId, Pipeline[int]] = defaultdict(Pipeline)
+        """The batches in flight to each peer, each with the height that follows it."""
+        self._height_awaiting_read: dict[NodeId, int] = {}
+        self.backlog = Backlog(DecisionLog(block_store), effects)
+        """The compacted decisions that a peer needs after its state transfer."""
+        self.backlog.block_bytes = self.options.chunk_bytes
 
     def status(self) -> Status:
-        """Return a message with this replica's next height and compaction point."""
-        return Status(self.block_store.last_height + 1, self.block_store.base.height)
+        """Return a message with this replica's next height, and the last one that it can no longer send."""
+        return Status(self.block_store.last_height + 1, self.backlog.base)
 
     def buffer(self, peer: NodeId, message: ConsensusMessage) -> None:
         """Buffer a message for a later height, and request decisions if we appear to be behind."""
@@ -60,29 +104,54 @@ class CatchUp:
             self.effects().send.append(Send(peer, self.status()))
 
     def send_decisions(self, now_ns: int, peer: NodeId, height: int, *, gone: bool) -> None:
-        """Send `peer` the commit certificates of a batch of blocks from `height` on, followed by our status.
+        """Send `peer` the commit certificates from `height` on, in batches that each end with our status.
 
-        Nothing is sent if that height was sent within the last half retry interval, and only the status if it
-        has been compacted. A peer that was removed from the group (`gone`) gets no blocks decided after its
-        removal, and no status once the batch reaches them.
+        Batches in flight are not repeated, and only the status is sent if that height is no longer stored. A
+        peer that was removed from the group (`gone`) gets no blocks decided after its removal, and no status
+        once a batch reaches them.
         """
-        block_store, send = self.block_store, self.effects().send
-        last, then_ns = self._last_sent_by_peer.get(peer, (-1, 0))
-        if height <= last and now_ns - then_ns < self.options.retry_ns // 2:
-            return
-        room, last = self.options.chunk_bytes, height
-        if height > block_store.base.height:
-            for last in range(height, min(height + MAX_DECISIONS_PER_BATCH, block_store.last_height + 1)):
-                decision = block_store.decision_at(last)
-                before = (
-                    block_store.decision_at(last - 1)
-                    if last - 1 > block_store.base.height
-                    else block_store.base
-                )
-                if gone and peer not in before.charter.replicas:
+        batches, recent_ns = self._batches[peer], now_ns - self.options.retry_ns // 2
+        if not batches.acknowledge(now_ns, lambda end: end <= height):
+            batches.restart_if_lost(lambda sent_ns: sent_ns > recent_ns or self.in_transit(peer, sent_ns))
+        if height > (self.block_store.base.height if gone else self.backlog.base):
+            self._send_batches(now_ns, peer, height, gone=gone)
+        elif not batches:
+            batches.on_sent(now_ns, height + 1)
+            self.effects().send.append(Send(peer, self.status()))
+
+    def on_backlog_read(self, now_ns: int, request: BacklogRead, blocks: Sequence[bytes | None]) -> None:
+        """Continue sending to a peer, now that the node has read its part of the backlog."""
+        self.backlog.on_read(request, blocks)
+        if (height := self._height_awaiting_read.pop(request.peer, 0)) > self.backlog.base:
+            self._send_batches(now_ns, request.peer, height, gone=False)
+
+    def _send_batches(self, now_ns: int, peer: NodeId, height: int, *, gone: bool) -> None:
+        batches, send = self._batches[peer], self.effects().send
+        while batches.has_room:
+            first = end = max(height, batches.next_position(height))
+            room, limit = self.options.chunk_bytes, first + MAX_DECISIONS_PER_BATCH
+            while room > 0 and end < min(limit, self.block_store.last_height + 1):
+                if gone and not self._was_replica(peer, end):
                     return
-                send.append(Send(peer, decision.certificate))
-                if (room := room - len(decision.certificate.block)) <= 0:
+                if (certificate := self._certificate_for(peer, end)) is None:
                     break
-        self._last_sent_by_peer[peer] = last, now_ns
-        send.append(Send(peer, self.status()))
+                send.append(Send(peer, certificate))
+                room, end = room - len(certificate.block), end + 1
+            if end == first:
+                return
+            batches.on_sent(now_ns, end)
+            send.append(Send(peer, self.status()))
+
+    def _was_replica(self, peer: NodeId, height: int) -> bool:
+        blocks = self.block_store
+        before = blocks.decision_at(height - 1) if height - 1 > blocks.base.height else blocks.base
+        return peer in before.charter.replicas
+
+    def _certificate_for(self, peer: NodeId, height: int) -> Certificate | None:
+        """Return the commit certificate at `height`, or None until it has been read from the backlog."""
+        if height > self.block_store.base.height:
+            return self.block_store.decision_at(height).certificate
+        if (page := self.backlog.page(peer, height)) is None:
+            self._height_awaiting_read[peer] = height
+            return None
+        return _decode_certificate(page.entry(height).payload)

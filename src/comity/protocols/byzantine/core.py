@@ -62,7 +62,7 @@ class ByzantineCore(Core):
         store, whose missing heights are then decided again but not reapplied.
         """
         self.mempool = Mempool(options.block_bytes)
-        self.catch_up = CatchUp(self.block_store, lambda: self.effects)
+        self.catch_up = CatchUp(self.block_store, lambda: self.effects, context.in_transit)
         self.transfer_server = StateTransferServer(self.node, context.secret, options, lambda: self.effects)
         self.transfer_client = StateTransferClient(options, self.rng, lambda: self.effects)
         consensus = self.consensus = Consensus(height, self.roster, self.mempool, self.catch_up, options)
@@ -87,7 +87,9 @@ class ByzantineCore(Core):
             messages.SnapshotWanted: self.on_snapshot_wanted,
             messages.SnapshotOffer: self.on_offer,
             messages.SnapshotFetch: self.transfer_server.fetch,
-            messages.SnapshotPiece: lambda _now_ns, _sender, piece: self.transfer_client.on_piece(piece),
+            messages.SnapshotPiece: lambda now_ns, _sender, piece: self.transfer_client.on_piece(
+                now_ns, piece
+            ),
         }
 
     # -- the turn
@@ -157,6 +159,7 @@ class ByzantineCore(Core):
                 self.roster.broadcast(request)
         self._own_requests_at_last_retry = set(own)
         self.transfer_server.expire(now_ns)
+        self.catch_up.backlog.release(self.transfer_server.retain_after())
         is_idle = self._retries_at_height > 2 and self.delivered_height == self.block_store.last_height
         if is_idle and not self._is_apply_paused():
             self.transfer_server.on_applied(now_ns, self.delivered_height, self.roster.charter, idle=True)
@@ -225,6 +228,7 @@ class ByzantineCore(Core):
     def on_status(self, now_ns: int, sender: NodeId, status: messages.Status) -> None:
         """Compare heights with a peer: send it decisions, request decisions, or start a state transfer."""
         own = self.consensus.height.number
+        self.transfer_server.on_status(now_ns, sender, status.height, own)
         if status.height < own:
             self.catch_up.send_decisions(now_ns, sender, status.height, gone=sender not in self.roster.peers)
         elif status.base >= own:
@@ -236,7 +240,7 @@ class ByzantineCore(Core):
         """Register a peer's snapshot request, but only if the block that it needs next has been compacted
         here.
         """
-        if self.roster.public_key and 0 < wanted.height <= self.block_store.base.height:
+        if self.roster.public_key and 0 < wanted.height <= self.catch_up.backlog.base:
             self.transfer_server.on_request(now_ns, sender, wanted)
             self.block_store.flush_needed = self.consensus.dirty = True
 
@@ -316,10 +320,20 @@ class ByzantineCore(Core):
     def compact(self, now_ns: int, index: int) -> None:
         """Drop old blocks up to `index`, keeping a tail for lagging replicas.
 
-        Blocks that follow a checkpoint being transferred are kept too, within `max_log_bytes`.
+        Blocks that a peer needs after its state transfer are kept too: `max_log_bytes` in memory, and the
+        earlier ones in the backlog.
         """
-        self.block_store.compact(min([index, *self.transfer_server.checkpoints]), self.options.keep_log_bytes)
-        self.block_store.compact(index, self.options.max_log_bytes)
+        blocks, backlog, after = self.block_store, self.catch_up.backlog, self.transfer_server.retain_after()
+        point = max(
+            blocks.compaction_point(min(index, after), self.options.keep_log_bytes),
+            blocks.compaction_point(index, self.options.max_log_bytes),
+        )
+        backlog.max_bytes = max(0, backlog.size_bytes + self.context.backlog_room_bytes())
+        backlog.keep(after, point)
+        blocks.compact(point)
+
+    def stored_backlog_bytes(self) -> int:
+        return self.catch_up.backlog.size_bytes
 
     def compaction_index(self) -> int:
         """Return the highest compacted height."""

@@ -22,7 +22,8 @@ from comity.protocols.byzantine.messages import (
 )
 from comity.protocols.byzantine.options import ByzantineOptions
 from comity.protocols.byzantine.signatures import digest_of
-from comity.replica import Effects, NodeId, SeededRng, Send, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.replica import NEVER, Effects, NodeId, SeededRng, Send, SnapshotChunk, SnapshotRead, SnapshotWrite
+from comity.replica.logged.chunk_window import MAX_WINDOW_CHUNKS, ChunkWindow
 
 TERM = 1
 """The term of every entry. It cannot be the round, since replicas may decide a block in different rounds."""
@@ -32,6 +33,8 @@ MIN_CHECKPOINT_INTERVAL, CHECKPOINT_LIFETIME, OFFER_TIMEOUT = 5, 100, 10
 """In units of `retry_ns`: the minimum interval between one peer's checkpoints, the lifetime of an unused
 checkpoint, and the first timeout for matching offers.
 """
+CAUGHT_UP_HEIGHTS = 16
+"""A peer that lacks more blocks than this keeps its transfer alive."""
 CHECKPOINT_COOLDOWN_FACTOR = 5
 """A peer's next checkpoint also waits this many times as long as its last one took, to limit abuse."""
 
@@ -59,8 +62,10 @@ class PeerTransfer(msgspec.Struct, eq=False):
     began_ns: int
     last_contact_ns: int
     checkpoint: Checkpoint | None = None
-    reading: bool = False
-    """Whether a chunk is being read from storage for this peer."""
+    reading: int = 0
+    """The number of chunks that are being read from storage for this peer."""
+    decided_height: int = 0
+    """The last height that the peer has reported as decided."""
 
 
 class StateTransferServer:
@@ -90,6 +95,21 @@ class StateTransferServer:
         if transfer.checkpoint is not None and transfer.checkpoint.offer is not None:
             self.effects().send_durable.append(Send(peer, transfer.checkpoint.offer))
 
+    def on_status(self, now_ns: int, peer: NodeId, height: int, own_height: int) -> None:
+        """Keep the blocks for a peer that is catching up, even if it fetches the chunks elsewhere."""
+        if transfer := self.transfers.get(peer):
+            transfer.decided_height = height - 1
+            if own_height - height > CAUGHT_UP_HEIGHTS:
+                transfer.last_contact_ns = now_ns
+
+    def retain_after(self) -> int:
+        """Return the height after which peers need all blocks to complete their transfers, or NEVER."""
+        transfers = self.transfers.values()
+        return min(
+            (max(each.checkpoint.height, each.decided_height) for each in transfers if each.checkpoint),
+            default=NEVER,
+        )
+
     def _may_replace_transfer(self, now_ns: int, transfer: PeerTransfer) -> bool:
         """Return True if a peer's new attempt may replace `transfer`. This limits how often a peer can make
         this replica take a checkpoint.
@@ -116,10 +136,16 @@ class StateTransferServer:
                 transfer.checkpoint = self.checkpoints[height]
 
     def fetch(self, now_ns: int, peer: NodeId, message: SnapshotFetch) -> None:
-        """Read the requested chunk for `peer`, unless a read for it is already in progress."""
+        """Read the requested chunk for `peer`, unless a full window of reads for it is in progress."""
         transfer, taken = self.transfers.get(peer), self.checkpoints.get(message.height)
-        if transfer and taken and not transfer.reading and message.number < len(taken.cursors):
-            transfer.last_contact_ns, transfer.reading, transfer.checkpoint = now_ns, True, taken
+        if (
+            transfer
+            and taken
+            and transfer.reading < MAX_WINDOW_CHUNKS
+            and message.number < len(taken.cursors)
+        ):
+            transfer.last_contact_ns, transfer.checkpoint = now_ns, taken
+            transfer.reading += 1
             self.effects().snapshot.append(SnapshotRead(peer, taken.height, taken.cursors[message.number]))
 
     def on_chunk_read(self, now_ns: int, request: SnapshotRead, chunk: SnapshotChunk | None) -> None:
@@ -132,7 +158,7 @@ class StateTransferServer:
         if (request.peer, request.snapshot) == (SELF, self.opening_height):
             self.opening_height = 0
         if transfer := self.transfers.get(request.peer):
-            transfer.reading = False
+            transfer.reading = max(0, transfer.reading - 1)
         taken = self.checkpoints.get(request.snapshot)
         if taken is None:
             return
@@ -189,6 +215,13 @@ class StateTransferClient:
         """The replicas that signed a matching offer. Chunks are fetched from the first."""
         self._next_chunk_index = self._timeouts = self._attempts = self._attempt_id = 0
         self._retry_deadline_ns = 0
+        self._window = ChunkWindow()
+        self._requested_ns: dict[int, int] = {}
+        """When each chunk that has not arrived was first requested, by its number."""
+        self._pieces: dict[int, SnapshotPiece] = {}
+        """The verified chunks that have not been stored yet."""
+        self._round_trip_ns = 0
+        """The fastest answer so far. A Byzantine source must not lengthen its timeout by slowing down."""
 
     def retry(self, now_ns: int, height: int, peers: Iterable[NodeId]) -> None:
         """Run the retry timer: request a timed-out chunk from the next source, or ask all peers for offers.
@@ -206,6 +239,10 @@ class StateTransferClient:
             if now_ns >= self._retry_deadline_ns:
                 self._timeouts += 1
                 self._sources.append(self._sources.pop(0))
+                self._window.on_timeout()
+                first = self._next_chunk_index
+                self._requested_ns = {first: self._requested_ns.get(first, now_ns)}
+                self._request(first)
                 self._fetch(now_ns)
         elif self.needed_height == height:
             if now_ns >= self._retry_deadline_ns:
@@ -237,23 +274,38 @@ class StateTransferClient:
         return witnesses > charter.max_faulty
 
     def _fetch(self, now_ns: int) -> None:
-        """Request the next chunk from the current source, and start its timeout."""
+        """Request the chunks that the window allows, and start the timeout of the next one."""
         assert self.trusted_offer is not None
-        self._retry_deadline_ns = now_ns + (1 + self._timeouts) * self.options.retry_ns
-        self.effects().send.append(
-            Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, self._next_chunk_index))
-        )
+        wait_ns = (1 + self._timeouts) * self.options.retry_ns + 2 * self._round_trip_ns
+        self._retry_deadline_ns = now_ns + wait_ns
+        for number in range(self._next_chunk_index, len(self.trusted_offer.chunks))[: self._window.chunks]:
+            if number not in self._requested_ns and number not in self._pieces:
+                self._requested_ns[number] = now_ns
+                self._request(number)
 
-    def is_next_chunk(self, piece: SnapshotPiece) -> bool:
-        """Return True if `piece` matches the next signed chunk digest."""
-        return (
-            self.trusted_offer is not None
-            and digest_of(piece) in self.trusted_offer.chunks[self._next_chunk_index :][:1]
-        )
+    def _request(self, number: int) -> None:
+        assert self.trusted_offer is not None
+        self.effects().send.append(Send(self._sources[0], SnapshotFetch(self.trusted_offer.height, number)))
 
-    def on_piece(self, piece: SnapshotPiece) -> None:
-        """Have the node store the snapshot chunk `piece` for installation, if it is the next expected one."""
-        if self.trusted_offer is not None and not self.staging and self.is_next_chunk(piece):
+    def is_signed_chunk(self, number: int, digest: bytes) -> bool:
+        """Return True if `digest` is the signed digest of the chunk `number`."""
+        return self.trusted_offer is not None and digest == self.trusted_offer.chunks[number]
+
+    def on_piece(self, now_ns: int, piece: SnapshotPiece) -> None:
+        """Accept a snapshot chunk if it is one of those requested."""
+        digest = digest_of(piece) if self._requested_ns else b""
+        number = next((each for each in self._requested_ns if self.is_signed_chunk(each, digest)), None)
+        if number is not None:
+            took_ns = now_ns - self._requested_ns.pop(number)
+            self._round_trip_ns = min(took_ns, self._round_trip_ns or OFFER_TIMEOUT * self.options.retry_ns)
+            self._window.on_ack(took_ns, was_resent=self._timeouts > 0)
+            self._pieces[number] = piece
+            self._stage_next()
+
+    def _stage_next(self) -> None:
+        """Have the node store the next chunk for installation, if it has arrived."""
+        piece = self._pieces.get(self._next_chunk_index)
+        if self.trusted_offer is not None and not self.staging and piece is not None:
             self.staging, self.installing, self._timeouts = True, not piece.next_cursor, 0
             chunk = SnapshotChunk(
                 self.trusted_offer.height, TERM, b"", piece.cursor, piece.next_cursor, piece.data
@@ -263,11 +315,14 @@ class StateTransferClient:
     def on_chunk_staged(self, now_ns: int) -> None:
         """Fetch the next snapshot chunk, now that the node has stored the previous one."""
         self.staging = False
+        del self._pieces[self._next_chunk_index]
         self._next_chunk_index += 1
         self._fetch(now_ns)
+        self._stage_next()
 
     def end(self) -> None:
         """Reset after the transfer has finished or been abandoned."""
         self.trusted_offer, self._offers = None, {}
+        self._window, self._requested_ns, self._pieces, self._round_trip_ns = ChunkWindow(), {}, {}, 0
         self.staging = self.installing = False
         self.needed_height = self._attempts = self._retry_deadline_ns = 0

@@ -136,9 +136,7 @@ class GossipCore(RegisterCore):
         )
 
     def take(self, now_ns: int) -> Effects:
-        """End the turn: publish its writes as one batch, send at most one message per peer, and return the
-        effects.
-        """
+        """End the turn: publish its writes as one batch, send its messages, and return the effects."""
         self.now_ns = now_ns
         if self.requests.recheck_waiting:
             self.requests.execute_waiting(now_ns)
@@ -235,8 +233,7 @@ class GossipCore(RegisterCore):
         # Stability counts only reports made in the current view, which include all of its members' writes.
         if same_view:
             self.stability.on_report(peer, peer.reported_vector)
-        peer.pull_received = peer.pull_received or message.pull
-        peer.chunk_requested = message.wanted if message.wanted >= 0 else peer.chunk_requested
+        self.exchange.on_requests(now_ns, peer, message)
         peer.send_pull = peer.send_pull or (message.more and not self.incoming.receiving)
         if message.behind:
             self.on_fell_behind(now_ns, peer)

@@ -1,4 +1,4 @@
-"""Push-pull dissemination (Demers et al. 1987), with at most one message per peer and turn.
+"""Push-pull dissemination (Demers et al. 1987), with one message per peer and turn, except in catch-up.
 
 A turn's writes are pushed at once to every peer, except those that have been sent too much since their last
 message. In periodic anti-entropy rounds, a replica sends its version vector to some peers to pull the writes
@@ -8,6 +8,7 @@ that it lacks.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from typing import Any
 
 from comity.protocols.gossip.buffer import CausalBuffer
@@ -15,8 +16,8 @@ from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
 from comity.protocols.gossip.messages import Batch, Cells, Gossip
 from comity.protocols.gossip.options import GossipOptions
-from comity.protocols.gossip.transfer import IncomingState
-from comity.protocols.gossip.vectors import pointwise_max, sorted_pairs
+from comity.protocols.gossip.transfer import HASH_SPACE_SIZE, IncomingState
+from comity.protocols.gossip.vectors import dominates, pointwise_max, sorted_pairs
 from comity.replica import NEVER, CoreContext, NodeId, SeededRng
 
 TRACKED_BYTES = 1024
@@ -89,6 +90,7 @@ class Exchange:
         if self.context.is_arriving(self.incoming.source):
             self.incoming.expect_chunk_from(now_ns, self.incoming.source)
             return
+        self.incoming.on_timeout()
         sources = self.membership.state_transfer_sources(self.incoming.source)
         if sources:
             source = self.random.pick(sources)
@@ -132,7 +134,8 @@ class Exchange:
         for peer in self.membership.peers.values():
             news = [published] if published is not None and self.may_push(peer, published) else []
             if peer.pull_received or peer.send_pull or peer.send_status or peer.chunk_requested >= 0:
-                yield peer.node, self.message_for(now_ns, peer, news)
+                for message in self.messages_for(now_ns, peer, news):
+                    yield peer.node, message
             elif news and confirmed:
                 pushed = pushed or self.message(news)
                 self.on_sent(now_ns, peer, news, news[0].size_bytes)
@@ -166,32 +169,58 @@ class Exchange:
         limit = self.options.max_unheard_bytes
         return not peer.unacked_bytes or peer.unacked_bytes + batch.size_bytes <= limit
 
-    def message_for(self, now_ns: int, peer: Peer, batches: list[Batch]) -> Gossip:
-        """Build a message that answers a peer's pending requests and carries ours, and clear those flags."""
-        news, more, behind = batches, False, False
-        part: Cells | None = None
-        if self.membership.confirmed:
-            if peer.chunk_requested >= 0 and self.metadata.joined:
-                part = self.read_chunk(now_ns, peer.chunk_requested)
-            if peer.pull_received:
-                batches, more, behind = self.logs.missing_batches(
-                    peer.reported_vector, self.options.max_message_bytes
-                )
-                if len(needed := self.not_in_transit(peer, batches)) < len(batches):
-                    batches, more = needed + [batch for batch in news if batch not in needed], False
-        self.on_sent(now_ns, peer, batches, sum(batch.size_bytes for batch in batches))
+    def on_requests(self, now_ns: int, peer: Peer, message: Gossip) -> None:
+        """Record what a peer asks for, and what it thereby acknowledges."""
+        if peer.deltas and peer.deltas.acknowledge(now_ns, partial(dominates, peer.reported_vector)):
+            peer.pull_received = True
+        elif message.pull:
+            peer.pull_received = True
+            peer.deltas.restart_if_lost(partial(self.context.in_transit, peer.node))
+        if message.wanted >= 0:
+            peer.chunk_requested = message.wanted
+            if not peer.chunks.acknowledge(now_ns, lambda end: end <= message.wanted):
+                peer.chunks.restart_if_lost(partial(self.context.in_transit, peer.node))
+
+    def messages_for(self, now_ns: int, peer: Peer, news: list[Batch]) -> Iterator[Gossip]:
+        """Yield the messages that answer a peer's pending requests and carry ours, and clear those flags."""
+        batches, more, behind, part = news, False, False, self.next_chunk(now_ns, peer)
+        if self.membership.confirmed and peer.pull_received and peer.deltas.has_room:
+            batches, more, behind = self.next_batches(now_ns, peer, news)
+        else:
+            self.on_sent(now_ns, peer, news, sum(batch.size_bytes for batch in news))
         wanted = self.incoming.cursor_for(peer.node) if peer.send_status else -1
-        message = self.message(
-            batches,
-            more=more,
-            pull=peer.send_pull and not self.is_receiving(),
-            behind=behind,
-            wanted=wanted,
-            part=part,
-        )
+        pull = peer.send_pull and not self.is_receiving()
+        yield self.message(batches, more=more, pull=pull, behind=behind, wanted=wanted, part=part)
+        cells = self.states.cells
+        while more and peer.deltas.has_room and not cells.full:
+            batches, more, _ = self.next_batches(now_ns, peer, [])
+            yield self.message(batches, more=more)
+        while not cells.full and (part := self.next_chunk(now_ns, peer)):
+            yield self.message([], part=part)
         peer.pull_received = peer.send_pull = peer.send_status = False
         peer.chunk_requested = -1
-        return message
+
+    def next_batches(self, now_ns: int, peer: Peer, news: list[Batch]) -> tuple[list[Batch], bool, bool]:
+        """Return (batches, more, behind) for the next message that answers a pull, and record it as sent."""
+        vector = pointwise_max(peer.reported_vector, peer.deltas.next_position({}))
+        batches, more, behind = self.logs.missing_batches(vector, self.options.max_message_bytes)
+        if more:
+            peer.deltas.on_sent(now_ns, {**vector, **{batch.origin: batch.last for batch in batches}})
+        if len(needed := self.not_in_transit(peer, batches)) < len(batches):
+            batches, more = needed + [batch for batch in news if batch not in needed], False
+        self.on_sent(now_ns, peer, batches, sum(batch.size_bytes for batch in batches))
+        return batches, more, behind
+
+    def next_chunk(self, now_ns: int, peer: Peer) -> Cells | None:
+        """Return the next chunk of the full state that may go to a peer, and record it as sent."""
+        if peer.chunk_requested < 0 or not (self.membership.confirmed and self.metadata.joined):
+            return None
+        start = peer.chunks.next_position(peer.chunk_requested)
+        if start == HASH_SPACE_SIZE or not peer.chunks.has_room:
+            return None
+        part = self.read_chunk(now_ns, start)
+        peer.chunks.on_sent(now_ns, part.end or HASH_SPACE_SIZE)
+        return part
 
     def message(self, batches: list[Batch], **more: Any) -> Gossip:
         """Build a message with `batches` and this replica's current status."""

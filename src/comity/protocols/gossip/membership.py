@@ -15,6 +15,7 @@ from comity.protocols.gossip.messages import Gossip
 from comity.protocols.gossip.records import Bookkeeping
 from comity.protocols.gossip.vectors import Counts, dominates
 from comity.replica import NodeId, View
+from comity.replica.pipeline import Pipeline
 
 
 class Peer:
@@ -58,6 +59,10 @@ class Peer:
         """Bytes of batches sent to the peer since its last message."""
         self.large_sent_ns: dict[tuple[NodeId, int], int] = {}
         """When each batch of a large message was sent, by (origin, last counter), oldest first."""
+        self.chunks: Pipeline[int] = Pipeline()
+        """The chunks of our state in flight, each with the key hash at which it ends."""
+        self.deltas: Pipeline[Counts] = Pipeline()
+        """The full messages of missed batches in flight, each with the peer's vector after it."""
 
     def on_message(self, now_ns: int, message: Gossip) -> None:
         """Record the status in a message from this peer, and reset the count of unacknowledged bytes."""

@@ -1,4 +1,4 @@
-"""The wire message of gossip replication. A replica sends each peer at most one per turn."""
+"""The wire message of gossip replication."""
 
 from __future__ import annotations
 

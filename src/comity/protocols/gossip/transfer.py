@@ -1,7 +1,7 @@
 """The receiving side of a full state transfer, used when deltas are no longer logged (Almeida 2018, algorithm
 2).
 
-The receiver requests chunks in key hash order, one at a time. The sender is stateless, so a transfer survives
+The receiver requests chunks in key hash order, and the sender sends ahead. A transfer survives
 a crash of either side and can switch senders. Each chunk carries the sender's version vector, and the
 complete state contains every write up to the pointwise minimum of those vectors (`start`).
 But a late chunk may reflect writes that an early one does not, so an effect may be missing its
@@ -19,6 +19,7 @@ from comity.protocols.gossip.vectors import dominates, pointwise_max, pointwise_
 from comity.replica import NEVER, NodeId
 
 HASH_SPACE_SIZE = 1 << 64
+MAX_BACKOFF_FACTOR = 4
 
 
 class IncomingState:
@@ -28,7 +29,7 @@ class IncomingState:
         self.metadata = metadata
         self.clock = clock
         self.states = states
-        self.retry_ns = retry_ns
+        self.retry_ns = self._min_retry_ns = retry_ns
         self.source: NodeId = 0
         """The peer from which the next chunk was requested, or 0."""
         self.deadline_ns = NEVER
@@ -47,7 +48,12 @@ class IncomingState:
         horizon = {} if wipe or before is None else before.horizon
         self.metadata.transfer = Transfer(0, None, horizon, wipe or (before is not None and before.wipe))
         self.source = 0
-        self.deadline_ns = now_ns
+        self.deadline_ns, self.retry_ns = now_ns, self._min_retry_ns
+
+    def on_timeout(self) -> None:
+        """Wait longer for the rest of this transfer if a source has not answered, because it may be far."""
+        if self.source:
+            self.retry_ns = min(2 * self.retry_ns, MAX_BACKOFF_FACTOR * self._min_retry_ns)
 
     def expect_chunk_from(self, now_ns: int, source: NodeId) -> None:
         """Record that the next chunk is requested from `source`, and start the retry timer."""

@@ -56,8 +56,8 @@ class PaxosOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     """The interval between the steps of a sweep for tombstones."""
     sweep_keys: int = 256
     """The number of keys examined per sweep step."""
-    move_window: int = 64
-    """The maximum number of keys migrated concurrently after a view change."""
+    move_window: int = 2048
+    """The maximum number of keys migrated concurrently after a view change, while round trips stay short."""
     move_bytes: int = 8 * MIB
     """The limit on the total size of the values migrated concurrently, unless a single one is larger."""
 

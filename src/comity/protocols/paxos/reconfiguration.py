@@ -12,6 +12,7 @@ from comity.protocols.paxos.messages import Survey, Surveyed
 from comity.protocols.paxos.outbox import Outbox
 from comity.protocols.paxos.timers import Timed
 from comity.replica import NodeId
+from comity.replica.logged.chunk_window import MAX_WINDOW_CHUNKS, ChunkWindow
 from comity.replica.registers import CLIENT
 
 WIPE_BATCH_KEYS = 4096
@@ -27,7 +28,7 @@ class WipeTimer(Timed):
 class KeyMigration(Timed):
     """The progress of migrating this replica's registers into the current view."""
 
-    __slots__ = ("confirmed", "inflight", "position", "scan_finished", "survey")
+    __slots__ = ("confirmed", "inflight", "position", "scan_finished", "survey", "window")
 
     def __init__(self, survey: Survey) -> None:
         super().__init__()
@@ -41,6 +42,8 @@ class KeyMigration(Timed):
         """The keys being migrated, each with the size of its stored acceptor state in bytes."""
         self.scan_finished = False
         """Whether the scan has reached the last key."""
+        self.window = ChunkWindow()
+        """The limit on `inflight`, in chunks of keys."""
 
 
 class Reconfigurer:
@@ -58,6 +61,7 @@ class Reconfigurer:
         """The number of keys migrated since this process started."""
         self.migration: KeyMigration | None = None
         self.wipe_timer = WipeTimer()
+        self._chunk_keys = -(-self.options.move_window // MAX_WINDOW_CHUNKS)
 
     # -- joining
 
@@ -104,7 +108,7 @@ class Reconfigurer:
         if not self.can_start_keys(move):
             return []
         keys: dict[bytes, int] = {}
-        window = options.move_window - len(move.inflight)
+        window = self.window_keys(move) - len(move.inflight)
         room = options.move_bytes - sum(move.inflight.values())
         move.scan_finished = True
         for position, name, cell in self.disk.cells.walk(move.position[0]):
@@ -120,11 +124,15 @@ class Reconfigurer:
         move.inflight.update(keys)
         return list(keys)
 
+    def window_keys(self, move: KeyMigration) -> int:
+        """Return how many keys may be in flight now."""
+        return min(self.options.move_window, self._chunk_keys * move.window.chunks)
+
     def can_start_keys(self, move: KeyMigration) -> bool:
         """Return True if keys remain and at least half of the migration window is free."""
         return (
             not move.scan_finished
-            and len(move.inflight) * 2 <= self.options.move_window
+            and len(move.inflight) * 2 <= self.window_keys(move)
             and sum(move.inflight.values()) * 2 <= self.options.move_bytes
         )
 
@@ -132,6 +140,8 @@ class Reconfigurer:
         """Record that the value of `key` is chosen by a quorum of the current view."""
         if self.migration is not None and self.migration.inflight.pop(key, None) is not None:
             self.migrated_key_count += 1
+            if not self.migrated_key_count % self._chunk_keys:
+                self.migration.window.on_ack(self.common.rtt.estimate()[0], was_resent=False)
 
     def is_migration_complete(self, move: KeyMigration) -> bool:
         """Return True if all keys are migrated and a quorum has confirmed the view.

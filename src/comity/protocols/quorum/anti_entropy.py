@@ -1,7 +1,7 @@
 """Anti-entropy (Dynamo 4.7): compare Merkle trees with one peer at a time and exchange the keys that differ.
 
-A round is a sequence of requests and responses, one in flight at a time. The initiator descends the tree
-(`Compare`, `Differ`). For each leaf that differs it lists its keys and digests (`Listing`, `Missing`) and
+A round consists of requests and responses, enough at a time to fill the link. The initiator descends the
+tree (`Compare`, `Differ`). For each leaf that differs it lists keys and digests (`Listing`, `Missing`) and
 sends the copies that the peer lacks (`Push`, `Pushed`). Message sizes and retransmissions are bounded, and a
 node initiates one round at a time.
 
@@ -24,12 +24,23 @@ from comity.protocols.quorum.handoff import Handoff
 from comity.protocols.quorum.messages import Agreed, Compare, Differ, Listing, Missing, Push, Pushed
 from comity.protocols.quorum.versions import decode_copy
 from comity.replica import NEVER, NodeId, SeededRng
+from comity.replica.logged.chunk_window import ChunkWindow
 from comity.replica.registers import CLIENT, Handler
 
 LEVELS_PER_COMPARE = 4
 """Number of tree levels that one `Compare` descends."""
 ROOT = 1
 """The number of a Merkle tree's root node."""
+
+
+class Request(msgspec.Struct):
+    """An unanswered request of a round."""
+
+    message: Any
+    sent_ns: int
+    range_end: int = 0
+    """For a `Listing`, the last hash of the range that it begins."""
+    was_resent: bool = False
 
 
 class Round(msgspec.Struct):
@@ -43,20 +54,27 @@ class Round(msgspec.Struct):
     ranges: list[tuple[int, int]] = []
     """Inclusive ranges of key hashes that differ and are still to be listed."""
     step: int = 0
-    """Sequence number of the request in flight."""
-    message: Any = None
-    """The request in flight, kept for retransmission."""
+    """Sequence number of the latest request."""
+    requests: dict[int, Request] = {}
+    """The requests in flight, by sequence number."""
+    window: ChunkWindow = msgspec.field(default_factory=ChunkWindow)
     attempts: int = 0
-    """Number of times that the request in flight has timed out."""
+    """Number of timeouts since the last response."""
     wanted: list[bytes] = []
     """Keys that the peer asked for and that are still to be pushed."""
     nonce: int = 0
     """The peer's nonce for this round, echoed in `Agreed`."""
 
     def awaits(self, sender: NodeId, answer: Differ | Missing | Pushed, kind: type) -> bool:
-        """Return True if `answer` responds to the request in flight, and that request has type `kind`."""
-        named = (sender, answer.round, answer.step)
-        return named == (self.peer, self.number, self.step) and type(self.message) is kind
+        """Return True if `answer` responds to a request in flight, and that request has type `kind`."""
+        request = self.requests.get(answer.step)
+        is_ours = (sender, answer.round) == (self.peer, self.number)
+        return is_ours and request is not None and type(request.message) is kind
+
+    def on_answered(self, now_ns: int, step: int) -> None:
+        """Forget a request, and adapt the window to its round-trip time."""
+        request, self.attempts = self.requests.pop(step), 0
+        self.window.on_ack(now_ns - request.sent_ns, request.was_resent)
 
 
 class AntiEntropy:
@@ -67,7 +85,7 @@ class AntiEntropy:
     ) -> None:
         self.in_transit = in_transit
         self.sent_ns = 0
-        """When the request in flight was last sent."""
+        """When a request was last sent."""
         self.random = random
         self.copies = copies = handoff.copies
         """This replica's store of versioned values."""
@@ -79,7 +97,7 @@ class AntiEntropy:
         self.current_round: Round | None = None
         self.next_round_ns = NEVER
         self.retry_ns = NEVER
-        """When to retransmit the request in flight, or `NEVER`."""
+        """When to retransmit the requests in flight, or `NEVER`."""
         self.next_peer_index = 0
         self.synced_ns: dict[NodeId, int] = {}
         """Start time of the last completed round with each peer, since this process started and in
@@ -165,13 +183,13 @@ class AntiEntropy:
     def send_step(self, now_ns: int, current: Round, kind: type, *fields: Any) -> None:
         """Send the round's next request and start its retransmission timer."""
         current.step += 1
-        current.message = kind(self.placement.view.epoch, current.number, current.step, *fields)
-        current.attempts, self.sent_ns = 0, now_ns
-        self.retry_ns = now_ns + self.options.retry_ns
-        self.outbox.send_durable(current.peer, current.message)
+        message = kind(self.placement.view.epoch, current.number, current.step, *fields)
+        current.requests[current.step] = Request(message, now_ns)
+        self.sent_ns, self.retry_ns = now_ns, now_ns + self.options.retry_ns
+        self.outbox.send_durable(current.peer, message)
 
     def retry(self, now_ns: int) -> None:
-        """Retransmit the request in flight. After `round_attempts`, abort the round and suspect the peer."""
+        """Retransmit the requests in flight. After `round_attempts`, abort and suspect the peer."""
         current = self.current_round
         assert current is not None
         # A suspected peer may never confirm anything, and must not hold up the rounds with the others.
@@ -186,7 +204,10 @@ class AntiEntropy:
             self.end_round()
             return
         self.retry_ns = now_ns + self.options.retry_ns
-        self.outbox.send_durable(current.peer, current.message)
+        current.window.on_timeout()
+        for request in current.requests.values():
+            request.was_resent = True
+            self.outbox.send_durable(current.peer, request.message)
 
     def end_round(self) -> None:
         """Forget the round that this node initiated, and cancel its retransmission timer."""
@@ -203,10 +224,12 @@ class AntiEntropy:
         if current is None or not current.awaits(sender, differ, Compare):
             return
         current.nonce = current.nonce or differ.proof
-        if not set(differ.nodes) <= set(current.message.nodes):
+        if not set(differ.nodes) <= set(current.requests[differ.step].message.nodes):
             self.report.drop(sender, differ, "a node that was not asked about")
             return
-        for node in differ.nodes:
+        current.on_answered(now_ns, differ.step)
+        # Several peers fill a new replica at once. In the same order, they would all send the same keys.
+        for node in self.random.shuffled(differ.nodes):
             if forest.is_leaf(node):
                 current.ranges.append(forest.hash_range_of(node))
             else:
@@ -214,27 +237,36 @@ class AntiEntropy:
         self.advance(now_ns, current)
 
     def advance(self, now_ns: int, current: Round) -> None:
-        """Send the round's next request, or complete the round.
+        """Send the requests that the window allows, or complete the round.
 
         Differing leaves are listed before more tree nodes are compared, to keep the queues short.
         """
-        if current.ranges:
-            self.list_range(now_ns, current)
-            return
-        nodes: list[int] = []
-        while current.nodes and len(nodes) + (1 << LEVELS_PER_COMPARE) <= self.options.compare_nodes:
-            nodes.extend(self.copies.forest.descendants(current.nodes.pop(), LEVELS_PER_COMPARE))
-        if nodes:
-            self.compare(now_ns, current, nodes)
+        while current.wanted or current.ranges or current.nodes:
+            if len(current.requests) >= (1 if self.copies.cells.full else current.window.chunks):
+                break
+            if current.wanted:
+                self.push(now_ns, current)
+            elif current.ranges:
+                self.list_range(now_ns, current)
+            else:
+                self.descend(now_ns, current)
+        if current.requests:
             return
         agreed = Agreed(self.placement.view.epoch, current.number, current.nonce)
         self.outbox.send_durable(current.peer, agreed)
         self.end_round()
         self.record_completed_round(current.peer, current.began_ns)
 
+    def descend(self, now_ns: int, current: Round) -> None:
+        """Compare the descendants of as many differing tree nodes as fit into a message."""
+        nodes: list[int] = []
+        while current.nodes and len(nodes) + (1 << LEVELS_PER_COMPARE) <= self.options.compare_nodes:
+            nodes.extend(self.copies.forest.descendants(current.nodes.pop(), LEVELS_PER_COMPARE))
+        self.compare(now_ns, current, nodes)
+
     def list_range(self, now_ns: int, current: Round) -> None:
         """Send the keys and digests of as much of the next differing range as fits into a message."""
-        first, last = current.ranges[-1]
+        first, last = current.ranges.pop()
         keys: list[bytes] = []
         digests: list[int] = []
         end, before = last, -1
@@ -248,37 +280,32 @@ class AntiEntropy:
             digests.append(decode_copy(cell).digest(key))
             before = position
         self.send_step(now_ns, current, Listing, first, end, keys, digests)
+        current.requests[current.step].range_end = last
 
     def on_missing(self, now_ns: int, sender: NodeId, missing: Missing) -> None:
         """Merge the copies that the peer sent, and start pushing those that it asked for."""
         current = self.current_round
         if current is None or not current.awaits(sender, missing, Listing):
             return
-        first, last = current.ranges[-1]
-        listed = current.message
-        if not first <= missing.last <= listed.last or len(missing.keys) != len(missing.cells):
+        request = current.requests[missing.step]
+        listed = request.message
+        if not listed.low <= missing.last <= listed.last or len(missing.keys) != len(missing.cells):
             self.report.drop(sender, missing, "not the range that was listed")
             return
         self.merge_copies(now_ns, sender, missing)
-        if missing.last >= last:
-            current.ranges.pop()
-        else:
-            current.ranges[-1] = (missing.last + 1, last)
+        current.on_answered(now_ns, missing.step)
+        if missing.last < request.range_end:
+            current.ranges.append((missing.last + 1, request.range_end))
         listing = dict.fromkeys(listed.keys)
-        current.wanted = [key for key in missing.wanted if key in listing]
-        self.push(now_ns, current)
+        current.wanted += [key for key in missing.wanted if key in listing]
+        self.advance(now_ns, current)
 
     def push(self, now_ns: int, current: Round) -> None:
-        """Send the next batch of versioned values that the peer asked for, or continue the round if none is
-        left.
-        """
-        if not current.wanted:
-            self.advance(now_ns, current)
-            return
+        """Send the next batch of versioned values that the peer asked for."""
         keys: list[bytes] = []
         cells: list[bytes] = []
         size = 0
-        while current.wanted and (not keys or size < self.options.sync_bytes):
+        while current.wanted and len(keys) < self.options.sync_keys and size < self.options.sync_bytes:
             key = current.wanted.pop(0)
             cell = self.copies.cells.get(CLIENT + key)
             if cell is not None:
@@ -292,7 +319,8 @@ class AntiEntropy:
         """Continue the round now that the peer has persisted the pushed copies."""
         current = self.current_round
         if current is not None and current.awaits(sender, pushed, Push):
-            self.push(now_ns, current)
+            current.on_answered(now_ns, pushed.step)
+            self.advance(now_ns, current)
 
     # -- responder
 

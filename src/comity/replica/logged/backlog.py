@@ -8,14 +8,13 @@ them costs only another snapshot. The backlog therefore needs no fsync, and does
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from operator import attrgetter
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import msgspec
 
-from comity.replica.effects import BacklogRead, BacklogWrite, NodeId
-from comity.replica.logged.durable import DurableLog
+from comity.replica.effects import BacklogRead, BacklogWrite, Effects, NodeId
 from comity.replica.logged.log import Log
 from comity.replica.logged.messages import Entry
 
@@ -34,11 +33,22 @@ class Block(NamedTuple):
     size_bytes: int
 
 
+class Source(Protocol):
+    """The part of a `Log` that a backlog uses."""
+
+    @property
+    def base(self) -> int: ...
+
+    def term(self, index: int) -> int: ...
+
+    def slice(self, first: int, last: int, max_bytes: int) -> tuple[list[Entry], int]: ...
+
+
 class Backlog:
     """The entries in (base, log.base]. It stays empty unless the host sets `max_bytes` and `block_bytes`."""
 
-    def __init__(self, log: DurableLog) -> None:
-        self.log = log
+    def __init__(self, log: Source, effects: Callable[[], Effects]) -> None:
+        self.log, self._effects = log, effects
         self.max_bytes = self.block_bytes = self.size_bytes = 0
         self.max_missed_bytes = 0
         """How much an absent follower may miss before a snapshot is the cheaper way. The host sets it."""
@@ -75,14 +85,14 @@ class Backlog:
             after = block.last
         self.release(after)
         if added := [block for block in added if block[0] >= after]:
-            log.disk.effects.snapshot.append(BacklogWrite(added))
+            self._effects().snapshot.append(BacklogWrite(added))
 
     def release(self, index: int) -> None:
         """Delete the blocks that have no entry after `index`."""
         blocks = self._blocks
         if count := self._position_after(index):
             deleted = range(blocks[0].base, blocks[count - 1].last)
-            self.log.disk.effects.snapshot.append(BacklogWrite((), deleted))
+            self._effects().snapshot.append(BacklogWrite((), deleted))
             self.size_bytes -= sum(block.size_bytes for block in blocks[:count])
             del blocks[:count]
         if not blocks:
@@ -118,7 +128,7 @@ class Backlog:
                     bases.append(block.base)
                     room -= block.size_bytes
             self._reads[peer] = BacklogRead(peer, bases, self._blocks[start].base_term)
-            self.log.disk.effects.snapshot.append(self._reads[peer])
+            self._effects().snapshot.append(self._reads[peer])
         return None
 
     def on_read(self, request: BacklogRead, blocks: Sequence[bytes | None]) -> None:

@@ -44,7 +44,7 @@ class Replicator:
         """See `CoreContext.in_transit`."""
         self.node = node
         self.log = log
-        self.backlog = Backlog(log)
+        self.backlog = Backlog(log, lambda: log.disk.effects)
         self.disk = log.disk
         self.options = options
         self.append, self.install = append, install

@@ -131,7 +131,7 @@ MUTANTS = (
            (StateTransferClient, "includes_honest", always(True)), "snapshot", LONG_CRASHES_PLAN),
     mutant("chunks-not-compared", "does not verify snapshot chunks against the signed hashes",
            MATCHING_REPLIES_RULE,
-           (StateTransferClient, "is_next_chunk", always(True)), "snapshot", LONG_CRASHES_PLAN),
+           (StateTransferClient, "is_signed_chunk", always(True)), "snapshot", LONG_CRASHES_PLAN),
     mutant("amended-by-anybody", "accepts a charter amendment signed by a replica", CHARTER_RULE,
            (block_store, "amended", amend_without_signature), "forge"),
     mutant("obeys-the-catalogue", "takes its membership from the metadata group", CHARTER_RULE,

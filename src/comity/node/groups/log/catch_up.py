@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.local import LogReplicaBase
+from comity.protocols.byzantine import ByzantineCore
 from comity.replica.effects import BacklogRead, BacklogWrite
 from comity.replica.logged.core import LoggedCore
 from comity.replica.logged.progress import Progress
@@ -31,7 +32,7 @@ def limit_backlog(jobs: StorageJobs, core: LoggedCore, shard_bytes: int) -> None
 def queue_backlog_job(jobs: StorageJobs, group: LogReplicaBase, request: BacklogRead | BacklogWrite) -> None:
     """Queue a read or a write of the backlog. Jobs run in order, so a read sees all earlier writes."""
     core, found = group.core, list[bytes | None]()
-    assert isinstance(core, LoggedCore)
+    assert isinstance(core, LoggedCore | ByzantineCore)
 
     def run() -> None:
         if isinstance(request, BacklogRead):
@@ -42,7 +43,10 @@ def queue_backlog_job(jobs: StorageJobs, group: LogReplicaBase, request: Backlog
 
     def then() -> None:
         if isinstance(request, BacklogRead):
-            core.followers.on_backlog_read(request, found)
+            if isinstance(core, LoggedCore):
+                core.followers.on_backlog_read(request, found)
+            else:
+                core.catch_up.on_backlog_read(jobs.context.now_ns, request, found)
             jobs.context.dirty_groups[group.key] = None
 
     jobs.add("backlog", run, then)

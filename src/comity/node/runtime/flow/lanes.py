@@ -10,7 +10,7 @@ import msgspec
 from comity.node.runtime import messages
 from comity.node.runtime.repair_messages import KIND_CHUNK_RESPONSE
 from comity.node.runtime.turn import Envelope
-from comity.protocols.byzantine.messages import SnapshotPiece
+from comity.protocols.byzantine.messages import Certificate, SnapshotPiece
 from comity.protocols.gossip.messages import Gossip
 from comity.protocols.quorum.messages import Push
 from comity.replica import Codec
@@ -59,6 +59,8 @@ def lane_of(envelope: Envelope, codec_of: Callable[[int], Codec | None]) -> Lane
         case Append():
             is_committed = message.previous_index + len(message.entries) < message.commit
             return Lane.TRANSFER if is_committed else Lane.CLIENT
+        case Certificate():
+            return Lane.CLIENT  # A small decision must not overtake the earlier ones.
         case Gossip():
             return Lane.CLIENT if message.part is None else Lane.TRANSFER
     return Lane.URGENT if len(body) <= MAX_CONTROL_BYTES else Lane.CLIENT
