@@ -8,6 +8,7 @@ import pkgutil
 import re
 import time  # noqa: TID251 - it only decides when to read the CPU clock, which limits scripts
 from collections.abc import Callable, Collection, Iterable, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 import hiredis
@@ -19,6 +20,7 @@ from comity.store.compat.arguments import INTEGER_MAX, INTEGER_MIN
 from comity.store.script_forms import EMPTY_ARRAY, OK_STATUS, Reply
 from comity.store.scripts import lua_libs
 from comity.store.scripts.libraries import Function
+from comity.store.types.elements import format_double
 
 
 class LuaLimits(NamedTuple):
@@ -157,14 +159,20 @@ class LoadedLibrary(NamedTuple):
 
 
 class Lua:
-    """Compiles and runs Lua scripts and function libraries, with time and memory limits."""
+    """Compiles and runs Lua scripts and function libraries, with time and memory limits.
+
+    Until `is_exact` returns True, numbers are rounded, formatted and packed as before format 11, and
+    `redis.error_reply` words errors as it did then. So a script gives the same bytes on old and new nodes.
+    """
 
     def __init__(
         self,
         log: Callable[[int, str], None],
         seed: Callable[[], int] = lambda: 0,
         limits: LuaLimits = SHORT_SCRIPT_LIMITS,
+        is_exact: Callable[[], bool] = lambda: True,
     ) -> None:
+        self._is_exact = is_exact
         self._limits = limits
         self._end_slice: Callable[[], bytes] = _continue_script
         """Called after each slice of a script. It returns an error reply to abort it, or b""."""
@@ -216,9 +224,10 @@ class Lua:
         )
         table = runtime.table_from
         given = {
-            b"bit": self._module(lua_libs.BIT),
-            b"struct": self._module(lua_libs.STRUCT),
-            b"double": _guarded(lua_libs.pack_double),
+            b"bit": self._module(lua_libs.bit_library(self._is_exact)),
+            b"struct": self._module(lua_libs.struct_library(self._is_exact)),
+            b"float": _guarded(partial(lua_libs.pack_msgpack_float, self._is_exact)),
+            b"is_exact": _guarded(self._is_exact),
             b"long": _guarded(lua_libs.pack_int64),
             b"seed": self._seed(),
         }
@@ -424,7 +433,7 @@ class Lua:
             return self._command(*[lua_args[0][at] for at in range(1, len(lua_args[0]) + 1)])
         if kind is None:
             return self.is_permitted(
-                [word if word.__class__ is bytes else _format_number(word) or b"" for word in lua_args]
+                [word if word.__class__ is bytes else self._format_number(word) or b"" for word in lua_args]
             )
         self._protocol = int(lua_args[0])
         self._set_protocol(self._protocol)
@@ -438,7 +447,7 @@ class Lua:
             args, at = [*words], 0
             for word in words:
                 if type(word) is not bytes:
-                    text = b"%d" % word if type(word) is int else _format_number(word)
+                    text = b"%d" % word if type(word) is int else self._format_number(word)
                     if text is None:
                         return _BAD_ARGUMENTS, False
                     at = args.index(word, at)  # This is cheaper than counting all the strings.
@@ -458,6 +467,12 @@ class Lua:
             return self._convert_reply(reply)
         except Exception:  # noqa: BLE001
             return self._abort(b"ERR the command called from the script failed")
+
+    def _format_number(self, held: Any) -> Any:
+        """Format a Lua number as a command argument, or return None for other types."""
+        if isinstance(held, float):
+            return format_double(held) if math.isfinite(held) and self._is_exact() else b"%.17g" % held
+        return b"%d" % held if type(held) is int else None
 
     def _abort(self, text: bytes) -> Reply:
         """Return an error to the script. Redis would not give it, so the script's writes are discarded."""
@@ -587,13 +602,6 @@ class Lua:
 def _deny_attribute_access(held: Any, name: Any, setting: bool) -> Any:
     """Deny scripts all access to the attributes of Python objects."""
     raise AttributeError("not for scripts")
-
-
-def _format_number(held: Any) -> Any:
-    """Format a Lua number as a command argument, or return None for other types."""
-    if isinstance(held, int) and not isinstance(held, bool):
-        return b"%d" % held
-    return b"%.17g" % held if isinstance(held, float) else None
 
 
 def _reject_call(args: list[bytes]) -> bytes:

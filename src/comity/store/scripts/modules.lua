@@ -1,13 +1,32 @@
--- The cjson and cmsgpack libraries of Redis's Lua. Takes helper functions, and returns both and a settings reset.
+-- The cjson and cmsgpack libraries of Redis's Lua. Takes helper functions, and returns both, a settings reset
+-- and `whole_argument`.
 local numbers, cross = ...
 local error, type, pairs, ipairs, select, tostring, tonumber, unpack = error, type, pairs, ipairs, select, tostring, tonumber, unpack
 local floor, huge, ldexp, concat = math.floor, math.huge, math.ldexp, table.concat
 local byte, char, format, gsub, sub, find = string.byte, string.char, string.format, string.gsub, string.sub, string.find
 
+local rawget = rawget
+
+-- Like Lua's C functions, these convert between strings and numbers.
+local function bad_argument(position, name, problem)
+  error(format("bad argument #%d to '%s' (%s)", position, name, problem), 4)
+end
+local function text_argument(value, name)
+  if type(value) == "number" then return tostring(value) end
+  if type(value) ~= "string" then bad_argument(1, name, "string expected, got " .. type(value)) end
+  return value
+end
+local function whole_argument(value, position, name)
+  local number = tonumber(value)
+  if not number then bad_argument(position, name, "number expected, got " .. type(value)) end
+  return number < 0 and 0 - floor(-number) or floor(number)
+end
+
 -- cjson
-local encode_depth, decode_depth, invalid_numbers = 1000, 1000, false
+local DEFAULTS = {encode_depth = 1000, decode_depth = 1000, encodes_invalid = false, decodes_invalid = true,
+  keeps_buffer = true, precision = 14, converts_sparse = false, sparse_ratio = 2, safe_size = 10}
+local settings  -- Those of the instance that is encoding or decoding.
 local null = newproxy()
-local cjson = {null = null, _NAME = "cjson", _VERSION = "2.1.0"}
 local escapes = {['"'] = '\\"', ["\\"] = "\\\\", ["\b"] = "\\b", ["\f"] = "\\f", ["\n"] = "\\n", ["\r"] = "\\r",
   ["\t"] = "\\t", ["/"] = "\\/", ["\127"] = "\\u007f"}
 local function escape(letter) return escapes[letter] or format("\\u%04x", byte(letter)) end
@@ -19,13 +38,19 @@ local function size_of(held)
     entries = entries + 1
   end
   if entries == 0 then return nil end
-  if most_key > 2 * entries and most_key > 10 then error("Cannot serialise table: excessively sparse array", 0) end
+  if settings.sparse_ratio > 0 and most_key > settings.sparse_ratio * entries and most_key > settings.safe_size then
+    if settings.converts_sparse then return nil end
+    error("Cannot serialise table: excessively sparse array", 0)
+  end
   return most_key
 end
 local function number_text(held)
-  if not invalid_numbers and (held ~= held or held == huge or held == -huge) then
-    error("Cannot serialise number: must not be NaN or Inf", 0)
+  if held ~= held or held == huge or held == -huge then
+    if not settings.encodes_invalid then error("Cannot serialise number: must not be NaN or Inf", 0) end
+    if settings.encodes_invalid == "null" then return "null" end
+    if held ~= held then return "nan" end
   end
+  if settings.precision < 14 and cross() and numbers.is_exact() then return format("%." .. settings.precision .. "g", held) end
   return format("%.14g", held)
 end
 local function encode(held, into, depth)
@@ -35,13 +60,13 @@ local function encode(held, into, depth)
   elseif kind == "boolean" then into[#into + 1] = tostring(held)
   elseif held == null or held == nil then into[#into + 1] = "null"
   elseif kind == "table" then
-    if depth > encode_depth then error("Cannot serialise, excessive depth (" .. depth .. ")", 0) end
+    if depth > settings.encode_depth then error("Cannot serialise, excessive depth (" .. depth .. ")", 0) end
     local size = size_of(held)
     into[#into + 1] = size and "[" or "{"
     if size then
       for at = 1, size do
         if at > 1 then into[#into + 1] = "," end
-        encode(held[at], into, depth + 1)
+        encode(rawget(held, at), into, depth + 1)
       end
     else
       local first = true
@@ -59,12 +84,6 @@ local function encode(held, into, depth)
     into[#into + 1] = size and "]" or "}"
   else error("Cannot serialise " .. kind .. ": type not supported", 0) end
 end
-function cjson.encode(...)
-  if select("#", ...) ~= 1 then error("bad argument #1 to 'encode' (expected 1 argument)", 2) end
-  local into = {}
-  encode((...), into, 1)
-  return concat(into)
-end
 local letters = {b = "\b", f = "\f", n = "\n", r = "\r", t = "\t"}
 local function utf8(code)
   if code < 0x80 then return char(code) end
@@ -79,7 +98,7 @@ end
 local function decode_string(text, at)
   local parts, start = {}, at + 1
   while true do
-    local stop = find(text, '["\\%c]', start)
+    local stop = find(text, '["\\%z]', start)
     if not stop then wrong(text, #text + 1, "string end") end
     parts[#parts + 1] = sub(text, start, stop - 1)
     local letter = sub(text, stop, stop)
@@ -103,11 +122,11 @@ end
 local function skip(text, at) return find(text, "[^ \t\r\n]", at) or #text + 1 end
 local words = {["true"] = true, ["false"] = false, null = null}
 local function decode(text, at, depth)
-  if depth > decode_depth then error("Found too many nested data structures (" .. depth .. ")", 0) end
   at = skip(text, at)
   local letter = sub(text, at, at)
   if letter == '"' then return decode_string(text, at) end
   if letter == "{" or letter == "[" then
+    if depth > settings.decode_depth then error("Found too many nested data structures (" .. depth .. ")", 0) end
     local found, close, place = {}, letter == "{" and "}" or "]", 1
     at = skip(text, at + 1)
     if sub(text, at, at) == close then return found, at + 1 end
@@ -130,32 +149,54 @@ local function decode(text, at, depth)
       at = at + 1
     end
   end
-  local start, stop = find(text, "^-?%d+%.?%d*[eE]?[+-]?%d*", at)
-  if start then
-    local found = tonumber(sub(text, start, stop))
-    if found then return found, stop + 1 end
+  local _, stop = find(text, "^[%w+-][%w.+-]*", at)
+  local token = sub(text, at, stop or 0)
+  local found = words[token]
+  if found == nil and (settings.decodes_invalid or not (find(token, "^-?[+%a]") or find(token, "^-?0[%dxX]"))) then
+    found = tonumber(token)
   end
-  start, stop = find(text, "^%a+", at)
-  local word = start and words[sub(text, start, stop)]
-  if word == nil then wrong(text, at, "value") end
-  return word, stop + 1
+  if found == nil then wrong(text, at, "value") end
+  return found, stop + 1
 end
-function cjson.decode(text)
-  if type(text) == "number" then text = tostring(text) end
-  if type(text) ~= "string" then error("bad argument #1 to 'decode' (string expected, got " .. type(text) .. ")", 2) end
-  local found, at = decode(text, 1, 1)
-  at = skip(text, at)
-  if at <= #text then wrong(text, at, "the end") end
-  return found
+local OPTIONS = {  -- The settings that the arguments of each function change.
+  encode_max_depth = {"encode_depth"}, decode_max_depth = {"decode_depth"}, encode_keep_buffer = {"keeps_buffer"},
+  encode_invalid_numbers = {"encodes_invalid"}, decode_invalid_numbers = {"decodes_invalid"},
+  encode_number_precision = {"precision"}, encode_sparse_array = {"converts_sparse", "sparse_ratio", "safe_size"},
+  decode_array_with_array_mt = {},
+}
+local function new_cjson()  -- Returns an instance, and a function that resets its settings.
+  local cjson, own = {null = null, _NAME = "cjson", _VERSION = "2.1.0"}, DEFAULTS
+  function cjson.new() return (new_cjson()) end
+  function cjson.encode(...)
+    if select("#", ...) ~= 1 then error("bad argument #1 to 'encode' (expected 1 argument)", 2) end
+    local into = {}
+    settings = own
+    encode((...), into, 1)
+    return concat(into)
+  end
+  function cjson.decode(text)
+    text, settings = text_argument(text, "decode"), own
+    local found, at = decode(text, 1, 1)
+    at = skip(text, at)
+    if at <= #text then wrong(text, at, "the end") end
+    return found
+  end
+  for name, fields in pairs(OPTIONS) do
+    cjson[name] = function(...)
+      if own == DEFAULTS then own = setmetatable({}, {__index = DEFAULTS}) end
+      local values = {...}
+      for at, field in ipairs(fields) do
+        local value = values[at]
+        if value ~= nil and type(DEFAULTS[field]) == "number" then own[field] = whole_argument(value, at, name)
+        elseif value ~= nil then own[field] = value == "null" and value or value == true or value == "on" end
+        values[at] = own[field]
+      end
+      return unpack(values, 1, #fields)
+    end
+  end
+  return cjson, function() own = DEFAULTS end
 end
-local function accepted() end
-cjson.encode_max_depth = function(most) encode_depth = floor(tonumber(most) or 1000) return encode_depth end
-cjson.decode_max_depth = function(most) decode_depth = floor(tonumber(most) or 1000) return decode_depth end
-cjson.encode_invalid_numbers = function(allowed) invalid_numbers = allowed == true return invalid_numbers end
-local function defaults() encode_depth, decode_depth, invalid_numbers = 1000, 1000, false end
-for _, name in ipairs({"encode_keep_buffer", "decode_invalid_numbers", "encode_sparse_array", "encode_number_precision", "decode_array_with_array_mt"}) do
-  cjson[name] = accepted
-end
+local cjson, defaults = new_cjson()
 
 -- cmsgpack
 local cmsgpack = {_NAME = "cmsgpack", _VERSION = "lua-cmsgpack 0.4.0"}
@@ -180,7 +221,7 @@ local function pack(held, into, depth)
   elseif kind == "number" then
     if held ~= floor(held) or held >= 2 ^ 63 or held < -2 ^ 63 then 
       cross()
-      into[#into + 1] = "\203" .. numbers.double(held)
+      into[#into + 1] = numbers.float(held)
     elseif held >= 0 then
       into[#into + 1] = held < 128 and char(held) or held < 256 and char(0xCC, held)
         or held < 65536 and "\205" .. whole(held, 2) or held < 2 ^ 32 and "\206" .. whole(held, 4) or "\207" .. whole(held, 8)
@@ -190,12 +231,13 @@ local function pack(held, into, depth)
         or "\211" .. (cross() and numbers.long(held))
     end
   elseif kind == "table" and depth <= 16 then
-    local size = 0
+    local size, most_key = 0, 0
     for key in pairs(held) do
       if type(key) ~= "number" or key < 1 or key ~= floor(key) then size = nil break end
       size = size + 1
+      if key > most_key then most_key = key end
     end
-    if size and size > 0 and held[size] == nil then size = nil end
+    if size ~= most_key then size = nil end
     if size then
       into[#into + 1] = headed(size, 0x90, 15, {false, 0xDC, 0xDD})
       for at = 1, size do pack(held[at], into, depth + 1) end
@@ -286,8 +328,12 @@ function unpack_value(text, at, depth, code)  -- `code` is the byte at `at`.
     size, at = read_whole(text, at, sizes[code])
     return read_string(text, at, size)
   end
+  if code == 0xD3 then  -- In two halves, because a double cannot hold the unsigned form of a negative number.
+    local high, low = read_whole(text, at, 4), read_whole(text, at + 4, 4)
+    return (high >= 2 ^ 31 and high - 2 ^ 32 or high) * 2 ^ 32 + low, at + 8
+  end
   if code >= 0xCC and code <= 0xCF then return read_whole(text, at, 2 ^ (code - 0xCC)) end
-  if code >= 0xD0 and code <= 0xD3 then
+  if code >= 0xD0 and code <= 0xD2 then
     local bytes = 2 ^ (code - 0xD0)
     local found
     found, at = read_whole(text, at, bytes)
@@ -311,14 +357,15 @@ local function several(text, at, limit)
   return found, count_found, at > #text and -1 or at - 1
 end
 function cmsgpack.unpack(text)
-  if type(text) ~= "string" then error("bad argument #1 to 'unpack' (string expected)", 2) end
-  local found, size = several(text, 1, huge)
+  local found, size = several(text_argument(text, "unpack"), 1, huge)
   return unpack(found, 1, size)
 end
 function cmsgpack.unpack_limit(text, limit, offset)
-  local found, size, at = several(text, (offset or 0) + 1, limit)
+  limit, offset = whole_argument(limit, 2, "unpack_limit"), whole_argument(offset or 0, 3, "unpack_limit")
+  if limit == 0 and offset == 0 then return cmsgpack.unpack(text) end
+  local found, size, at = several(text_argument(text, "unpack_limit"), offset + 1, limit)
   return at, unpack(found, 1, size)
 end
 function cmsgpack.unpack_one(text, offset) return cmsgpack.unpack_limit(text, 1, offset) end
 
-return cjson, cmsgpack, defaults
+return cjson, cmsgpack, defaults, whole_argument

@@ -166,6 +166,7 @@ for _, name in ipairs({"upper", "lower", "reverse", "sub", "format"}) do
 end
 strings.gfind = strings.gmatch
 strings.rep = function(text, times)
+  if type(text) == "number" then text = tostring(text) end
   if (#text) * times > 1024 * kilobytes then
     hit_limit = true
     error("resulting string too large", 2)
@@ -175,7 +176,7 @@ end
 getmetatable("").__index = strings
 getmetatable("").__metatable = false
 
-local cjson, cmsgpack, defaults = modules(numbers, cross)
+local cjson, cmsgpack, defaults, whole_argument = modules(numbers, cross)
 local function accepted() end
 
 -- bit and struct
@@ -232,32 +233,46 @@ local function caller(raises)
     return (result(command(...)))
   end
 end
+local WRONG_ARGUMENTS = "ERR wrong number or type of arguments"
+local function is_text(value) return type(value) == "string" or type(value) == "number" end
 local redis = {
   call = caller(true),
   pcall = caller(false),
   error_reply = function(text)
-    if type(text) ~= "string" then error("wrong number or type of arguments", 2) end
-    return {err = sub(text, 1, 1) == "-" and sub(text, 2) or find(text, "^[%u%d_]+ ") and text or "ERR " .. text}
+    if type(text) ~= "string" then return {err = WRONG_ARGUMENTS} end
+    if not (cross() and numbers.is_exact()) then
+      return {err = sub(text, 1, 1) == "-" and sub(text, 2) or find(text, "^[%u%d_]+ ") and text or "ERR " .. text}
+    end
+    local _, last = find(text, "^%Z*")
+    while byte(text, last) == 10 or byte(text, last) == 13 do last = last - 1 end
+    text = sub(text, sub(text, 1, 1) == "-" and 2 or 1, last)
+    return {err = find(text, " ", 1, true) and text or "ERR " .. text}  -- The first word is the error code.
   end,
   status_reply = function(text)
-    if type(text) ~= "string" then error("wrong number or type of arguments", 2) end
+    if type(text) ~= "string" then return {err = WRONG_ARGUMENTS} end
     return {ok = text}
   end,
   sha1hex = function(...)
     if select("#", ...) ~= 1 then error("wrong number of arguments", 2) end
-    local text = tostring((...))
+    local text = (is_text(...) or cross() and not numbers.is_exact()) and tostring((...)) or ""
     cross(text)
     return results(sha1hex(text))
   end,
   log = function(level, ...)
     if select("#", ...) < 1 then error("redis.log() requires two arguments or more.", 2) end
-    if type(level) ~= "number" then error("First argument must be a number (log level).", 2) end
-    if level < 0 or level > 3 then error("Invalid log level.", 2) end
-    local text = concat({...}, " ")
+    level = tonumber(level)
+    if not level then error("First argument must be a number (log level).", 2) end
+    if level <= -1 or level >= 4 then error("Invalid log level.", 2) end
+    local given, words = {...}, {}
+    for at = 1, select("#", ...) do
+      if is_text(given[at]) then words[#words + 1] = given[at] end
+    end
+    local text = concat(words, " ")
     cross(text)
     results(log(level, text))
   end,
   setresp = function(version)
+    version = floor(tonumber(version) or 0)
     if version ~= 2 and version ~= 3 then error("RESP version must be 2 or 3.", 2) end
     cross()
     call(false, version)
@@ -296,13 +311,6 @@ local function seeded(seed)
 end
 local shared_random = seeded(numbers.seed)
 local random = shared_random
-local function whole_argument(value, position, name)
-  local number = tonumber(value)
-  if not number then
-    error(format("bad argument #%d to '%s' (number expected, got %s)", position, name, type(value)), 3)
-  end
-  return number < 0 and -floor(-number) or floor(number)
-end
 local maths = {}
 for name, held in pairs(math) do maths[name] = held end
 function maths.randomseed(seed) random = seeded(whole_argument(seed, 1, "randomseed")) end
@@ -347,7 +355,7 @@ local world = {
     return unpack(held, from, to)
   end,
   getmetatable = function(held) return type(held) ~= "userdata" and getmetatable(held) or nil end, _VERSION = _VERSION,
-  collectgarbage = function() return 0 end,
+  collectgarbage = function(option) return option == "step" or 0 end, gcinfo = function() return 0 end,
 }
 local env
 local function missing(_, name)
@@ -369,7 +377,10 @@ end
 world.load = function(held, name)
   if type(held) == "string" then return world.loadstring(held, name) end
   local parts = {}
-  for part in held do parts[#parts + 1] = part end
+  for part in function() return held() end do
+    if part == "" then break end
+    parts[#parts + 1] = part
+  end
   return world.loadstring(concat(parts), name)
 end
 

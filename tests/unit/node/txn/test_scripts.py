@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.memory_client import started
 from tests.support.memory_cluster import Cluster, encode
 from tests.support.settled_cluster import settled_cluster
+
+from comity.formats.versions import Formats
 
 TRANSFER = """
 local from = tonumber(redis.call('GET', KEYS[1]) or 0)
@@ -28,6 +31,19 @@ def _empty(cluster: Cluster) -> None:
 
 def evaluate(cluster: Cluster, text: str, *rest: str | int, node: int = 1) -> bytes:
     return cluster.call(node, ("EVAL", text, *(rest or (0,))), within_ms=500)
+
+
+@pytest.mark.parametrize(
+    ("newest", "replies"),
+    [(10, ("15", "0.10000000000000001", "9 1 5", "ERR no job")), (11, ("15", "0.1", "5 2 8", "no job"))],
+)
+def test_library_results_change_only_with_format_11(newest: int, replies: tuple[str, ...]) -> None:
+    text = """return {
+      tostring((struct.unpack('d', struct.pack('d', ARGV[1])))), redis.call('ECHO', 0.1),
+      #cmsgpack.pack(1.5) .. ' ' .. bit.tobit(1.5) .. ' ' .. struct.size('!bi'),
+      redis.error_reply('no job').err
+    }"""
+    assert evaluate(started(1, formats=Formats(1, newest)), text, 0, 15) == encode(replies)
 
 
 def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None:

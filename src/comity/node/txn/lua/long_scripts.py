@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from comity.formats import resp
+from comity.formats.versions import WITH_EXACT_LUA
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import STOPPING
@@ -36,6 +37,7 @@ def new_interpreter(context: NodeContext, limits: LuaLimits) -> Lua:
         lambda level, text: context.log_event("script says", level=level, text=text),
         lambda: (context.wall_ms * 31 + context.node) & 0x7FFFFFFF,
         limits,
+        lambda: context.format >= WITH_EXACT_LUA,
     )
 
 
