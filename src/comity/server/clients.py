@@ -26,8 +26,6 @@ from comity.system.calls import tune_connection
 
 HIGH_WATER_BYTES = 1 << 20
 LOW_WATER_BYTES = 256 << 10
-KEEPALIVE_IDLE_S = 300
-"""The TCP keepalive time, as in Redis. It detects a dead client in minutes instead of two hours."""
 MAX_OVER_LIMIT_CLIENTS = 16
 """Connections accepted beyond the client limit, so that they can be sent an error."""
 SLICE_BYTES = 144 << 10
@@ -152,6 +150,19 @@ class ClientPort:
         self._next_connection_id = 1
         self._listeners: list[Listener] = []
         self.tls: Tls | None = None
+        self._keepalive_s = 0
+        driver.host.context.settings.watch(self._update_keepalive)
+
+    def _update_keepalive(self) -> None:
+        if (seconds := self.driver.host.context.settings.number("tcp-keepalive")) != self._keepalive_s:
+            self._keepalive_s = seconds
+            for transport in self._remote_transports():
+                self._tune(transport)
+
+    def _tune(self, transport: asyncio.Transport) -> None:
+        connection = transport.get_extra_info("socket")
+        if connection is not None and connection.family != socket.AF_UNIX:
+            tune_connection(connection, self._keepalive_s)
 
     def listen(self, address: str, tls: Tls | None = None) -> int:
         """Listen for clients on host:port, and return the bound port. Raises `AddressError`."""
@@ -224,9 +235,7 @@ class ClientPort:
         assert client.transport is not None
         self.clients[client.number] = client
         self._choose_paths(client.number)
-        connection = client.transport.get_extra_info("socket")
-        if connection is not None and connection.family != socket.AF_UNIX:
-            tune_connection(connection, KEEPALIVE_IDLE_S)
+        self._tune(client.transport)
         address = client.transport.get_extra_info("peername")
         name = join_address(address[0], address[1]) if address else ""
         user = self.tls.certificate_user(client.transport) if self.tls is not None else b""

@@ -42,12 +42,13 @@ _ADVICE_BY_REDIS_DIRECTIVE = {
             "client-query-buffer-limit",
             "slowlog-log-slower-than",
             "slowlog-max-len",
+            "tcp-keepalive",
             "timeout",
         )
     },
 }
 """A directive of redis.conf -> what replaces it. `{}` stands for its value, which no secret's entry shows."""
-_OTHER_DIRECTIVES = frozenset({"bind", "port", "include", "loadmodule", "unixsocket", "tcp-keepalive"})
+_OTHER_DIRECTIVES = frozenset({"bind", "port", "include", "loadmodule", "unixsocket"})
 _DIRECTIVE = r"(?m)^[ \t]*([A-Za-z][\w-]*)[ \t]+([^=\s].*)"
 _UNQUOTED_UNIT = r"=[ \t]*((?:[0-9][0-9.]{0,19} ?[A-Za-z]{1,12}){1,4})[ \t\r]*(?:$|[#,}])"
 MAX_LISTED_DIRECTIVES = 5

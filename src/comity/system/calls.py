@@ -313,10 +313,15 @@ def _set_tcp_option(connection: Any, value: int, *names: str) -> None:
 
 
 def tune_connection(connection: socket.socket, idle_s: int) -> None:
-    """Disable Nagle's algorithm, and enable keepalive, which detects a dead peer in about twice `idle_s`."""
+    """Disable Nagle's algorithm, and enable keepalive, which detects a dead peer in about twice `idle_s`.
+    An `idle_s` of 0 disables keepalive.
+    """
     with contextlib.suppress(OSError):
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, int(idle_s > 0))
     _set_tcp_option(connection, 1, "TCP_NODELAY")
+    if not idle_s:
+        return
+    idle_s = min(idle_s, 32767)  # Linux rejects more.
     _set_tcp_option(connection, idle_s, "TCP_KEEPIDLE", "TCP_KEEPALIVE")
     _set_tcp_option(connection, max(1, idle_s // 3), "TCP_KEEPINTVL")
     _set_tcp_option(connection, 3, "TCP_KEEPCNT")

@@ -10,6 +10,7 @@ import pytest
 
 from comity.node import NodeLimits
 from comity.node.clients.output_room import OutputRoom
+from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.server import clients
 from comity.server.clients import Client, ClientPort
 from comity.server.host_loop import HostLoop
@@ -65,7 +66,7 @@ class Port:
             clients=SimpleNamespace(
                 connections={n: SimpleNamespace(permissions=True) for n in range(10)}, output_room=self.room
             ),
-            context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0)),
+            context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0), settings=DynamicConfig()),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
                 is_waiting=lambda _: False,
@@ -240,6 +241,7 @@ class Input:
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits()),
             client_input=client_input,
+            context=SimpleNamespace(settings=DynamicConfig()),
             clients=SimpleNamespace(has_work=True, output_room=OutputRoom(print)),
             fast_path=SimpleNamespace(after_client_input=lambda: None),
         )

@@ -16,6 +16,7 @@ from comity.formats.keyspace_names import is_database_keyspace
 from comity.formats.versions import (
     WITH_CHANGE_FEED,
     WITH_COLLECTIONS,
+    WITH_CONNECTION_SETTINGS,
     WITH_DATABASES,
     WITH_EXPORTS,
     WITH_LARGE_COLLECTIONS,
@@ -422,6 +423,13 @@ SETTINGS = {
         quantity_parser("s", 0, 1 << 31),
         "Idle timeout for clients in seconds; 0 disables it.",
         per_node=True,
+    ),
+    "tcp-keepalive": Setting(
+        "300",
+        quantity_parser("s", 0, (1 << 31) - 1),
+        "Seconds of silence after which TCP probes a client, also on open connections; 0 disables that.",
+        per_node=True,
+        since=WITH_CONNECTION_SETTINGS,
     ),
     "comity-script-milliseconds": Setting(
         "300000",
