@@ -122,6 +122,7 @@ from comity.node.txn.lua.statuses import ScriptStatuses
 from comity.node.txn.reply.node_commands import NestedNodeCommands
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.retries import Retries
+from comity.node.txn.route.bundles import Bundles
 from comity.node.txn.route.cross_shard import CrossShardRouter
 from comity.node.txn.route.exec import ExecRouter
 from comity.node.txn.route.multi import MultiQueue
@@ -314,6 +315,7 @@ class Components:
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
         execs = ExecRouter(*stage, databases, nested, runner, self.speculator, committer, self.cross_shard)
+        self.bundles = Bundles(*common, runner, upcalls.dispatch)
         self.multi, self.watches = MultiQueue(*common, order, execs), WatchCommands(*stage)
 
     def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:
@@ -492,6 +494,7 @@ class Components:
             scatter_gather=self.scatter_gather,
             databases=self.databases,
             flushes=Flushes(*self._common_arguments, self.databases, self.scatter_gather, self.recorder),
+            dequeue_bundle=self.bundles.dequeue,
         )
         has_gate = self.config.minds_waiting_clients and not self.config.charters_only
         is_negotiated = self.reconciler.cluster_version.is_negotiated if has_gate else lambda: True

@@ -94,6 +94,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether this internal connection runs one shard's part of a client's command. MONITOR and the audit log
     skip it, because they have seen the whole command.
     """
+    is_tentative: bool = False
+    """Whether this internal connection runs a bundle, which gives up where a transaction would persist."""
     proxied_group: int = NO_GROUP
     """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
     replica that may serve them. Otherwise `NO_GROUP`.
@@ -131,6 +133,8 @@ class Connection(msgspec.Struct, eq=False):
     """Whether pipelined reads are sent to one shard at a time instead of in parallel, because their replies
     were too large to buffer.
     """
+    unbundled_until: int = 0
+    """The value of `answered_commands` before which no bundle is attempted."""
     has_waited: bool = False
     """Whether the current pipeline has waited for a window, or behind a request that timed out. Its commands
     then do not wait again for a group that is stalled.
@@ -319,6 +323,24 @@ class Connection(msgspec.Struct, eq=False):
     def read_serially(self) -> None:
         """Send the rest of the pipeline to one group at a time, because its replies are too large."""
         self.serial_reads, self.covered_reads = True, 0
+
+    def may_bundle(self) -> bool:
+        """Return whether this is a client with no state that applies to just one of its next commands."""
+        return self.number > 0 and not (
+            self.on_cluster_port
+            or self.is_uncounted
+            or self.multi.watches
+            or self.multi.unconfirmed_watch
+            or self.subscriber.subscriptions
+            or self.subscriber.tracking
+            or self.tracing.parent
+            or self.recording
+            or (self.maybe_executed and self.may_have_executed(self.queue[0]))
+        )
+
+    def run_one_by_one(self, count: int) -> None:
+        """Keep the next `count` commands out of bundles."""
+        self.unbundled_until = self.answered_commands + count
 
     def suspend(self) -> None:
         """Dispatch nothing until `resume`."""
@@ -629,6 +651,16 @@ class Connection(msgspec.Struct, eq=False):
             has_waited=self.has_waited,
             is_uncounted=True,
         )
+
+    def fork_bundle(
+        self, number: int, now_ns: int, commands: list[tuple[CommandInfo, list[bytes]]]
+    ) -> Connection:
+        """Return a tentative fork whose next command is the EXEC of a transaction with `commands`."""
+        fork = self.fork(number, now_ns)
+        fork.is_tentative, fork.login, fork.options = True, self.login, self.options
+        fork.multi.reopen(commands, {})
+        fork.enqueue([[b"EXEC"]], 0)
+        return fork
 
     def pin(self, group_key: int) -> None:
         """Keep a fork's commands from being rerouted to another group."""

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from operator import attrgetter
 
 from comity.formats.skipped_requests import SkippedRequest
@@ -144,7 +144,7 @@ class ClientManager:
             connection.count_traffic(True)
             self.context.metrics.probe_connections -= 1
         elif request.level != APPLIED:  # The dispatcher does not count requeued reads again.
-            self.stats.add_calls(request.commands, -1)
+            self.stats.add_calls([*request.commands, *islice(connection.queue, connection.covered_reads)], -1)
 
     def remove(self, number: int) -> None:
         """Release everything that is held for a closed connection."""

@@ -7,7 +7,7 @@ commands that `DirectDispatch` accepts are not queued, and so bypass the dispatc
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from itertools import islice
 from operator import itemgetter
@@ -72,6 +72,8 @@ class Executors:
     databases: Databases
     """Runs the reads of databases that do not exist."""
     flushes: Flushes
+    dequeue_bundle: Callable[[Connection], ClientRequest | None]
+    """Takes the pipelined transactions and scripts that can run as one, with the commands between them."""
 
 
 class Dispatcher:
@@ -139,6 +141,12 @@ class Dispatcher:
                 return self._dequeue_alone(connection, self.executors.multi, info)
             elif connection.subscriber.subscriptions and connection.protocol == 2:
                 return self._dequeue_alone(connection, self.executors.subscribed, info)
+            elif (
+                len(queue) > 2
+                and (info.runs_script or info.name == "multi" or connection.last_command == "publish")
+                and (request := self.executors.dequeue_bundle(connection)) is not None
+            ):
+                return request
             elif info.runs_script:
                 return self._dequeue_alone(connection, self.executors.scripts, info)
             elif info.may_block and connection.proxied_group == NO_GROUP and info.blocks_with(args):

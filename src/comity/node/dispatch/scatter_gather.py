@@ -4,15 +4,15 @@ This works for commands whose parts are independent, as declared by their tips i
 is not atomic: other clients may see one part done before another. A part runs on an internal connection,
 so it is parked and rerouted during a migration like any client's command.
 
-A pipeline of writes, or of reads, is split in the same way: in order within each group, and in parallel
-across groups. If read replies are too large to buffer, the remaining reads are retried one group at a time,
-which lets the client's backpressure take effect.
+A pipeline of plain commands is split in the same way: in order within each group, and in parallel across
+groups. If it has only reads, and their replies are too large to buffer, the remaining ones are retried one
+group at a time, which lets the client's backpressure take effect. Reads join writes only if they are small.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict, deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -30,6 +30,7 @@ from comity.node.dispatch.admission import Admission, unsupported_level_error
 from comity.node.dispatch.flush_retries import remaining_groups, retry_flush
 from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
+from comity.node.dispatch.reply_estimate import ReplyEstimate
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
 from comity.node.groups.base import GroupGuarantees, GroupHandle
 from comity.node.groups.internal_requests import anonymous_session, size_of
@@ -96,6 +97,8 @@ class ScatterGather(GroupHandle):
         """Executes the commands that are queued on a connection."""
         self.buffered_bytes = 0
         """The total size of the replies that are buffered until other groups respond."""
+        self._expected_bytes = 0
+        """The sum of the `ReplyEstimate`s of the running pipelines."""
         self._local_readers: dict[tuple[int, int], Connection] = {}
         """The connections that local reads share, by group number and RESP version."""
 
@@ -197,60 +200,70 @@ class ScatterGather(GroupHandle):
     # -- pipelines
 
     def parallel_request(self, connection: Connection) -> ClientRequest | None:
-        """Dequeue consecutive writes, or consecutive reads, that several groups can execute in parallel.
+        """Dequeue consecutive plain commands that several groups can execute in parallel.
 
         Return None if the pipeline does not start with such commands.
         """
         queue = connection.queue
-        commands: list[list[bytes]] = []
         if (
             connection.proxied_group != NO_GROUP
             or connection.is_subrequest
             or connection.subscriber.tracking is not None
         ):
             return None
-        info = self.admission.batchable_command(connection, queue[0])
-        if info is None or info.kind not in (LOG, READ) or (info.kind == READ and connection.serial_reads):
+        estimate = ReplyEstimate(self.context.bounds, self.buffered_bytes + self._expected_bytes)
+        routes = self._parallel_routes(connection, estimate)
+        leading = list(islice(routes, LOOKAHEAD_COMMANDS))
+        if len({group for _, group in leading}) < 2 or (
+            leading[0][0].kind == READ and connection.serial_reads
+        ):
             return None
-        first = self._parallel_group(connection, queue[0], info.kind)
-        following = (
-            self._parallel_group(connection, args, info.kind) for args in islice(queue, 1, LOOKAHEAD_COMMANDS)
-        )
-        if first is None or next((other for other in following if other is not first), None) is None:
-            return None
-        total = len(queue)
-        while queue and len(commands) < self.context.bounds.batch_commands:
-            if self._parallel_group(connection, queue[0], info.kind) is None:
-                break
-            commands.append(queue.popleft())
+        leading += routes
+        count, mode = len(leading), READ if all(info.kind == READ for info, _ in leading) else LOG
+        total, commands = len(queue), [queue.popleft() for _ in range(count)]
         self.clients.stats.add_calls(commands, 1)
-        now_ns = self.context.now_ns
-        request = ClientRequest(connection, self, info, info.kind, "", commands, now_ns, count=len(commands))
+        request = ClientRequest(
+            connection, self, leading[0][0], mode, "", commands, self.context.now_ns, 0, count
+        )
+        request.output_bytes = estimate.total_bytes
+        self._expected_bytes += request.output_bytes
         connection.on_dequeued(request, total)
         return request
 
-    def _parallel_group(self, connection: Connection, args: list[bytes], kind: int) -> GroupHandle | None:
-        """Return the group of a command of `kind`, or None if the command cannot run in parallel with others.
+    def _parallel_routes(
+        self, connection: Connection, estimate: ReplyEstimate
+    ) -> Iterator[tuple[CommandInfo, GroupHandle]]:
+        """Yield the metadata and group of each queued command, while they can run in parallel.
 
         Only linearizable commands on one group qualify, because the weaker levels guarantee an order across
-        keys.
+        keys. Reads and writes are mixed only while `estimate` allows it.
         """
-        info = self.admission.batchable_command(connection, args)
-        if info is None or not info.first_key or info.kind != kind:
-            return None
-        group = self.router.tables[connection.database].route_command(info, args)
-        if group.closed_reason or group.frozen or (connection.session.level or group.level) != LINEARIZABLE:
-            return None
-        return group
+        table, level, queue = (
+            self.router.tables[connection.database],
+            connection.session.level,
+            connection.queue,
+        )
+        infos, estimated = [], 0
+        for args in islice(queue, self.context.bounds.batch_commands):
+            info = self.admission.batchable_command(connection, args)
+            if info is None or not info.first_key or info.kind not in (LOG, READ):
+                return
+            group = table.route_command(info, args)
+            if group.closed_reason or group.frozen or (level or group.level) != LINEARIZABLE:
+                return
+            infos.append(info)
+            if estimated or info.kind != infos[0].kind:
+                if not all(estimate.add(table, infos[at], queue[at]) for at in range(estimated, len(infos))):
+                    return
+                estimated = len(infos)
+            yield info, group
 
     def _split_pipeline(self, request: ClientRequest) -> list[SubRequest]:
         """Split a pipeline into one sub-request for each group."""
         found: dict[int, tuple[GroupHandle, list[int]]] = {}
+        table, by_name = self.router.tables[request.connection.database], self.admission.command_index.by_name
         for position, args in enumerate(request.commands):
-            group = (
-                self._parallel_group(request.connection, args, request.mode)
-                or self.router.unknown_placeholder
-            )
+            group = table.route_command(by_name[args[0].upper()], args)
             found.setdefault(group.number, (group, []))[1].append(position)
         return [
             self.sub_request(
@@ -376,6 +389,7 @@ class ScatterGather(GroupHandle):
     def _finish_pipeline(self, fan_out: FanOut) -> None:
         """Deliver a pipeline's replies up to the first abandoned read, and requeue the rest."""
         request = fan_out.request
+        self._expected_bytes -= request.output_bytes
         found = {
             position: reply
             for part in fan_out.parts

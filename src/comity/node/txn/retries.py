@@ -43,6 +43,8 @@ CONFLICTS_BEFORE_HOLD = 3
 """The number of conflicts after which a short script holds back the other writes to its group. A long script
 does so after the first.
 """
+MAX_TENTATIVE_CONFLICTS = 2
+"""The number of conflicts at which a bundle gives up."""
 BACKOFF_NS = MILLISECOND_NS
 MAX_BACKOFF_NS = 32 * MILLISECOND_NS
 """The upper bound of the randomized backoff before an aborted two-phase commit is retried."""
@@ -99,6 +101,14 @@ class Retries:
         else:
             self.order.send(txn, resp.null_array(connection.protocol) if reason == CHANGED else reason)
 
+    def drops_bundle(self, txn: Transaction) -> bool:
+        """Fail an attempt and return True if it is a bundle, whose commands then run one by one.
+        Call this before anything that a pipeline must not cause, such as holding up other clients.
+        """
+        if is_tentative := txn.request.connection.is_tentative:
+            self.order.send(txn, CONTENTION_ERROR)
+        return is_tentative
+
     def fail_all(self, txns: Sequence[Transaction], reason: bytes) -> None:
         """End the attempts of a batch, which is in the order of execution."""
         if reason in MISROUTED:
@@ -135,10 +145,10 @@ class Retries:
                 self.fail(txn, error)
 
         flushes, txn.unrecorded_flushes = txn.unrecorded_flushes, ()
-        if flushes:
-            self.recorder.record(txn.request.connection, (), flushes, done)
-        else:
+        if not flushes:
             self.lease.catch_up(done)
+        elif not self.drops_bundle(txn):
+            self.recorder.record(txn.request.connection, (), flushes, done)
 
     # -- conflicts
 
@@ -152,7 +162,7 @@ class Retries:
             txn.conflicts, txn.footprint = txn.conflicts + 1, frozenset()  # It may access undeclared keys.
             if txn.conflicts >= MIN_ATTEMPTS and txn.request.arrived_ns <= late_ns:
                 self.order.send(txn, SCRIPT_CONTENTION_ERROR)
-            else:
+            elif txn.conflicts < MAX_TENTATIVE_CONFLICTS or not self.drops_bundle(txn):
                 again.append(txn)
         return again[::-1]
 
@@ -166,6 +176,8 @@ class Retries:
             self.fail(txn, vote)
         elif not self.gives_up(txn):
             txn.conflicts += 1
+            if txn.conflicts >= MAX_TENTATIVE_CONFLICTS and self.drops_bundle(txn):
+                return None
             limit_ns = BACKOFF_NS if is_local else min(BACKOFF_NS << min(txn.conflicts, 8), MAX_BACKOFF_NS)
             return self.context.now_ns + (
                 limit_ns * int.from_bytes(self.context.random_bytes(2), "big") >> 16

@@ -44,6 +44,8 @@ from comity.store.state.key_versions import has_changed
 
 MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
+MAX_BUNDLE_FETCH_BYTES = 1 << 20
+"""A bundle that needs more from one group fails, so that its commands run where their keys are."""
 BYTES_PER_ARGUMENT = 64
 """This much fetched data is expected to cost as much time as one argument of a request."""
 TOO_MANY_FETCH_ROUNDS = (
@@ -117,6 +119,8 @@ class FetchedKeysExecutor(Stage):
     def _fetch_keys(self, attempt: Attempt, keys: Sequence[DatabaseKey]) -> None:
         """Fetch keys. From cluster format 8 on, only the needed parts of a large collection are fetched."""
         limit, version = self.context.request_limits.transaction_bytes, attempt.catalogue_version
+        if attempt.txn.request.connection.is_tentative:
+            limit = min(limit, MAX_BUNDLE_FETCH_BYTES)
         parts: dict[tuple[int, GroupHandle], list[bytes]] = {}
         for database, key in keys:
             parts.setdefault((database, self.router.tables[database].route_key(key)), []).append(key)
@@ -210,6 +214,8 @@ class FetchedKeysExecutor(Stage):
             if overlay.abort_reason != OUTGROWN or fetched.is_incomplete:
                 self._conclude(attempt, overlay, outcomes)
                 return
+        if self.retries.drops_bundle(txn):
+            return
         txn.is_long = True
         runs: list[Run] = []
 

@@ -267,7 +267,7 @@ class ReplicaExecutor(Stage):
                     fetch_records(group, txn, missed, self._restarter(group, txn))
                 elif overlay.abort_reason != OUTGROWN:
                     self._divert(group, txn, overlay.abort_reason)
-                else:
+                elif not self.retries.drops_bundle(txn):
                     txn.is_long, txn.footprint = True, frozenset()
                     waiting.appendleft(txn)
                 break

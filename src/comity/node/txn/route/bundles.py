@@ -1,0 +1,279 @@
+"""Runs the transactions, scripts and other commands of a pipeline together, as one transaction: a *bundle*.
+
+A MULTI or a script may have to be retried, and a script may access any key, so nothing can start behind one
+until it has committed. One by one, each would cost a round trip. A bundle costs one EXEC, and since
+it is atomic, no client sees its commands out of order, not even across shards or after a retry.
+
+The EXEC runs on a tentative fork of the connection, and so takes the usual path. The client has not asked for
+atomicity, and must not pay for it: if the bundle fails, runs long or keeps conflicting, it has had no effect,
+and its commands run one by one. Only an unknown outcome is passed on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
+
+import msgspec
+
+from comity.formats import resp
+from comity.formats.reply_arrays import split_array
+from comity.formats.versions import WITH_WHOLE_REQUESTS
+from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
+from comity.node.clients.connection import NO_GROUP, Connection
+from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.dispatch.local import Commands
+from comity.node.dispatch.reply_estimate import ReplyEstimate
+from comity.node.groups.base import GroupHandle, RemoteGroup
+from comity.node.runtime.errors import NO_QUORUM, TIMEOUT_PREFIXES
+from comity.node.txn.lua.runner import ScriptRunner
+from comity.node.txn.participants import cross_shard_rejection
+from comity.node.txn.route.multi import QUEUED
+from comity.node.txn.transaction import QueuedCommands
+from comity.replica import LINEARIZABLE
+from comity.store import execution
+from comity.store.command_table import keys_of
+from comity.units import SECOND_NS
+
+MAX_COMMANDS = 256
+MAX_BYTES = 128 << 10
+MAX_PLAIN_RUN = 16
+"""A bundle ends after this many plain commands in a row, which share a round trip anyway."""
+MIN_WAITS = 3
+MIN_WAITS_WITH_LOCKS = 5
+"""How often the commands would have to wait for a group, for a bundle to pay: in one log entry, and with
+two-phase commit.
+"""
+PAUSE_NS = SECOND_NS
+"""After a bundle with locks has failed, the node makes no other for this long."""
+
+
+class Bundle(msgspec.Struct, eq=False):
+    """The commands at the head of a connection's queue that can run as one transaction."""
+
+    steps: list[QueuedCommands] = []
+    """Each is one command, or a whole transaction from MULTI to EXEC."""
+    count: int = 0
+    """The number of commands in all steps."""
+    waits: int = 0
+    """How often the steps would wait for a group if they ran one by one."""
+    groups: dict[GroupHandle, None] = {}
+    keys: set[tuple[int, bytes]] = set()
+    """The declared keys, with their database."""
+    has_scripts: bool = False
+    has_publications: bool = False
+
+    @property
+    def takes_locks(self) -> bool:
+        """Whether the bundle needs two-phase commit."""
+        is_remote = any(isinstance(group, RemoteGroup) for group in self.groups)
+        return len(self.groups) > 1 or (self.has_scripts and is_remote)
+
+
+@dataclass(eq=False)
+class Bundles(Commands):
+    """The executor of bundles."""
+
+    runner: ScriptRunner
+    dispatch: Callable[[Connection], None]
+    _running: dict[ClientRequest, Bundle] = field(default_factory=dict)
+    _running_commands: int = 0
+    _paused_until_ns: int = 0
+
+    # -- choosing the commands
+
+    def dequeue(self, connection: Connection) -> ClientRequest | None:
+        """Dequeue a bundle, or return None if the first command has to take its own path."""
+        queue = connection.queue
+        if connection.outstanding or connection.answered_commands < connection.unbundled_until:
+            return None
+        name = queue[0][0].upper()
+        if name == b"MULTI" and queue[-1][0].upper() == b"EXEC" and queue.index(queue[-1]) == len(queue) - 1:
+            return None  # The usual case: one transaction.
+        if name == b"PUBLISH" or not self._may_bundle(connection):
+            return None
+        bundle = self._collect(connection)
+        if not self._pays(bundle):
+            connection.run_one_by_one(bundle.count)
+            return None
+        total, info = len(queue), bundle.steps[0][-1][0]
+        commands = [queue.popleft() for _ in range(bundle.count)]
+        self.clients.stats.add_calls(commands, 1)
+        request = ClientRequest(
+            connection, self, info, LOG, "", commands, self.context.now_ns, 0, bundle.count
+        )
+        connection.on_dequeued(request, total)
+        self._running[request] = bundle
+        self._running_commands += bundle.count
+        return request
+
+    def _may_bundle(self, connection: Connection) -> bool:
+        """Return whether the node has room for a bundle, and no feature has to see each command run."""
+        clients, context = self.clients, self.context
+        return (
+            connection.may_bundle()
+            and context.format >= WITH_WHOLE_REQUESTS
+            and self._running_commands < context.bounds.batch_commands
+            and self.router.tables[connection.database].exists
+            and not (clients.pause.until_ns or clients.monitor.monitors or clients.audit.audited_commands)
+            and self._check(connection, [b"EXEC"]) is not None
+        )
+
+    def _check(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
+        """Return a command's metadata if it is valid and permitted, and does the same in a transaction."""
+        admission = self.admission
+        info = admission.command_index.find(args[0])
+        if info is None or not info.min_args <= len(args) <= info.max_args:
+            return None
+        if not (info.runs_script or info.name in ("multi", "exec", "publish")):
+            is_keyed = (
+                info.kind != LOCAL and info.first_key and not (info.is_range_command or info.reads_patterns)
+            )
+            return admission.batchable_command(connection, args) if is_keyed else None
+        if connection.login.needs_acl_check and admission.access.denial(connection, info, args) is not None:
+            return None
+        return None if info.runs_script and self.runner.lacks_script(args) else info
+
+    def _steps(self, connection: Connection) -> Iterator[QueuedCommands]:
+        """Yield the steps at the head of the queue, as far as they pass `_check` and the size limits."""
+        limits, step = self.context.request_limits, []
+        room = min(MAX_BYTES, limits.transaction_bytes // 64)
+        for args in islice(connection.queue, min(MAX_COMMANDS, limits.transaction_commands)):
+            room -= sum(map(len, args))
+            if room < 0 or (info := self._check(connection, args)) is None:
+                return
+            step.append((info, args))
+            if info.name == ("multi" if len(step) > 1 else "exec"):
+                return
+            if step[0][0].name != "multi" or info.name == "exec":
+                yield step
+                step = []
+
+    def _collect(self, connection: Connection) -> Bundle:
+        bundle, estimate, plain_run = Bundle(), ReplyEstimate(self.context.bounds), 0
+        last_batch: object = None
+        for step in self._steps(connection):
+            info, args = step[0]
+            plain_run = 0 if info.kind == LOCAL or info.runs_script else plain_run + 1
+            if plain_run > MAX_PLAIN_RUN or (groups := self._add(bundle, step, connection, estimate)) is None:
+                break
+            # Plain commands share a wait without a bundle too, and so do the scripts of one group.
+            batch: object = "plain" if plain_run else None
+            if info.runs_script and len(groups) == 1 and not self.runner.awaits_lease(args):
+                batch = groups
+            bundle.waits += bool(groups) and (batch is None or batch != last_batch)
+            last_batch = batch
+        return bundle
+
+    def _add(
+        self, bundle: Bundle, step: QueuedCommands, connection: Connection, estimate: ReplyEstimate
+    ) -> dict[GroupHandle, None] | None:
+        """Add a step to a bundle and return its groups, or return None if the bundle has to end before it."""
+        table = self.router.tables[connection.database]
+        groups: dict[GroupHandle, None] = {}
+        for info, args in step:
+            if info.name == "publish":
+                # It runs after the commit, so it would follow the messages of later writes and scripts.
+                if self._sends_notifications():
+                    return None
+                bundle.has_publications = True
+            elif info.name not in ("multi", "exec"):
+                keys = keys_of(info.command, args)
+                owners = table.route_keys(keys) if keys else [table.route_command(info, args)]
+                if (info.runs_script and bundle.has_publications) or not estimate.add(table, info, args):
+                    return None
+                groups.update(dict.fromkeys(owners))
+                bundle.keys.update([(connection.database, key) for key in keys])
+                bundle.has_scripts |= info.runs_script
+        if not all(group in bundle.groups or self._accepts(connection, group) for group in groups):
+            return None
+        bundle.steps.append(step)
+        bundle.count += len(step)
+        bundle.groups |= groups
+        return groups
+
+    def _accepts(self, connection: Connection, group: GroupHandle) -> bool:
+        """Return whether a group takes any command now, so that it would not hold up the others' commands."""
+        return (
+            (connection.session.level or group.level) == LINEARIZABLE
+            and not group.deadlines.is_stalled(False)
+            and cross_shard_rejection(self, [group], [group]) is None
+        )
+
+    def _sends_notifications(self) -> bool:
+        return bool(self.context.settings.text("notify-keyspace-events"))
+
+    def _pays(self, bundle: Bundle) -> bool:
+        """Return whether a bundle is likely to be faster than its steps. Bundles that lock the same key would
+        wait for each other, and two-phase commit can change the names of keyspace events.
+        """
+        if not bundle.takes_locks:
+            return bundle.waits >= MIN_WAITS
+        return (
+            bundle.waits >= MIN_WAITS_WITH_LOCKS
+            and self.context.now_ns >= self._paused_until_ns
+            and not self._sends_notifications()
+            and all(bundle.keys.isdisjoint(other.keys) for other in self._running.values())
+        )
+
+    # -- running
+
+    def submit(self, request: ClientRequest) -> None:
+        """Start the bundle that `dequeue` has returned."""
+        request.begin(LOG, NO_GROUP)
+        request.bar_pipelining()
+        commands = [each for step in self._running[request].steps for each in step if _needs_group(each[0])]
+        fork = request.connection.fork_bundle(-self.context.next_request_id(), self.context.now_ns, commands)
+        fork.divert_output(partial(self._on_output, request, fork))
+        self.dispatch(fork)
+
+    def _on_output(self, request: ClientRequest, fork: Connection) -> None:
+        if not fork.output:
+            return  # EXEC has been requeued.
+        fork.close_internal()
+        connection, reply, bundle = request.connection, fork.output[0], self._running.pop(request)
+        self._running_commands -= bundle.count
+        if reply[:1] == b"*":
+            results = iter(split_array(reply))
+            for step in bundle.steps:
+                self._answer(request, step, self._result(connection, step, results))
+        elif reply.startswith(b"-INDETERMINATE") or reply == execution.INTERNAL_ERROR:
+            for step in bundle.steps:
+                info = step[0][0]
+                self._answer(
+                    request, step, NO_QUORUM if info.kind == READ or info.name == "publish" else reply
+                )
+        else:
+            if bundle.takes_locks:
+                self._paused_until_ns = self.context.now_ns + PAUSE_NS
+            if reply.startswith(TIMEOUT_PREFIXES):
+                connection.on_waited()
+            connection.run_one_by_one(bundle.count)
+            connection.enqueue((), request.size)
+            self.clients.requeue([request])
+
+    def _result(self, connection: Connection, step: QueuedCommands, results: Iterator[bytes]) -> bytes:
+        """Return the last reply of a step that has committed, and publish its messages."""
+        run_local = self.runner.node_commands.run_local
+        replies = [
+            next(results) if _needs_group(info) else run_local(connection, info, args) or resp.OK
+            for info, args in (step[1:-1] if len(step) > 1 else step)
+        ]
+        return resp.array(replies) if len(step) > 1 else replies[0]
+
+    def _answer(self, whole: ClientRequest, step: QueuedCommands, reply: bytes) -> None:
+        """Answer and count a step as if it had run by itself."""
+        connection, (info, args) = whole.connection, step[-1]
+        if len(step) > 1:
+            connection.finish(len(step) - 1)
+            connection.add_replies([resp.OK, *[QUEUED] * (len(step) - 2)])
+            connection.begin_exec(step[1:-1])
+        connection.note_command(info.label)
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], whole.arrived_ns)
+        self.clients.deliver([request], [reply])
+
+
+def _needs_group(info: CommandInfo) -> bool:
+    return info.kind != LOCAL or info.runs_script
