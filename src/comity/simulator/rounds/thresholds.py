@@ -61,6 +61,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.types.set_algebra.STEP_MEMBERS": (2,),
     "store.types.streams.pel.STEP_IDS": (2,),
     "store.types.lists.commands.SCAN_STEP_ELEMENTS": (3,),
+    "node.txn.route.bundles.MIN_WAITS": (1,),
+    "node.txn.route.bundles.MIN_WAITS_WITH_LOCKS": (1, 2),
     "store.script_forms.MAX_DRAFT_BYTES": (24, 120),
     "store.types.lists.drafts.READ_AHEAD_ELEMENTS": (2,),
     "store.types.lists.drafts.MAX_SEARCHED_ELEMENTS": (4,),
