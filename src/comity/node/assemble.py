@@ -119,6 +119,7 @@ from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.long_scripts import LongScripts
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.lua.statuses import ScriptStatuses
+from comity.node.txn.participants import unsupported_error
 from comity.node.txn.reply.node_commands import NestedNodeCommands
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.retries import Retries
@@ -284,7 +285,13 @@ class Components:
         self.recorder = DestructiveRecorder(
             *common, self.metadata_group, self.databases, upcalls.after_recovery_point
         )
-        self.blocked_clients = BlockedClients(*common)
+        self.blocked_clients = BlockedClients(
+            *common,
+            self.peers,
+            lambda group: not unsupported_error(self.router, group),
+            upcalls.attempt_across_groups,
+        )
+        self.key_subscriptions = self.blocked_clients.subscriptions
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client)
 
@@ -545,6 +552,12 @@ class Components:
                 messages.SubscriberUpdate, self.pubsub.remote.on_update
             ),
             messages.KIND_SUBSCRIBER_ACK: decoding_handler(messages.SubscriberAck, self.pubsub.feed.on_ack),
+            messages.KIND_KEY_SUBSCRIPTION: decoding_handler(
+                messages.KeySubscription, self.key_subscriptions.on_request
+            ),
+            messages.KIND_KEY_CHANGES: decoding_handler(
+                messages.KeyChanges, self.key_subscriptions.on_notice
+            ),
             messages.KIND_CLIENT_QUERY: decoding_handler(messages.ClientQuery, queries.on_query),
             messages.KIND_CLIENT_QUERY_RESULT: decoding_handler(
                 messages.ClientQueryResult, queries.on_result
@@ -613,6 +626,9 @@ class _Upcalls:
     ) -> None:
         self._node.backup.after_recovery_point(groups, until_ns, then)
 
+    def attempt_across_groups(self, request: ClientRequest, keys: list[bytes], is_retry: bool) -> None:
+        self._node.cross_shard.attempt(request, keys, is_retry)
+
     def create_database(self, database: int, done: Callable[[bytes], None]) -> None:
         self._node.database_creator.create(database, done)
 
@@ -624,6 +640,7 @@ class _Upcalls:
 
     def on_link_down(self, peer: NodeId) -> None:
         self._node.pubsub.feed.on_link_down(peer)
+        self._node.key_subscriptions.on_link_down(peer)
         self._node.pubsub.remote.on_link_down(peer)
         self._node.client_commands.queries.on_link_down(peer)
 

@@ -352,7 +352,7 @@ class Host(Components):
             self.reconciler.tick()
         if self.speculator.dirty_groups:
             self.speculator.tick()
-        if self.blocked_clients.waiters:
+        if self.key_subscriptions.shards:
             self.blocked_clients.tick()
 
     def _apply_entries(self, group: LocalReplica) -> bool:

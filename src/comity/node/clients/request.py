@@ -12,9 +12,10 @@ from typing import Protocol
 
 import msgspec
 
-from comity.node.clients.command_info import CommandInfo
+from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection, begin_reads, begin_writes, seal_reads
 from comity.node.clients.session import Session
+from comity.node.runtime.context import NodeContext
 from comity.node.runtime.spans import ActiveSpan
 
 __all__ = [
@@ -142,6 +143,20 @@ class ClientRequest(msgspec.Struct, eq=False):
         """Whether an earlier attempt may have executed one of the commands."""
         connection = self.connection
         return bool(connection.maybe_executed) and any(map(connection.may_have_executed, self.commands))
+
+    def awaits_outcome(self, context: NodeContext) -> bool:
+        """Return whether a request that may be in a log outlasts its deadline. A blocking pop does so for up
+        to `outage_limit_ns` while its client is connected, because an error would lose the element.
+        """
+        connection = self.connection
+        return (
+            self.info.may_block
+            and self.info.kind != READ
+            and self.finish is not None
+            and connection.number > 0
+            and not (connection.closed or connection.closing or connection.input.half_closed)
+            and context.now_ns - self.arrived_ns < context.outage_limit_ns
+        )
 
     def has_same_sender(self, other: ClientRequest) -> bool:
         """Return whether two requests have to stay in order."""

@@ -1,9 +1,11 @@
 """Blocking commands, such as BLPOP and XREAD BLOCK.
 
-A client blocks on the node that it is connected to. Its command is executed normally, and if it finds nothing
-it is retried when one of its keys changes. Without a local log replica the node cannot observe changes, so it
-polls instead. A change wakes this node's clients in arrival order, and disconnected clients are never
-retried.
+A client blocks on the node that it is connected to. If an attempt finds nothing, the next one follows when
+`KeySubscriptions` reports a change of a key. Only groups without a log are polled. A change wakes this node's
+clients in arrival order, and disconnected clients are never retried.
+
+An attempt to pop begins with a `Peek`, unless a key is known to have data. The command itself then runs in
+its group, or as a transaction if it needs several.
 
 A change wakes one client for each data type and consumer group that clients wait for, and each client that
 succeeds wakes two more. This serves many clients quickly with few wasted attempts. Reads consume nothing, so
@@ -23,116 +25,75 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from functools import partial
 
-import msgspec
-
 from comity.formats import resp
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import WITH_ENTRY_FORMATS, WITH_TRANSACTIONS
 from comity.node.auth.acl import AWAITS_LEASE
-from comity.node.clients.command_info import ADDS, READ, CommandInfo
-from comity.node.clients.connection import Connection
+from comity.node.clients.command_info import ADDS, READ
+from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands
+from comity.node.dispatch.peeks import Peek
 from comity.node.dispatch.removals import only_removes
+from comity.node.dispatch.waiters import (
+    NULL_REPLIES,
+    POLL_MAX_NS,
+    POLL_MIN_NS,
+    Waiter,
+    WaitKey,
+    awaited_keys,
+    claims_idle_entries,
+    data_checks,
+    first_stream_id_position,
+    is_valid_pop,
+    last_ids_command,
+    pop_of_first_key,
+    shows_data,
+    timeout_ms,
+    wait_class_of,
+)
 from comity.node.groups.base import GroupHandle, RemoteGroup
+from comity.node.groups.key_subscriptions import KeySubscriptions
 from comity.node.groups.local import LogReplicaBase
+from comity.node.groups.peers import Peers
 from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
-from comity.store.command import Command
 from comity.store.command_table import keys_of
 from comity.store.errors import CommandError
-from comity.store.types.blocking import parse_timeout_ms, parse_timeout_seconds
-from comity.store.types.registry import TYPE_BY_GROUP
-from comity.store.types.streams.read_options import option_value, streams_position
 from comity.units import MILLISECOND_NS
 
-NULL_REPLIES = (b"*-1\r\n", b"$-1\r\n", b"_\r\n")
-"""The null replies with which a blocking command reports that it found nothing."""
-
-POLL_MIN_NS = 50 * MILLISECOND_NS
-"""The initial polling interval, as when this node cannot observe changes to the keys. Once an attempt has
-found nothing, it doubles each time, up to `POLL_MAX_NS`.
-"""
-POLL_MAX_NS = 1000 * MILLISECOND_NS
-
-WaitKey = tuple[int, bytes]
-"""A key that clients block on, as (group ID, key)."""
+RETRY_MIN_NS = 2 * MILLISECOND_NS
+"""The first delay after an attempt that a lock may have postponed. It grows to `POLL_MIN_NS`."""
 
 _STREAM_ID = re.compile(rb"\d+-\d+")
 
-
-class Waiter(msgspec.Struct, eq=False):
-    """The state of one client's blocking command, which is attempted repeatedly until it succeeds or times
-    out.
-    """
-
-    request: ClientRequest
-    """The request for the most recent attempt to execute the command."""
-    args: list[bytes]
-    """The command, in which each `$` of an XREAD is replaced by a stream ID before the first attempt."""
-    keys: tuple[WaitKey, ...] = ()
-    """The keys whose changes trigger a retry."""
-    arrival: int = 0
-    """The command's position among all blocking commands of this node."""
-    blocked: bool = False
-    """Whether an attempt has found nothing or had to be postponed, so that the client is now blocked."""
-    wait_class: bytes = b""
-    """The data type and consumer group that the client waits for. Clients that wait on the same key with the
-    same wait class are served in order.
-    """
-    in_flight: bool = False
-    """Whether an attempt has been submitted and is not answered yet."""
-    deadline_ns: int = NEVER
-    """The time at which the command's own timeout ends."""
-    found_nothing: bool = False
-    """Whether an attempt has been executed and found nothing, which justifies a null reply."""
-    owes_wake: bool = False
-    """Whether the keys may have data that the latest attempt was meant to take, and has not found missing."""
-    has_seen_data: bool = False
-    """Whether a check of the single keys has found data just before the latest attempt."""
-    give_up_ns: int = 0
-    """The request deadline, until which the command is retried in any case if no attempt is executed."""
-    refused_since_ns: int = NEVER
-    """The start of the first of the latest attempts, if none of them was executed."""
-    poll_ns: int = POLL_MIN_NS
-    """The delay before the next retry, if the client has to poll."""
-    unblock_reply: bytes = b""
-    """The reply set by CLIENT UNBLOCK, which is sent unless an attempt in flight succeeds. It is empty if the
-    client is to get the timeout reply.
-    """
-    finished: bool = False
-    """Whether the client has been answered, has disconnected, or has had its command requeued."""
-    on_attempt_answered: Callable[[], None] | None = None
-    """Called once, when the attempt in flight is answered."""
-
-    @property
-    def expires_ns(self) -> int:
-        """The time from which no more attempts are made."""
-        return self.deadline_ns if self.found_nothing else max(self.deadline_ns, self.give_up_ns)
-
-    def last_reply(self, error: bytes = PARK_TIMEOUT) -> bytes:
-        """Return the reply that ends the wait without data. It is `error` if no attempt was executed."""
-        null = resp.null_array(self.request.connection.protocol)
-        return self.unblock_reply or (null if self.found_nothing else error)
+Finish = Callable[[list[bytes]], list[bytes] | None]
+"""See `ClientRequest.finish`."""
 
 
 @dataclass(eq=False)
 class BlockedClients(Commands):
     """The executor of blocking commands, and the table of this node's blocked clients."""
 
+    peers: Peers
+    joins_transactions: Callable[[GroupHandle], bool]
+    """Returns whether a group's replication mode allows transactions with other groups."""
+    attempt_across_groups: Callable[[ClientRequest, list[bytes], bool], None]
+    """See `CrossShardRouter.attempt`."""
     waiters: dict[int, Waiter] = field(default_factory=dict)
     """The blocked clients by connection number."""
     writes_in_flight: dict[int, Waiter] = field(default_factory=dict)
     """The waiters whose attempt to consume data is submitted and not answered yet, by connection number."""
     _waiters_by_key: dict[WaitKey, dict[int, Waiter]] = field(default_factory=dict)
     """The waiters for each key, by connection number, in the order of their arrival."""
-    _groups: dict[int, tuple[GroupHandle, int]] = field(default_factory=dict)
-    """For each replication group with keys that clients block on, the replica or proxy that served it at the
-    last check, and its `swap_epoch`, which SWAPDB increases. If either has changed, the clients register
-    again.
-    """
+    _changes: int = 0
+    """The number of changes that have been reported."""
+    _last_changes: dict[WaitKey, int] = field(default_factory=dict)
+    """For each awaited key that has changed, the value of `_changes` after its last change."""
+    _written: set[WaitKey] = field(default_factory=set)
+    """The awaited keys that are known to have changed since clients began to wait on them."""
     _idle: dict[WaitKey, dict[bytes, RankedSet[Waiter]]] = field(default_factory=dict)
     """The waiters without an attempt in flight, by key and `Waiter.wait_class`, ranked by arrival."""
     _consumer_counts: Counter[WaitKey] = field(default_factory=Counter)
@@ -140,13 +101,14 @@ class BlockedClients(Commands):
     _arrivals: int = 0
     _timeouts: RankedSet[Waiter] = field(default_factory=RankedSet)
     _polls: RankedSet[Waiter] = field(default_factory=RankedSet)
-    _wakes: deque[tuple[WaitKey, bytes, int]] = field(default_factory=deque)
+    _wakes: deque[tuple[WaitKey, bytes, bool]] = field(default_factory=deque)
     """The arguments of the calls of `_wake` that are not completed. The first is in progress."""
     _catalogue_version: int = 0
     """The catalogue version with which `tick` last checked the routes of the blocked clients."""
 
     def __post_init__(self) -> None:
         self.timer = self.context.timers.register(TimerId.BLOCKED_CLIENTS, self.on_timer)
+        self.subscriptions = KeySubscriptions(self.context, self.router, self.peers, self)
 
     # -- attempts
 
@@ -154,27 +116,118 @@ class BlockedClients(Commands):
         """Make the first attempt of a blocking command."""
         args = request.commands[0]
         self._arrivals += 1
-        waiter = Waiter(request, args, arrival=self._arrivals, wait_class=_wait_class(request.info, args))
-        if request.info.kind == READ and (ends := _last_ids_command(args)):
-            self._submit(waiter, ends, partial(self._on_last_ids, waiter))
+        waiter = Waiter(request, args, arrival=self._arrivals, wait_class=wait_class_of(request.info, args))
+        if request.info.kind == READ and (ends := last_ids_command(args)):
+            self._submit(waiter, self._route(waiter), ends, partial(self._on_last_ids, waiter))
         else:
             self._attempt(waiter)
 
-    def _attempt(self, waiter: Waiter) -> None:
-        """Execute a waiter's command once."""
+    def _attempt(self, waiter: Waiter, filled: bytes | None = None) -> None:
+        """Try a waiter's command once. `filled` is a key that has just been reported to exist."""
         self._register(waiter)  # Register first, so that a write later in the same log entry is not missed.
-        waiter.owes_wake = True
-        self._submit(waiter, waiter.args, partial(self._on_reply, waiter))
+        waiter.owes_wake, waiter.changes_seen, waiter.has_missed_changes = True, self._changes, False
+        for number, key in waiter.keys:
+            group = self.router.serving_handle(number)
+            if key == filled or (group.has_log and not group.is_cold(key) and group.has_key(key)):
+                self._execute(waiter, key)
+                return
+        self._peek(waiter)
 
-    def _submit(
-        self, waiter: Waiter, args: list[bytes], finish: Callable[[list[bytes]], list[bytes] | None]
-    ) -> None:
+    def _peek(self, waiter: Waiter) -> None:
+        """Execute a waiter's command, unless reads show that it would find nothing."""
+        connection = waiter.request.connection
+        keys = self.router.tables[connection.database].split_keys([key for _, key in waiter.keys])
+        if not (all(map(self.joins_transactions, keys)) and self._is_valid_pop(waiter)):
+            self._execute(waiter)
+            return
+        group = self._route(waiter)
+        if request := self._admit(waiter, group, waiter.args, partial(self._on_reply, waiter)):
+            request.begin(request.mode, NO_GROUP if self._spans_groups(group) else group.number)
+            tokens, done = connection.session.tokens, partial(self._on_peeked, waiter)
+            Peek(self.context, self.router, keys, tokens, not waiter.found_nothing, done).start()
+
+    def _is_valid_pop(self, waiter: Waiter) -> bool:
+        command, cluster_format = waiter.request.info.command, self.context.format
+        return cluster_format >= WITH_ENTRY_FORMATS and is_valid_pop(command, waiter.args, cluster_format)
+
+    def _on_peeked(self, waiter: Waiter, peek: Peek) -> None:
+        request, connection = waiter.request, waiter.request.connection
+        if peek.error or peek.is_empty:
+            self.clients.deliver([request], [peek.error or resp.null_array(connection.protocol)])
+            return
+        found = next((wait_key for wait_key in waiter.keys if peek.has_found(wait_key[1])), None)
+        # A client that has stopped sending may have left, so it takes only what was there before it came.
+        if connection.closed or (connection.input.half_closed and found and self._is_new_to(waiter, found)):
+            self.clients.deliver([request], [HELD])
+        else:
+            self._execute(waiter, found[1] if found else None)
+
+    def _is_new_to(self, waiter: Waiter, wait_key: WaitKey) -> bool:
+        """Return whether the data that a peek has found reached the replica after the attempt began."""
+        group = self.router.serving_handle(wait_key[0])
+        if isinstance(group, LogReplicaBase):
+            return not self.context.has_slow_disk  # Otherwise the attempt may not have looked the key up.
+        return wait_key in self._written and self._last_changes[wait_key] > waiter.changes_seen
+
+    def _execute(self, waiter: Waiter, filled: bytes | None = None) -> None:
+        """Submit a waiter's command. `filled` is the first of its keys that is believed to exist."""
+        group, request = self._route(waiter), waiter.request
+        if (
+            self._spans_groups(group)
+            and filled == waiter.keys[0][1]
+            and self._is_valid_pop(waiter)
+            and (pop := pop_of_first_key(request.info.command, waiter.args))
+        ):
+            self._submit(waiter, self._group_of(waiter, filled), pop, partial(self._on_first_key, waiter))
+        else:
+            self._submit(waiter, group, waiter.args, partial(self._on_reply, waiter))
+
+    def _on_first_key(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
+        """Handle the reply to a `pop_of_first_key`. A null says nothing about the other keys."""
+        if replies[0] not in NULL_REPLIES:
+            return self._on_reply(waiter, replies)
+        if waiter.finished or waiter.request.is_abandoned or waiter.expires_ns <= self.context.now_ns:
+            return self._on_reply(waiter, [HELD])
+        self._on_answered(waiter)
+        self._peek(waiter)
+        return None
+
+    def _submit(self, waiter: Waiter, group: GroupHandle, args: list[bytes], finish: Finish) -> None:
         """Submit a command on behalf of a waiter, and pass its reply to `finish`."""
+        if (request := self._admit(waiter, group, args, finish)) is None:
+            return
+        if request.info.kind != READ:
+            self.writes_in_flight[request.sender] = waiter
+        if self._spans_groups(group):
+            keys = keys_of(request.info.command, waiter.args)
+            self.attempt_across_groups(request, keys, waiter.found_nothing)
+        else:
+            group.submit(request)
+
+    def _spans_groups(self, group: GroupHandle) -> bool:
+        return group is self.router.multi_group_placeholder
+
+    def _rejection(self, waiter: Waiter) -> bytes | None:
+        """Return the error if the groups of a waiter's command do not accept it now."""
+        info, groups = waiter.request.info, [self._route(waiter)]
+        if self._spans_groups(groups[0]) and self.context.format >= WITH_TRANSACTIONS:
+            owners = [self._group_of(waiter, key) for key in keys_of(info.command, waiter.args)]
+            groups = owners if all(map(self.joins_transactions, owners)) else groups
+        removes = only_removes(waiter.args)
+        for group in groups:
+            if error := self.admission.rejection(group, info.kind != READ, removes):
+                return error
+        return groups[-1].oom_rejection() if info.admission_class == ADDS else None
+
+    def _admit(
+        self, waiter: Waiter, group: GroupHandle, args: list[bytes], finish: Finish
+    ) -> ClientRequest | None:
+        """Return the request for a step of an attempt. If it may not run, pass `finish` the error instead."""
         connection, info = waiter.request.connection, waiter.request.info
-        if waiter.blocked:
+        if waiter.is_outstanding:
             connection.finish()  # Submitting counts the command as outstanding again.
             self._end_idling(waiter)
-        group = self._route(waiter)
+        waiter.is_outstanding = True
         now_ns, size = self.context.now_ns, sum(map(len, args))
         # Another node rejects a level that the group lacks, as with asynchronous replication.
         is_weak = isinstance(group, RemoteGroup) and LINEARIZABLE not in group.guarantees.levels
@@ -182,9 +235,7 @@ class BlockedClients(Commands):
         request = ClientRequest(
             connection, group, info, info.kind, level, [args], now_ns, size, finish=finish
         )
-        error = self.admission.rejection(group, info.kind != READ, only_removes(waiter.args))
-        if error is None and info.admission_class == ADDS:
-            error = group.oom_rejection()
+        error = self._rejection(waiter)
         access = self.admission.access
         if (
             connection.login.needs_acl_check
@@ -200,12 +251,10 @@ class BlockedClients(Commands):
             error = group.check_command(request, info, args)
         waiter.request, waiter.in_flight = request, True
         if error is None:
-            if info.kind != READ:
-                self.writes_in_flight[connection.number] = waiter
-            group.submit(request)
-        else:
-            connection.add_outstanding(info.kind, group.number)
-            self.clients.deliver_error([request], error)
+            return request
+        connection.add_outstanding(info.kind, group.number)
+        self.clients.deliver_error([request], error)
+        return None
 
     def _on_reply(self, waiter: Waiter, replies: list[bytes]) -> list[bytes] | None:
         """Handle the reply to an attempt. Return the reply for the client, or None if it stays blocked."""
@@ -213,18 +262,26 @@ class BlockedClients(Commands):
         reply = replies[0]
         has_seen_data, waiter.has_seen_data = waiter.has_seen_data, False
         if reply in NULL_REPLIES:
-            waiter.found_nothing, waiter.owes_wake = True, False
+            waiter.found_nothing, waiter.owes_wake = True, self._has_missed_change(waiter)
             waiter.refused_since_ns = NEVER
         elif waiter.blocked and waiter.request.info.name != "xreadgroup":
             # A blocked client stays blocked through elections, and until one of its keys has data for it.
             if waiter.found_nothing and reply.startswith(b"-WRONGTYPE") and not has_seen_data:
-                return self._check_keys(waiter, _data_checks(waiter), reply)
+                return self._check_keys(waiter, data_checks(waiter), reply)
             if reply == NO_QUORUM:
                 return self._keep_waiting(waiter, reply)
         if reply in NULL_REPLIES or reply in (HELD, MOVED):
             return self._keep_waiting(waiter, reply)
         self._finish(waiter)
         return replies
+
+    def _has_missed_change(self, waiter: Waiter) -> bool:
+        """Return whether a key may have changed after the latest attempt had found nothing in it."""
+        # One local replica reports changes and replies in the order in which they happen.
+        return waiter.has_missed_changes or (
+            not isinstance(waiter.request.executor, LogReplicaBase)
+            and any(self._last_changes.get(wait_key, 0) > waiter.changes_seen for wait_key in waiter.keys)
+        )
 
     def _on_answered(self, waiter: Waiter) -> None:
         """Record that a waiter's command is no longer in flight."""
@@ -240,9 +297,9 @@ class BlockedClients(Commands):
         if not (waiter.finished or connection.closed):
             if waiter.expires_ns <= self.context.now_ns:
                 reply = waiter.last_reply(PARK_TIMEOUT if postponed else reply)
-            elif (postponed or reply == NO_QUORUM) and self._is_refused_too_long(waiter):
+            elif (postponed or reply == NO_QUORUM) and self._is_refused_too_long(waiter, postponed):
                 reply = PARK_TIMEOUT if postponed else reply
-            elif self._block(waiter, poll=reply not in NULL_REPLIES):
+            elif self._block(waiter, reply):
                 if not connection.input.half_closed:
                     return None
                 self.clients.close(connection)  # Nothing may be consumed for a client that may be gone.
@@ -253,14 +310,18 @@ class BlockedClients(Commands):
         self._finish(waiter)
         return [reply]
 
-    def _is_refused_too_long(self, waiter: Waiter) -> bool:
+    def _is_refused_too_long(self, waiter: Waiter, postponed: bool) -> bool:
         """Record that an attempt was not executed. Return whether none has been for the request deadline."""
         context = self.context
-        waiter.refused_since_ns = min(waiter.refused_since_ns, waiter.request.arrived_ns)
+        # A pop that is postponed at the end of an outage still gets a whole deadline.
+        since_ns = context.now_ns if postponed else waiter.request.arrived_ns
+        waiter.refused_since_ns = min(waiter.refused_since_ns, since_ns)
         refused_ns = context.now_ns - waiter.refused_since_ns
         return context.interruptions.enabled and refused_ns >= context.request_timeout_ns
 
-    def _check_keys(self, waiter: Waiter, checks: list[list[bytes]], error: bytes) -> list[bytes] | None:
+    def _check_keys(
+        self, waiter: Waiter, checks: list[tuple[bytes, list[bytes]]], error: bytes
+    ) -> list[bytes] | None:
         """After a WRONGTYPE `error`, run `checks` in turn until one finds data, then make an attempt whose
         error is final. Redis executes a blocked command again only if one of its keys has data for it.
         """
@@ -270,13 +331,14 @@ class BlockedClients(Commands):
         def on_checked(replies: list[bytes]) -> list[bytes] | None:
             self._on_answered(waiter)
             waiter.refused_since_ns = NEVER
-            if waiter.finished or not _shows_data(waiter, replies[0]):
+            if waiter.finished or not shows_data(waiter, replies[0]):
                 return self._check_keys(waiter, checks[1:], error)
             waiter.has_seen_data = True
-            self._attempt(waiter)
+            self._attempt(waiter, key)
             return None
 
-        self._submit(waiter, checks[0], on_checked)
+        key, check = checks[0]
+        self._submit(waiter, self._group_of(waiter, key), check, on_checked)
         return None
 
     def _requeue(self, waiter: Waiter) -> None:
@@ -295,22 +357,21 @@ class BlockedClients(Commands):
         if replies[0][:1] == b"-":
             return replies
         ids = iter(_STREAM_ID.findall(replies[0]))
-        at = _first_stream_id_position(waiter.args)
+        at = first_stream_id_position(waiter.args)
         waiter.args = [
             next(ids) if wait_key >= at and word == b"$" else word
             for wait_key, word in enumerate(waiter.args)
         ]
         # The XREAD itself has not run yet: it may be invalid, or another stream may already have entries.
-        waiter.request.connection.finish()
         self._attempt(waiter)
         return None
 
     # -- waiting
 
-    def _block(self, waiter: Waiter, poll: bool = False) -> bool:
+    def _block(self, waiter: Waiter, reply: bytes) -> bool:
         """Block a client until a key changes or it times out. Return False if the command does not block.
 
-        `poll` schedules a retry even without a change, for an attempt that could not be executed.
+        `reply` is that of its attempt. After an error, it is retried even without a change.
         """
         request, now_ns = waiter.request, self.context.now_ns
         number = request.connection.number
@@ -329,37 +390,51 @@ class BlockedClients(Commands):
             self.waiters[number] = waiter
             waiter.blocked = True
             self.context.interruptions.listen(self)
-        group = self._register(waiter)
+        earlier_keys = waiter.keys
+        self._register(waiter)
         for wait_key in waiter.keys:
             queues = self._idle.setdefault(wait_key, {})
             queues.setdefault(waiter.wait_class, RankedSet()).put(waiter, waiter.arrival)
-        poll = poll or _claims_idle_entries(waiter)
-        if not isinstance(group, LogReplicaBase) or poll or group is not request.executor:
+        group = self._route(waiter)
+        if waiter.keys != earlier_keys or (reply in NULL_REPLIES and waiter.owes_wake):
+            self._schedule(self._polls, waiter, now_ns)
+        elif reply in (HELD, MOVED) and (
+            group.has_locks or self._spans_groups(group) or isinstance(group, RemoteGroup)
+        ):
+            delay_ns = min(RETRY_MIN_NS + (now_ns - waiter.refused_since_ns) // 2, POLL_MIN_NS)
+            self._schedule(self._polls, waiter, now_ns + delay_ns)
+        elif (
+            reply not in NULL_REPLIES
+            or claims_idle_entries(waiter)
+            or not all(self.subscriptions.is_observed(number) for number, _ in waiter.keys)
+        ):
             self._schedule(self._polls, waiter, now_ns + waiter.poll_ns)
             if waiter.found_nothing:
                 waiter.poll_ns = min(2 * waiter.poll_ns, POLL_MAX_NS)
+        else:
+            waiter.poll_ns = POLL_MIN_NS
         return True
 
-    def _register(self, waiter: Waiter) -> GroupHandle:
-        """Register a waiter to be retried when one of its keys changes, and return the replication group of
-        those keys.
-        """
-        request, group = waiter.request, self._route(waiter)
-        if waiter.keys and waiter.keys[0][0] != group.number:
-            self._unregister(waiter)  # The keys have migrated to another group.
-        self._groups.setdefault(group.number, (group, group.swap_epoch))
-        command = request.info.command
-        # A move such as BLMOVE blocks only on its source key.
-        keys = dict.fromkeys(waiter.args[1:2] if command.last_key == 2 else keys_of(command, waiter.args))
-        waiter.keys = tuple([(group.number, key) for key in keys])
-        for wait_key in waiter.keys:
-            waiters = self._waiters_by_key.setdefault(wait_key, {})
-            if request.info.name == "xreadgroup" and request.connection.number not in waiters:
+    def _register(self, waiter: Waiter) -> None:
+        """Register a waiter to be retried when one of its keys changes."""
+        request, keys = waiter.request, self._wait_keys(waiter)
+        if keys == waiter.keys:
+            return
+        self._unregister(waiter)  # Its keys may have migrated.
+        waiter.keys = keys
+        for wait_key in keys:
+            if wait_key not in self._waiters_by_key:
+                self.subscriptions.subscribe(*wait_key)
+            self._waiters_by_key.setdefault(wait_key, {})[request.sender] = waiter
+            if request.info.name == "xreadgroup":
                 self._consumer_counts[wait_key] += 1
-            waiters[request.connection.number] = waiter
-        if isinstance(group, LogReplicaBase):
-            group.machine.blocked_keys.update(keys)
-        return group
+
+    def _wait_keys(self, waiter: Waiter) -> tuple[WaitKey, ...]:
+        keys = awaited_keys(waiter.request.info.command, waiter.args)
+        return tuple([(self._group_of(waiter, key).number, key) for key in keys])
+
+    def _group_of(self, waiter: Waiter, key: bytes) -> GroupHandle:
+        return self.router.tables[waiter.request.connection.database].route_key(key)
 
     def _route(self, waiter: Waiter) -> GroupHandle:
         request = waiter.request
@@ -393,11 +468,10 @@ class BlockedClients(Commands):
             self._polls.discard(waiter)
         if not self.waiters:
             self.timer.set(NEVER)
-            self._groups.clear()
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
-                self._wake(wait_key, waiter.wait_class, 2)
+                self._wake(wait_key, waiter.wait_class, is_passed_on=True)
 
     def _unregister(self, waiter: Waiter) -> None:
         """Unregister a waiter from its keys."""
@@ -413,9 +487,9 @@ class BlockedClients(Commands):
                         del self._consumer_counts[wait_key]
                 if not waiters:
                     del self._waiters_by_key[wait_key]
-                    group = self.router.serving_handle(wait_key[0])
-                    if isinstance(group, LogReplicaBase):
-                        group.machine.blocked_keys.discard(wait_key[1])
+                    self._last_changes.pop(wait_key, None)
+                    self._written.discard(wait_key)
+                    self.subscriptions.unsubscribe(*wait_key)
 
     def on_disconnect(self, connection: Connection) -> None:
         """Cancel the blocking command of a closed connection."""
@@ -444,12 +518,16 @@ class BlockedClients(Commands):
 
     def awaited_groups(self) -> Iterable[int]:
         """Return the groups of the keys that clients are blocked on."""
-        return {waiter.keys[0][0] for waiter in self.waiters.values()}
+        return {number for waiter in self.waiters.values() for number, _ in waiter.keys}
 
     def on_interruption(self, group: int, cause: Interruption) -> None:
         """Fail the clients that a replica cannot wake. Skipped changes make them retry instead."""
         if cause is Interruption.UNAVAILABLE:
-            stranded = [number for number, waiter in self.waiters.items() if waiter.keys[0][0] == group]
+            stranded = [
+                number
+                for number, waiter in self.waiters.items()
+                if number not in self.writes_in_flight and any(each == group for each, _ in waiter.keys)
+            ]
             for number in stranded:
                 self.waiters[number].owes_wake = False  # The clients that it would wake fail too.
             for number in stranded:
@@ -479,28 +557,36 @@ class BlockedClients(Commands):
                 is_gated = self.admission.access.gate.rejection(
                     request.connection, request.info.kind, waiter.args
                 )
-                if is_gated or self._route(waiter).number != waiter.keys[0][0]:
+                if is_gated or self._wait_keys(waiter) != waiter.keys:
                     self._retry(waiter)
-        for number, (group, swap_epoch) in list(self._groups.items()):
-            if self.router.serving_handle(number) is group and group.swap_epoch == swap_epoch:
-                for key in group.machine.drain_ready_keys() if isinstance(group, LogReplicaBase) else ():
-                    wait_key = (number, key)
-                    queues = self._idle.get(wait_key, {}).items()
-                    for _, wait_class in sorted([(queue.lowest_rank, name) for name, queue in queues]):
-                        self._wake(wait_key, wait_class, 1)
-            else:  # The group's handle was replaced or its database swapped, so register and try again.
-                del self._groups[number]
-                for waiter in [each for each in self.waiters.values() if each.keys[0][0] == number]:
-                    self._retry(waiter)
+        self.subscriptions.tick()
 
-    def _wake(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
+    def on_key_changed(self, number: int, key: bytes, exists: bool, is_recent: bool) -> None:
+        """Wake the first clients of a key. Only those of a consumer group care about its deletion."""
+        wait_key = (number, key)
+        if exists or wait_key in self._consumer_counts:
+            self._last_changes[wait_key] = self._changes = self._changes + 1
+            if is_recent:
+                self._written.add(wait_key)
+            queues = self._idle.get(wait_key, {}).items()
+            for _, wait_class in sorted([(queue.lowest_rank, name) for name, queue in queues]):
+                self._wake(wait_key, wait_class, is_passed_on=False)
+
+    def on_changes_missed(self, number: int, keys: Iterable[bytes]) -> None:
+        """Retry all clients of these keys, in order."""
+        found = {each.arrival: each for key in keys for each in self._waiters_by_key[number, key].values()}
+        for _, waiter in sorted(found.items()):
+            waiter.has_missed_changes = True
+            self._retry(waiter)
+
+    def _wake(self, wait_key: WaitKey, wait_class: bytes, is_passed_on: bool) -> None:
         """Retry, in order, the clients blocked on a key for one data type and consumer group (`wait_class`):
-        every reader, but at most `count` clients that consume data.
+        every reader, but only one client that consumes data, or two if another client passes its wake-up on.
 
         An attempt may fail at once and wake further clients. They are queued, so that calls do not nest.
         """
         wakes = self._wakes
-        wakes.append((wait_key, wait_class, count))
+        wakes.append((wait_key, wait_class, is_passed_on))
         if len(wakes) == 1:
             try:
                 while wakes:
@@ -509,13 +595,13 @@ class BlockedClients(Commands):
             finally:
                 wakes.clear()
 
-    def _wake_now(self, wait_key: WaitKey, wait_class: bytes, count: int) -> None:
+    def _wake_now(self, wait_key: WaitKey, wait_class: bytes, is_passed_on: bool) -> None:
         waiters = self._idle.get(wait_key, {}).get(wait_class)
         if not waiters or (not wait_class.startswith(b"stream ") and self._is_missing(wait_key)):
             return  # The write that creates the key wakes them. Only the deletion of a stream is an event.
         are_readers = waiters.first(1)[0].request.info.kind == READ
-        for waiter in waiters.first(len(waiters) if are_readers else count):
-            self._retry(waiter)
+        for waiter in waiters.first(len(waiters) if are_readers else 1 + is_passed_on):
+            self._retry(waiter, None if is_passed_on else wait_key[1])
 
     def _is_missing(self, wait_key: WaitKey) -> bool:
         """Return whether this node has a replica of a key's group, and the key does not exist there. A key
@@ -530,10 +616,10 @@ class BlockedClients(Commands):
             and self.router.still_owns(number, key)
         )
 
-    def _retry(self, waiter: Waiter) -> None:
+    def _retry(self, waiter: Waiter, filled: bytes | None = None) -> None:
         """Make another attempt, unless one is in flight or the wait is over."""
         if not (waiter.in_flight or waiter.finished):
-            self._attempt(waiter)
+            self._attempt(waiter, filled)
 
     def check(self) -> None:
         """Assert that no blocked client has disconnected."""
@@ -559,66 +645,3 @@ class BlockedClients(Commands):
                 else:
                     self._retry(waiter)
         self.timer.set(min(self._timeouts.lowest_rank, self._polls.lowest_rank))
-
-
-def _wait_class(info: CommandInfo, args: list[bytes]) -> bytes:
-    """Return a command's data type and consumer group. Waiters queue separately for each, so that none waits
-    behind clients that cannot use the new data.
-    """
-    group = b"group " + args[2] if info.name == "xreadgroup" else b""
-    return info.command.group.encode() + b" " + group
-
-
-def timeout_ms(entry: Command, args: list[bytes]) -> float | None:
-    """Return how long a command may block: 0 for no limit, or None if it does not block.
-
-    Raise `CommandError` for an invalid timeout.
-    """
-    if "streams" not in entry.flags:
-        at = entry.timeout_at
-        return 1000 * parse_timeout_seconds(args[at], SUPPORTED.newest) if at else None
-    text = option_value(args, b"BLOCK")
-    return None if text is None else parse_timeout_ms(text)
-
-
-def _data_checks(waiter: Waiter) -> list[list[bytes]]:
-    """Return a command for each key that a client waits on, whose reply `_shows_data` interprets. There are
-    none if the client's command has only one key, which an error must then be about.
-    """
-    args, command = waiter.args, waiter.request.info.command
-    keys = keys_of(command, args)
-    if len(keys) == 1:
-        return []
-    if "streams" not in command.flags:
-        return [[b"TYPE", key] for _, key in waiter.keys]
-    ids = args[_first_stream_id_position(args) :]
-    return [[b"XREAD", b"COUNT", b"1", b"STREAMS", *each] for each in zip(keys, ids, strict=False)]
-
-
-def _shows_data(waiter: Waiter, reply: bytes) -> bool:
-    """Return whether the reply to one of `_data_checks` shows data that the client waits for."""
-    command = waiter.request.info.command
-    if "streams" not in command.flags:
-        return reply == b"+%b\r\n" % TYPE_BY_GROUP[command.group].name.encode()
-    return reply[:1] != b"-" and reply not in NULL_REPLIES
-
-
-def _claims_idle_entries(waiter: Waiter) -> bool:
-    """Return whether this is an XREADGROUP with CLAIM, which can succeed through the passing of time."""
-    return waiter.request.info.name == "xreadgroup" and option_value(waiter.args, b"CLAIM") is not None
-
-
-def _last_ids_command(args: list[bytes]) -> list[bytes]:
-    """Return the command that fetches the last ID of each stream for which XREAD gives the ID `$`, or [] if
-    there is no such stream.
-    """
-    at = _first_stream_id_position(args)
-    names = args[2 * at - len(args) : at]
-    keys = [key for key, text in zip(names, args[at:], strict=False) if text == b"$"]
-    return [b"COMITY.LASTID", *keys] if keys else []
-
-
-def _first_stream_id_position(args: list[bytes]) -> int:
-    """Return the position of the first stream ID in the arguments of XREAD."""
-    start = min(streams_position(args) + 1, len(args))
-    return start + (len(args) - start) // 2

@@ -46,6 +46,7 @@ class NodeContext:
         self.uses_generated_key = bool(config.cluster_key)
         """Whether this node uses the cluster key in the catalogue, and not one from its settings."""
         self.bounds = config.bounds
+        self.outage_limit_ns = config.outage_limit_ns
         self.records_destructive = config.records_destructive
         self.format = format_version
         """The format version that this node writes, see `comity.formats.versions`."""

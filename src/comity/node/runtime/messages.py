@@ -86,6 +86,10 @@ four.
 """
 KIND_SUBSCRIBER_ACK = 51
 """The response to a `SubscriberUpdate`: a `SubscriberAck`."""
+KIND_KEY_SUBSCRIPTION = 190
+"""A `KeySubscription`."""
+KIND_KEY_CHANGES = 191
+"""A `KeyChanges` notice."""
 KIND_CLIENT_QUERY = 52
 """A command on the receiver's clients: a `ClientQuery`."""
 KIND_CLIENT_QUERY_RESULT = 53
@@ -323,6 +327,28 @@ class AccessReport(msgspec.Struct, frozen=True, array_like=True):
 
     counts: dict[int, Natural]
     """The number of reads by the 64-bit XXH3 hash of the key."""
+
+
+class KeySubscription(msgspec.Struct, frozen=True, array_like=True):
+    """Changes the keys that a replica reports. Without any, it is a renewal. Since cluster format 11."""
+
+    subscription: tuple[int, int]
+    sequence: int
+    """The position among the subscriber's messages, from 1."""
+    added: list[bytes]
+    removed: list[bytes]
+
+
+class KeyChanges(msgspec.Struct, frozen=True, array_like=True):
+    """A replica's report for a `KeySubscription`. Without keys, it confirms a renewal."""
+
+    subscription: tuple[int, int]
+    sequence: int
+    """The position among the replica's messages, from 1, or 0 if the subscription has ended."""
+    keys: list[tuple[bytes, bool]]
+    """The keys that were added or have changed, and whether each may exist."""
+    is_recent: bool = False
+    """Whether they have just changed."""
 
 
 class CopiesQuery(msgspec.Struct, frozen=True, array_like=True):
@@ -765,6 +791,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(CopiesQuery, CopiesReport, WriteDrainReport, StandbyProgress),
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
+        *(KeySubscription, KeyChanges),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse, BarrierNotice),
         *(

@@ -26,6 +26,7 @@ class TimerId(IntEnum):
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()
     CLIENT_QUERIES = auto()
+    KEY_SUBSCRIPTIONS = auto()
     BLOCKED_CLIENTS = auto()
     DELIVERY_WATCH = auto()
     WAITS = auto()

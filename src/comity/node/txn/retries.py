@@ -96,6 +96,8 @@ class Retries:
         connection = txn.request.connection
         if reason == MOVED and connection.proxied_group != NO_GROUP:
             self.order.return_to_sender(txn)
+        elif reason in MISROUTED and txn.is_attempt:
+            self.order.send(txn, HELD)
         elif reason in MISROUTED:
             self.order.requeue(txn)
         else:
@@ -206,7 +208,8 @@ class Retries:
     def time_out(self, txn: Transaction, is_prepared: bool) -> None:
         """Fail a transaction at its deadline. If it `is_prepared`, its groups may yet commit it."""
         if not txn.request.done:
-            self.order.send(txn, INDETERMINATE if is_prepared else CONTENTION_ERROR)
+            unprepared = HELD if txn.is_attempt else CONTENTION_ERROR
+            self.order.send(txn, INDETERMINATE if is_prepared else unprepared)
 
     def after_long_run(self, txn: Transaction) -> None:
         """Restart the deadline of a long script, which its run alone may have passed."""

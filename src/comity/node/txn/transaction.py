@@ -51,6 +51,8 @@ class Transaction(msgspec.Struct, eq=False):
     """Whether the connection counts the command as outstanding. Until then, the reply must be immediate."""
     is_pipelined: bool = False
     """Whether the script was taken from its connection's queue behind another; see `ReplyOrder`."""
+    is_attempt: bool = False
+    """Whether this is one attempt of a blocking command, which makes its own retries."""
     is_long: bool = False
     """Whether the transaction has to run in slices; see `long_scripts`."""
     is_caught_up: bool = False

@@ -71,6 +71,8 @@ def test_many_clients_whose_attempts_fail_at_once_get_one_error_each(monkeypatch
     clients = [Client(cluster) for _ in range(300)]
     for at, client in enumerate(clients):
         client.send("BLPOP jobs 0" if at % 10 else "XREAD BLOCK 0 STREAMS news 0")
+    cluster.run(20)
+    assert len(host.blocked_clients.waiters) == len(clients)
     monkeypatch.setattr(host.admission, "rejection", lambda *_: OVERLOADED)
     admin.pipeline("RPUSH jobs a", "XADD news * a 1")
     for client in clients:

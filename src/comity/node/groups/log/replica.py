@@ -552,7 +552,9 @@ class LogReplica(LogReplicaBase):
         if writes.inflight_batches or writes.queue.waiting_commands:
             timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
             deadline = min(
-                deadline, self.deadlines.started_ns(writes.oldest_ns()) + timeout_ns, writes.deadline_ns()
+                deadline,
+                self.deadlines.started_ns(writes.oldest_ns(writes.overdue)) + timeout_ns,
+                writes.deadline_ns(),
             )
         if reads.round or reads.awaiting_round or reads.awaiting_apply:
             timeout_ns = self.bounds.request_deadline_ns + self.context.timeout_extension.ns
@@ -596,21 +598,23 @@ class LogReplica(LogReplicaBase):
         self.writes.proposer.gathering.on_timer(now_ns)
         self.reads.retry_round(now_ns)
         limit_ns = self.deadlines.late_ns()
-        if self.oldest_ns() <= limit_ns:
-            reads = self.reads
+        reads, write_ns = self.reads, self.writes.oldest_ns(self.writes.overdue)
+        if min(write_ns, reads.oldest_ns()) <= limit_ns:
             # A read that waits for a session token says nothing about the group.
-            if self.writes.oldest_ns() <= limit_ns or self.committed_entries or not reads.awaiting_apply:
+            if write_ns <= limit_ns or self.committed_entries or not reads.awaiting_apply:
                 self.deadlines.on_timeout(affects_reads=not self.leader or reads.oldest_ns() <= limit_ns)
             self._expire(limit_ns)
+        elif self.writes.overdue:
+            self.writes.expire(limit_ns)
 
     def fail_pending(self) -> None:
         self.read_ahead.clear()
         self.clients.deliver_error(self.reads.cold.take_all(), NO_QUORUM)
-        self._expire(self.context.now_ns)
+        self._expire(self.context.now_ns, is_final=True)
 
-    def _expire(self, limit_ns: int) -> None:
+    def _expire(self, limit_ns: int, is_final: bool = False) -> None:
         """Time out the reads and writes that arrived at or before `limit_ns`."""
-        self.writes.expire(limit_ns)
+        self.writes.expire(limit_ns, is_final)
         self.reads.expire(limit_ns, NO_QUORUM)
 
     # -- peers

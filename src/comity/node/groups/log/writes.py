@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from operator import attrgetter, countOf, itemgetter
 
 import msgspec
@@ -62,6 +62,9 @@ class WritePipeline:
         self.queue = BatchQueue(log)
         self.inflight_batches: dict[int, InflightBatch] = {}
         """The batches in flight, by sequence number, in ascending order."""
+        self.overdue: set[ClientRequest] = set()
+        """The requests in flight that have outlasted their deadline; see `ClientRequest.awaits_outcome`."""
+        self._overdue_check_ns = NEVER
         self.sequence = 0
         """The sequence number of this node's newest batch."""
         self.applied_sequence = 0
@@ -443,12 +446,12 @@ class WritePipeline:
 
     # -- timers
 
-    def oldest_ns(self) -> int:
-        """Return the arrival time of the oldest unanswered write, or `NEVER` if there is none."""
+    def oldest_ns(self, ignored: Container[ClientRequest] = ()) -> int:
+        """Return the arrival time of the oldest unanswered write that is not `ignored`, or else `NEVER`."""
         oldest = NEVER
         for pending in self.inflight_batches.values():
             for run in pending.builder.requests:
-                if not run.done:
+                if not run.done and run not in ignored:
                     oldest = min(oldest, run.arrived_ns)
                     break
         if self.queue.waiting_commands:
@@ -458,7 +461,9 @@ class WritePipeline:
         return oldest
 
     def deadline_ns(self) -> int:
-        """Return the time at which batches must be resent."""
+        """Return the time at which batches must be resent, or overdue requests checked."""
+        if self.overdue:
+            return self._overdue_check_ns
         if not self.inflight_batches or not self.replica.leader:
             return NEVER
         if self.replica.leader != self.context.node:
@@ -468,10 +473,11 @@ class WritePipeline:
             return NEVER
         return max(self.resend_ns, self.context.now_ns + MILLISECOND_NS)
 
-    def expire(self, limit: int) -> None:
+    def expire(self, limit: int, is_final: bool = False) -> None:
         """Time out the commands that arrived at or before `limit`.
 
-        A command that may be in a log is reported as indeterminate. Any other is rejected.
+        A command that may be in a log is reported as indeterminate, unless it awaits its outcome and this
+        call is not final. Any other is rejected.
         """
 
         def is_late(run: ClientRequest) -> bool:
@@ -479,11 +485,14 @@ class WritePipeline:
 
         abandoned = []
         reduced = False
+        self.overdue, self._overdue_check_ns = set(), self.context.now_ns + RECHECK_NS
         for pending in self.inflight_batches.values():
             builder = pending.builder
             if pending.maybe_logged or pending.sent:
                 late = [run for run in builder.requests if is_late(run) and not run.done]
-                self.clients.deliver_error(late, INDETERMINATE)
+                if not is_final:
+                    self.overdue.update(run for run in late if run.awaits_outcome(self.context))
+                self.clients.deliver_error([run for run in late if run not in self.overdue], INDETERMINATE)
             else:
                 # A command that is reported as rejected must not be executed with the rest of its batch.
                 late = builder.remove(is_late)
@@ -495,6 +504,9 @@ class WritePipeline:
             pending = self.inflight_batches.pop(sequence)
             if pending.trace is not None:
                 self.context.tracer.end(pending.trace, "timed out")
+        if self.overdue:  # Later writes wait behind these batches, so their resends must not back off.
+            self.resend_wait_ns = self.bounds.resend_ns
+            self.resend_ns = min(self.resend_ns, self.context.now_ns + self.resend_wait_ns)
         if abandoned or reduced:
             self._relink_batches()
         self.clients.deliver_error(self.queue.remove(is_late), NO_QUORUM)

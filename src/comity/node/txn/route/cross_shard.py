@@ -14,6 +14,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.databases import Databases
 from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import track_reads
+from comity.node.dispatch.waiters import NULL_REPLIES
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.txn.commit.coordinator import TxnCoordinator
@@ -28,6 +29,7 @@ from comity.store.commands import two_phase
 from comity.store.commands.databases import names_database
 from comity.store.commands.once_parts import encode_part
 from comity.store.scripts.database_overlay import parse_transfer
+from comity.store.scripts.overlay import Overlay
 from comity.store.sessions.receipts import digest_of
 
 ONCE_ACROSS_DATABASES = (
@@ -62,6 +64,24 @@ class CrossShardRouter(Stage):
             track_reads(connection, [args])
             txn.execute = lambda overlay: overlay.execute_in_transaction(args)
             self.fetcher.begin(txn, connection.database, keys)
+
+    def attempt(self, request: ClientRequest, keys: list[bytes], is_retry: bool) -> None:
+        """Execute a blocking command once, and pass `request.finish` its reply, or `HELD` if it has to wait.
+
+        A retry that finds nothing again commits nothing. Otherwise XREADGROUP, which records when it has seen
+        its consumer, would wake itself.
+        """
+        args, database = request.commands[0], request.connection.database
+
+        def execute(overlay: Overlay) -> bytes:
+            reply = overlay.execute_in_transaction(args)
+            if is_retry and reply in NULL_REPLIES:
+                overlay.abort_reason = overlay.abort_reason or reply
+            return reply
+
+        track_reads(request.connection, [args])
+        txn = Transaction(request, args, execute, is_attempt=True)
+        self.fetcher.begin(txn, database, [(database, key) for key in keys])
 
     def oom_rejection(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Return the error for a command that may add data, if all its keys are in groups at `maxmemory`. As
