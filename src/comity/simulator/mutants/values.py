@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any
 
 from comity.node import Host
+from comity.node.clients.request import ClientRequest
 from comity.node.commands.pubsub import PubSub
 from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.tracking import TrackingTable
@@ -83,6 +84,11 @@ def retry_indeterminate_pop(self: BlockedClients, waiter: Any, replies: list[byt
     return answer
 
 
+def give_up_at_deadline(self: ClientRequest, context: Any) -> bool:
+    """Do not wait for the outcome of a pop that may be in the log."""
+    return False
+
+
 def invalidate_first_only(self: TrackingTable) -> None:
     """Invalidate only the first of the keys that a log entry changed."""
     self.context.changes.changes_by_command = self.context.changes.changes_by_command[:1]
@@ -121,7 +127,10 @@ MUTANTS: tuple[Mutant, ...] = (
         name="pop-again",
         wrong="a pop with an unknown outcome is retried after a change of leader",
         rule="every popped element is delivered to a client",
-        replacements=((BlockedClients, "_on_reply", retry_indeterminate_pop),),
+        replacements=(
+            (BlockedClients, "_on_reply", retry_indeterminate_pop),
+            (ClientRequest, "awaits_outcome", give_up_at_deadline),
+        ),
         plan=one_way_partitions,
         duration_ms=15_000,
         per_second=400,

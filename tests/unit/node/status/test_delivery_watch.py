@@ -255,7 +255,8 @@ def test_interrupted_pop_that_is_in_the_log_is_reported_as_indeterminate(mode, w
     assert writer("RPUSH q:l job") == 1
     cluster.run(200)
     assert writer("LLEN q:l") == 0
-    context.withdrawn = withdraws
+    context.withdrawn, context.outage_limit_ns = withdraws, 3 * DEADLINE_MS * MILLISECOND_NS
     context.admission_epoch += 1
     context.interruptions.report(replica.number, Interruption.UNAVAILABLE)
+    assert client.receive(within_ms=2 * DEADLINE_MS) == []
     assert client.receive(within_ms=2 * DEADLINE_MS)[0].startswith("INDETERMINATE")
