@@ -4,3 +4,5 @@ __version__ = "0.3.0"
 
 TOOL_LIBRARY = "comity-tools"
 """The library name that the `comity` command and the key browser report to a node."""
+ASK_FOR_ERRORS = (b"CLIENT", b"SETINFO", b"COMITY-OUTAGE", b"error")
+"""The command that exempts a connection from `comity-outage wait`. Older nodes reject it."""

@@ -17,6 +17,7 @@ from comity.client.request_ids import RequestIds
 from comity.client.retry import RetryState
 from comity.client.sessions import Tokens
 from comity.client.topology import ClusterTopology, Member
+from comity.version import ASK_FOR_ERRORS
 
 SUSPECT_AFTER_S = 0.2
 """After each wait of this length for a reply, the topology refresher is asked to probe the node."""
@@ -157,7 +158,8 @@ class FailoverMixin:
             self.near.clear()
             adapter.return_invalidations(self)
             greeting.append(("CLIENT", "TRACKING", "ON"))
-        await self.send(self.pack_commands(greeting), within_s)
+        await self.send(self.pack_commands([ASK_FOR_ERRORS, *greeting]), within_s)
+        await self.reply(raw=True)
         for _ in greeting:
             await self.receive(raw=True)
         self.handshake_done = True

@@ -77,6 +77,7 @@ from comity.node.dispatch.first_format import FirstFormatGate, is_stored_member
 from comity.node.dispatch.flushes import Flushes
 from comity.node.dispatch.local import Commands, LocalCommands
 from comity.node.dispatch.proxy_server import ProxyServer
+from comity.node.dispatch.recovery import Recovery
 from comity.node.dispatch.scatter_gather import ScatterGather
 from comity.node.dispatch.tracking import TrackingTable
 from comity.node.feed.readers import FeedReaders
@@ -234,10 +235,15 @@ class Components:
         command_index = CommandIndex()
         self.audit = AuditTrail(context, config.audit, lambda: sorted(self.peers.up))
         self.clients = clients = ClientManager(
-            context, self.audit, command_index, router.key_size, router.has_key, upcalls.on_tracked_reply
+            context,
+            self.audit,
+            command_index,
+            router.key_size,
+            router.has_key,
+            upcalls.on_tracked_reply,
+            upcalls.has_recovered,
         )
         self.traffic = TrafficMeter(clients, router.used_memory)
-        self.client_drain = ClientDrain(context, clients)
         acl_log = AclLog(context, upcalls.describe_client)
         self.access = AccessControl(context, clients, router, config.users, self.slots.denial, acl_log)
         self.admission = Admission(context, clients, self.disk, self.access, command_index)
@@ -292,6 +298,7 @@ class Components:
             upcalls.attempt_across_groups,
         )
         self.key_subscriptions = self.blocked_clients.subscriptions
+        self.recovery = Recovery(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
         self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client)
 
@@ -414,6 +421,7 @@ class Components:
             *common, control, self.catalogue_lease, self.reconciler.feeds, self.database_creator.create
         )
         self.client_commands = ClientCommands(*common, self.blocked_clients, self.waits, readers, peers)
+        self.client_drain = ClientDrain(self.context, self.clients, self.client_commands.unblock)
         users = UserCommands(*common, updates, self.authenticator)
         statistics = Statistics(*common, self.traffic)
         memory = MemoryCommands(*common, self.scripts, self.traffic, process, self.metadata_group)
@@ -656,6 +664,9 @@ class _Upcalls:
 
     def on_tracked_reply(self, connection: Connection, commands: list[list[bytes]], writes: int) -> None:
         self._node.tracking.on_reply(connection, commands, writes)
+
+    def has_recovered(self, connection: Connection, since_ns: int) -> bool:
+        return self._node.recovery.has_recovered(connection, since_ns)
 
     def kill_client(self, connection: Connection) -> None:
         self._node.client_commands.kill(connection)

@@ -48,6 +48,8 @@ class Client(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
         self.is_closing = False
         """Whether the node has ended the connection. Further output is discarded."""
+        self.lingers = False
+        """Whether a stopping node lets the client close first, because a reset could destroy its replies."""
         self.max_collected_bytes = SINGLE_BYTES
         """The largest input that may wait for that of other clients. It is 0 while there is a backlog."""
 
@@ -228,6 +230,8 @@ class ClientPort:
         self._next_connection_id += 1
         client = self.clients[number] = Loopback(self, number, receive)
         self.driver.deliver(self.driver.host.client_input.on_connect, number, address, user)
+        if connection := self.driver.host.clients.connections.get(number):
+            connection.ask_for_errors()
         return client
 
     def on_connect(self, client: Client) -> None:
@@ -395,6 +399,8 @@ class ClientPort:
                 closing.is_sending = (
                     bool(connection.input.final_error) and connection.login.permissions is not None
                 )
+                if self.driver.host.client_drain.may_be_sending(connection):
+                    closing.is_sending = client.lingers = True
             self.backlogs.close(number, client.transport, closing)
 
     def _remote_transports(self) -> list[asyncio.Transport]:
@@ -429,7 +435,8 @@ class ClientPort:
         for client in list(self.clients.values()):
             if client.transport is not None:
                 self.backlogs.flush(client.number)
-                client.transport.close()
+                if not (isinstance(client, Client) and client.lingers):
+                    client.transport.close()
         for _ in range(20):
             if not self.clients:
                 return

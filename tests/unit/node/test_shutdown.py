@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import pytest
+from tests.support.memory_client import Client, started
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster, encode
 
 from comity.node.clients.drain import DRAIN_TIMEOUT_NS
 from comity.node.host import STOP_GRACE_NS
-from comity.node.runtime.errors import STOPPING
 
 
 def test_shutdown_does_not_busy_loop_during_final_sync() -> None:
@@ -59,7 +59,26 @@ def test_incomplete_request_delays_shutdown_only_until_the_drain_timeout() -> No
     assert host.stopped
     host.client_input.on_data(connection, request[-3:])
     cluster.turn(1)
-    assert cluster.received(1, connection) == STOPPING
+    assert cluster.received(1, connection) == b""
+
+
+@pytest.mark.parametrize("stops_leader", [False, True])
+def test_client_that_is_never_idle_gets_a_reply_to_all_that_ran_and_no_error(stops_leader: bool) -> None:
+    cluster = started()
+    node = cluster.elect() if stops_leader else cluster.elect() % 3 + 1
+    host, busy, blocked = cluster.hosts[node], cluster.connect(node), cluster.connect(node)
+    cluster.send(node, blocked, ("BLPOP", "jobs", 0))
+    request = encode(("INCR", "n"))
+    host.client_input.on_data(busy, request[:5])
+    host.stop()
+    for _ in range(40):
+        host.client_input.on_data(busy, request[5:] + request[:5])
+        cluster.turn(node)
+        cluster.run(20)
+    assert host.stopped
+    ran = int(Client(cluster, node % 3 + 1)("GET n"))
+    assert cluster.received(node, busy) == b"".join(b":%d\r\n" % (at + 1) for at in range(ran))
+    assert cluster.received(node, blocked) == b""
 
 
 def test_proxied_command_waits_while_its_only_replica_restarts() -> None:

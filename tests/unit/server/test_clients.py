@@ -67,6 +67,7 @@ class Port:
                 connections={n: SimpleNamespace(permissions=True) for n in range(10)}, output_room=self.room
             ),
             context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0), settings=DynamicConfig()),
+            client_drain=SimpleNamespace(may_be_sending=lambda _: False),
             client_input=SimpleNamespace(
                 on_connect=lambda *_: None,
                 is_waiting=lambda _: False,

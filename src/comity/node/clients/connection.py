@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from copy import copy
 from operator import attrgetter
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, NamedTuple, Protocol
 
 import msgspec
 
@@ -51,6 +52,7 @@ order.
 UNUSED_PARSER = RequestParser()
 """The parser that internal connections share. They receive no bytes, and a parser is expensive to create."""
 
+_ALL_REPLIES = 1 << 62
 _connection = attrgetter("connection")
 
 
@@ -68,6 +70,15 @@ class Recording(Protocol):
 
     def on_reply(self, reply: bytes) -> None:
         """Complete the record with the command's reply."""
+
+
+class Checkpoint(NamedTuple):
+    """What a connection needs to start a command again after the command has failed."""
+
+    answered_commands: int
+    command: list[bytes]
+    multi: Multi | None
+    """The open transaction as it was before the command."""
 
 
 class Connection(msgspec.Struct, eq=False):
@@ -172,6 +183,11 @@ class Connection(msgspec.Struct, eq=False):
     """The last flush that was requeued, and the numbers of the groups that it had already emptied."""
     refreshed_command: list[bytes] | None = None
     """The command that is being retried after a refresh of the catalogue, which may have been stale."""
+    checkpoint: Checkpoint | None = None
+    held_commands: list[list[bytes]] = []
+    """The commands that wait for the end of an outage. They precede all outstanding and queued commands."""
+    asks_for_errors: bool = False
+    """Whether the client is comity's own, and handles the errors of an outage itself."""
 
     # -- replies
 
@@ -231,6 +247,7 @@ class Connection(msgspec.Struct, eq=False):
         """
         return self.input.parser.accepts_single and not (
             self.queue
+            or self.held_commands
             or self.multi.commands is not None
             or self.multi.size_bytes
             or self.executing_commands
@@ -369,7 +386,9 @@ class Connection(msgspec.Struct, eq=False):
             dispatch(self)
         finally:
             left, self.queue, self.queue_bytes = self.queue, rest, waiting
-        if left and not self.closing:
+        if self.held_commands:
+            self.held_commands = [wrapper]
+        elif left and not self.closing:
             self.queue.appendleft(wrapper)
             self.covered_reads = 0
         elif self.outstanding:
@@ -498,15 +517,63 @@ class Connection(msgspec.Struct, eq=False):
         refreshed, self.refreshed_command = self.refreshed_command, None
         return refreshed is args
 
+    # -- outages, see `comity.node.clients.outage`
+
+    @property
+    def needs_outage_errors(self) -> bool:
+        """Whether the sender is a node, the probe, or comity's own client or tool."""
+        return self.number < 0 or self.is_uncounted or self.asks_for_errors
+
+    def ask_for_errors(self) -> None:
+        """Exempt the connection from `comity-outage wait`."""
+        self.asks_for_errors = True
+
+    def set_checkpoint(self) -> None:
+        """Remember the command at the head of the queue, if all earlier ones are answered."""
+        if not self.outstanding:
+            multi = None if self.multi.commands is None else copy(self.multi)
+            self.checkpoint = Checkpoint(self.answered_commands, self.queue[0], multi)
+
+    def first_unanswered(self) -> list[bytes] | None:
+        """Return the command whose reply is due, as the client sent it, or None if it has no checkpoint."""
+        if self.checkpoint is None or self.checkpoint.answered_commands != self.answered_commands:
+            return None
+        return self.original_command or self.checkpoint.command
+
+    def hold(self, commands: list[list[bytes]]) -> None:
+        """Keep finished commands that had no effect for `release_held`, and undo what their failure did."""
+        if self.checkpoint and self.checkpoint.multi and self.first_unanswered():
+            self.multi = self.checkpoint.multi
+        self.held_commands += commands
+        self.checkpoint = self.reply_filter = None
+        self.executing_commands, self.covered_reads, self.is_plain = (), 0, False
+
+    def release_held(self) -> None:
+        """Return the held commands to the head of the queue."""
+        assert not self.outstanding, f"connection {self.number} would retry out of order"
+        commands, self.held_commands, self.has_waited = self.held_commands, [], False
+        self.put_back(commands, sum([len(word) for args in commands for word in args]))
+
+    def hang_up(self) -> None:
+        """Close without another reply, because the client would take it for that of an earlier command."""
+        self.suppressed_replies, self.closing = _ALL_REPLIES, True
+        self.held_commands = []
+        self.discard_input()
+
     # -- replies
 
     def count_reply(self) -> bool:
         """Count one command as answered, and return whether the client wants its reply."""
+        if self.held_commands:
+            self.hang_up()
         self.answered_commands += 1
         return not (self.suppressed_replies and self.skips_reply())
 
     def add_replies(self, replies: list[bytes]) -> None:
         """Count commands as answered, and add the replies that the client wants to the output."""
+        if self.held_commands:
+            self.hang_up()
+        self.checkpoint = None
         self.answered_commands += len(replies)
         if self.suppressed_replies:
             replies = [reply for reply in replies if not self.skips_reply()]
@@ -528,6 +595,7 @@ class Connection(msgspec.Struct, eq=False):
         """Use up one of the `suppressed_replies`, and return whether there was one."""
         if not self.suppressed_replies:
             return False
+        self.checkpoint = None
         self.suppressed_replies -= 1
         return True
 
@@ -597,6 +665,8 @@ class Connection(msgspec.Struct, eq=False):
 
     def discard_input(self) -> None:
         """Discard all input that has not been dispatched, including an open transaction."""
+        if self.held_commands:
+            self.hang_up()
         self.queue.clear()
         self.is_plain = False
         if self.proxied_group == NO_GROUP:

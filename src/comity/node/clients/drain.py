@@ -1,20 +1,27 @@
 """Connection draining at shutdown: each client gets its outstanding replies and is then disconnected.
 
-Standard Redis clients pass an error to the application, but reconnect transparently after a close.
-Connections are closed only between requests, because a client would resend a partly answered pipeline.
+Standard Redis clients pass an error to the application, but reconnect transparently after a close. So
+`Outage` replaces errors with a close. Connections are closed between requests if possible, because a client
+would resend a partly answered pipeline.
 """
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
+from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import STOPPING
 from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 
 DRAIN_TIMEOUT_NS = 500 * MILLISECOND_NS
-"""The time limit for clients that never become idle, or are blocked on a key."""
+"""After this time, clients that are never idle start no more commands, and blocked ones stop waiting."""
+REPLY_TIMEOUT_NS = 2500 * MILLISECOND_NS
+"""After this time, the node stops waiting for the replies to the commands that it has started."""
+RECENT_INPUT_NS = 50 * MILLISECOND_NS
 
 
 @dataclass(eq=False)
@@ -23,29 +30,37 @@ class ClientDrain:
 
     context: NodeContext
     clients: ClientManager
+    unblock: Callable[[int, bytes], object]
+    """Ends a connection's wait with a reply, unless an attempt in flight succeeds."""
     deadline_ns: int = NEVER
-    """The time at which the drain ends even if clients are busy, or `NEVER` if no drain is in progress."""
+    """The time of the next step, or `NEVER` if no drain is in progress."""
+    _began_ns: int = NEVER
 
     def begin(self) -> None:
         """Start closing the client connections, each as soon as it has no unanswered command."""
-        self.deadline_ns = self.context.now_ns + DRAIN_TIMEOUT_NS
+        self._began_ns = self.context.now_ns
+        self.clients.outage.configure()
         self.tick()
 
+    def may_be_sending(self, connection: Connection) -> bool:
+        """Return whether a drain is closing a client from which more input may be on its way."""
+        return connection.last_input_ns >= self._began_ns - RECENT_INPUT_NS
+
     def tick(self) -> None:
-        """Close the idle connections, and end the drain once none is busy or the timeout has passed."""
-        busy = False
+        """Close the connections that may be closed, and end the drain once none is busy or time is up."""
+        elapsed_ns = self.context.now_ns - self._began_ns
+        is_late, busy = elapsed_ns >= DRAIN_TIMEOUT_NS, False
         for connection in self.clients.connections.values():
-            # In-process clients have no address, and no other node to reconnect to.
-            if connection.address and not connection.closing:
-                if (
-                    connection.outstanding
-                    or connection.queue
-                    or connection.input.partial_bytes
-                    or connection.input.paused
-                ):
-                    busy = True
-                else:
-                    self.clients.close(connection)
-        if not busy or self.context.now_ns >= self.deadline_ns:
+            if not connection.address:  # An in-process client has no other node to reconnect to.
+                continue
+            has_input = connection.queue or connection.input.partial_bytes or connection.input.paused
+            if not connection.closing and (is_late or not (connection.outstanding or has_input)):
+                self.clients.close(connection)
+            if is_late and connection.outstanding:
+                self.unblock(connection.number, STOPPING)
+            busy = busy or connection.outstanding > 0 or not connection.closing
+        if busy and elapsed_ns < REPLY_TIMEOUT_NS:
+            self.deadline_ns = self._began_ns + (REPLY_TIMEOUT_NS if is_late else DRAIN_TIMEOUT_NS)
+        else:
             self.deadline_ns, self.context.drained = NEVER, True
             self.context.admission_epoch += 1

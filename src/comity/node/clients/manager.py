@@ -18,6 +18,7 @@ from comity.node.clients.connection import IDLE, NO_GROUP, Connection, answer_at
 from comity.node.clients.failures import FailureLog
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
+from comity.node.clients.outage import Outage
 from comity.node.clients.output_room import LARGE_REPLY_BYTES, OutputRoom
 from comity.node.clients.pacing import Pacing
 from comity.node.clients.parked import ParkedClients
@@ -67,6 +68,7 @@ class ClientManager:
         key_size: Callable[[int, bytes], int],
         has_key: Callable[[int, bytes], bool],
         on_tracked_reply: Callable[[Connection, list[list[bytes]], int], None],
+        has_recovered: Callable[[Connection, int], bool],
     ) -> None:
         self.command_index = command_index
         self.on_tracked_reply = on_tracked_reply
@@ -104,6 +106,7 @@ class ClientManager:
         """
         self.parked = ParkedClients(context, self._mark_resumable, self._refuse)
         """The clients whose next command waits for migrating or locked keys."""
+        self.outage = Outage(context, command_index, self._mark_resumable, self.close, has_recovered)
         self.pacing = Pacing(context, self._mark_resumable)
         self.output_room = OutputRoom(self._mark_resumable)
         self.sampler = TraceSampler(context, self.parked.parked_since_ns, key_size)
@@ -190,15 +193,15 @@ class ClientManager:
         if not connection.outstanding:
             connection.schedule_flush(self._connections_to_flush)
 
-    def on_refused(self, connection: Connection, args: list[bytes]) -> None:
+    def on_refused(self, connection: Connection, args: list[bytes], error: bytes) -> None:
         """Keep the commands behind one that fails for a transient reason from running in the wrong state.
         Call this just before sending the error.
 
         Redis never fails these commands in that way, so clients may carry on as if they had succeeded.
         """
         name = (args.name if isinstance(args, SkippedRequest) else args[0]).upper()
-        if connection.multi.commands is not None:
-            return  # EXEC aborts.
+        if connection.multi.commands is not None or self.outage.hides(connection, error):
+            return  # EXEC aborts, or the commands wait.
         if name == b"WATCH":
             connection.multi.begin_watch(connection.database, args[1:])
         elif name == b"SELECT" or [name, *map(bytes.upper, args[1:2])] == [b"CLIENT", b"TRACKING"]:
@@ -220,7 +223,7 @@ class ClientManager:
             connection.queue.append(args)
 
     def _refuse(self, connection: Connection, args: list[bytes], error: bytes) -> None:
-        self.on_refused(connection, args)
+        self.on_refused(connection, args, error)
         self.answer(connection, error, None, args)
 
     def exceeds_input_limit(self, connection: Connection) -> bool:
@@ -290,9 +293,14 @@ class ClientManager:
         if connection.recording is not None:
             is_uncertain = reply[:1] == b"-" and connection.may_have_executed(args)
             connection.recording.on_reply(INDETERMINATE if is_uncertain else reply)
+        if self.outage.is_active and self.outage.hides(connection, reply):
+            self.outage.on_rejected(connection, args, reply)
+            return
         if connection.executing_commands:
             self._count_transaction(connection, reply)
         if not connection.count_reply():
+            if connection.closing:
+                self.close(connection)
             return
         if reply[:1] == b"-":
             if reply in LOADING_REPLIES and connection.number > 0 and not isinstance(args, SkippedRequest):
@@ -365,6 +373,7 @@ class ClientManager:
         """Return whether a client is waiting for a reply, subscribed or monitoring."""
         return bool(
             connection.outstanding
+            or connection.held_commands
             or connection.pace.is_in_line
             or connection.subscriber.subscriptions
             or connection.number in self.monitor.monitors
@@ -431,6 +440,8 @@ class ClientManager:
                 if (filtered := connection.reply_filter(request, own_replies[0])) is None:
                     continue
                 own_replies = [filtered, *own_replies[1:]]
+            if self.outage.is_active and has_error(own_replies) and self._hide_outage(request, own_replies):
+                continue
             if (
                 failed or request.finish is not None or request.info.has_nested_replies
             ) and connection.number in self.connections:
@@ -471,6 +482,23 @@ class ClientManager:
                         connection, request.commands, request.count if request.mode == LOG else 0
                     )
                 self._on_answered(connection)
+
+    def _hide_outage(self, request: ClientRequest, replies: list[bytes]) -> bool:
+        """If `Outage` hides one of the replies, deliver those before it, pass on the rest and return True."""
+        connection = request.connection
+        start = next((at for at, reply in enumerate(replies) if self.outage.hides(connection, reply)), None)
+        if start is None:
+            return False
+        if start:
+            connection.add_replies(list(map(reworded_within, replies[:start])))
+            if connection.subscriber.tracking is not None:
+                self.on_tracked_reply(connection, request.commands[:start], 0)
+        held = len(connection.held_commands)
+        self.outage.on_failed(request, replies, start)
+        self.stats.add_calls(connection.held_commands[held:], -1)
+        if not connection.closed:
+            self._on_answered(connection)
+        return True
 
     def _without_large_reads(
         self, requests: Sequence[ClientRequest], replies: list[bytes]

@@ -58,8 +58,7 @@ class Multi(msgspec.Struct, eq=False):
         self.size_bytes = 0
         self.failed = self.must_catch_up = False
         self.database = None
-        self.late_changes.clear()
-        self.watches.clear()
+        self.late_changes, self.watches = set(), {}  # A `Checkpoint` may share the old ones.
         self.unconfirmed_watch = None
 
     def begin_watch(self, database: int, keys: list[bytes]) -> None:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from comity.node.clients.connection import Connection
-from comity.version import TOOL_LIBRARY
+from comity.version import ASK_FOR_ERRORS, TOOL_LIBRARY
 
 TOOL_LIB_NAME = TOOL_LIBRARY.encode()
-"""Any client can claim this name, so it affects only traces and the dashboard, and never MONITOR, SLOWLOG or
-the audit log.
+"""Any client can claim this name, so it affects only traces, the dashboard and `comity-outage`, and never
+MONITOR, SLOWLOG or the audit log.
 """
 APPLICATION, HANDSHAKE, TOOL = "", "handshake", "comity"
 """The senders of a command."""
@@ -27,6 +27,12 @@ _TOOL_COMMANDS = frozenset(
         b"COMITY.DESTRUCTIVE",
     }
 )
+
+
+def note_own_client(connection: Connection, args: Sequence[bytes]) -> None:
+    """Recognize the greeting of comity's client or tools. It grants nothing, so it needs no permission."""
+    if tuple(args) in (ASK_FOR_ERRORS, (b"CLIENT", b"SETINFO", b"LIB-NAME", TOOL_LIB_NAME)):
+        connection.ask_for_errors()
 
 
 def sender_of(connection: Connection, args: Sequence[bytes]) -> str:

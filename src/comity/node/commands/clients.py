@@ -202,17 +202,18 @@ class ClientCommands(Commands):
             return len(found), "".join([_line(fields) + "\n" for _, fields in found]).encode()
         if subcommand == b"UNBLOCK":
             reply = UNBLOCKED if args[-1].upper() == b"ERROR" else b""
-            return sum([self._unblock(each.number, reply) for each, _ in found]), b""
+            return sum([self.unblock(each.number, reply) for each, _ in found]), b""
         for connection, _ in found:
             self.kill(connection)
         return len(found), b""
 
     def kill(self, connection: Connection) -> None:
         """Close a connection, even if it waits for a command that has no timeout."""
-        self._unblock(connection.number, b"")
+        self.unblock(connection.number, b"")
         self.clients.close(connection)
 
-    def _unblock(self, number: int, reply: bytes) -> bool:
+    def unblock(self, number: int, reply: bytes) -> bool:
+        """End any kind of wait with `reply`, and return whether the connection was waiting."""
         return any(
             each.unblock(number, reply) for each in (self.blocked_clients, self.waits, self.feed_readers)
         )

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from comity.formats import resp
 from comity.node.clients.connection import REPLICA, SENTINEL, Connection
+from comity.node.clients.own_traffic import note_own_client
 from comity.node.clients.probe_traffic import is_probe_greeting, may_be_probe
 from comity.node.commands.authentication import Authenticator
 from comity.node.commands.modules import module_list
@@ -16,6 +17,7 @@ from comity.store.command import ALL_SHARDS_TIP, ALL_SUCCEEDED_TIP, NONDETERMINI
 from comity.store.compat.arguments import (
     syntax_error,
 )
+from comity.version import ASK_FOR_ERRORS
 
 REDIS_VERSION = b"7.4.0"
 """The Redis version that this server reports and imitates. Clients use it for feature detection."""
@@ -207,6 +209,10 @@ def _getname(connection: Connection, args: list[bytes]) -> bytes:
 
 def _setinfo(connection: Connection, args: list[bytes]) -> bytes:
     attribute = args[2].upper()
+    if (attribute, args[3].lower()) == ASK_FOR_ERRORS[2:]:
+        connection.ask_for_errors()
+        return resp.OK
+    note_own_client(connection, args)
     if attribute not in (b"LIB-NAME", b"LIB-VER"):
         return resp.error(f"ERR Unrecognized option '{printable(args[2])}'")
     if _is_invalid_name(args[3]):

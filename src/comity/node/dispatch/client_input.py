@@ -158,7 +158,7 @@ class ClientInput:
         """
         connection = self.clients.connections.get(number)
         is_blocked = any(number in numbers for numbers in self.blocked)
-        if connection is None or is_blocked or number in self.clients.pause.paused_connections:
+        if connection is None or is_blocked or self._is_held(connection):
             return False
         connection.input.half_closed = True
         has_input = has_backlog or connection.queue or connection.input.unparsed
@@ -177,7 +177,10 @@ class ClientInput:
         connection = self.clients.connections.get(number)
         if connection is not None and connection.outstanding and connection.runs_alone:
             return True
-        return number in self.clients.pause.paused_connections
+        return connection is not None and self._is_held(connection)
+
+    def _is_held(self, connection: Connection) -> bool:
+        return bool(connection.held_commands) or connection.number in self.clients.pause.paused_connections
 
     def on_data(self, number: int, data: bytes) -> bool:
         """Parse and dispatch bytes from a client. Return True if reading must pause."""

@@ -182,7 +182,7 @@ class Databases(Commands):
             else:
                 if connection.multi.commands is not None:
                     connection.multi.discard()  # The command is its EXEC.
-                self.clients.on_refused(connection, request.commands[0])
+                self.clients.on_refused(connection, request.commands[0], error)
                 self.clients.deliver_error([request], error)
 
         if rejection := self.admission.rejection(self.router.default, write=False):

@@ -40,7 +40,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.idempotency import UNKNOWN_CLIENT_REPLY
 from comity.node.groups.internal_requests import submit_or_fail
-from comity.node.runtime.errors import HELD
+from comity.node.runtime.errors import HELD, NOT_RECORDED
 from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.commands.first_attempts import remember_command, remembered
@@ -60,10 +60,6 @@ SAME_FLUSH_MS = 3600 * 1000
 REQUEST_DIGITS = 10
 """In CLIENT ONCE, this many characters at the start of an event's token are the same for all attempts."""
 
-NOT_RECORDED = (
-    b"-TRYAGAIN the command could not be recorded in the cluster's metadata: nothing was done; try again, or "
-    b"see comity status\r\n"
-)
 INDEXES_REMAIN = (
     b"-INDETERMINATE the keys were deleted, but their search indexes have not been dropped yet; this node "
     b"keeps trying\r\n"

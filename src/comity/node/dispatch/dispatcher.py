@@ -18,6 +18,7 @@ from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
+from comity.node.clients.own_traffic import note_own_client
 from comity.node.clients.request import ClientRequest, Executor
 from comity.node.clients.session import APPLIED
 from comity.node.dispatch.admission import Admission
@@ -102,6 +103,10 @@ class Dispatcher:
         queue = connection.queue
         table, databases = self.router.tables[connection.database], self.executors.databases
         while queue:
+            if self.clients.outage.is_active:
+                if connection.held_commands:
+                    return None
+                connection.set_checkpoint()
             if self.command_index.format != self.context.format and (
                 self.gate.holds(connection) or not queue
             ):
@@ -124,6 +129,7 @@ class Dispatcher:
                 if denied is AWAITS_LEASE:
                     self.clients.parked.park(connection)
                     return None
+                note_own_client(connection, args)
                 connection.note_command(info.name)
                 where = "toplevel" if connection.multi.commands is None else "multi"
                 error = self.access.reject(connection, info, args, denied, where)
@@ -224,7 +230,7 @@ class Dispatcher:
             # be wrong.
             uncertain = connection.proxied_group == NO_GROUP and is_proxied_write(args)
             if error.startswith(TRANSIENT_PREFIXES):
-                self.clients.on_refused(connection, args)
+                self.clients.on_refused(connection, args, error)
             self.clients.answer(connection, INDETERMINATE if uncertain else error, info, args)
             if error is MOVED:
                 self._reject_queued_as_moved(connection)

@@ -66,11 +66,11 @@ class FirstFormatGate:
                 clients.parked.park(connection)
                 return True
             args = connection.queue.popleft()
-            clients.on_refused(connection, args)
+            error = error or (resp.error(LOADING_ERROR) if has_format else NOT_NEGOTIATED)
+            clients.on_refused(connection, args, error)
             if args[0].upper() == b"EXEC" or is_exec_once(args):
                 connection.multi.discard()
             connection.multi.on_rejected()
-            error = error or (resp.error(LOADING_ERROR) if has_format else NOT_NEGOTIATED)
             clients.answer(connection, error, None, args)
         return False
 

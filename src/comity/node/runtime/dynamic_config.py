@@ -424,6 +424,14 @@ SETTINGS = {
         "Idle timeout for clients in seconds; 0 disables it.",
         per_node=True,
     ),
+    "comity-outage": Setting(
+        "error",
+        one_of("error", "wait"),
+        "What clients get while a shard is unavailable: `error` replies, or with `wait` silence for up to a "
+        "minute and then a closed connection.",
+        per_node=True,
+        since=WITH_CONNECTION_SETTINGS,
+    ),
     "tcp-keepalive": Setting(
         "300",
         quantity_parser("s", 0, (1 << 31) - 1),

@@ -35,6 +35,15 @@ PARK_TIMEOUT = (
     b"-TRYAGAIN timed out waiting for keys that are migrating or locked by a transaction: nothing "
     b"was done; try again\r\n"
 )
+CONTENTION_ERROR = (
+    b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
+    b"again later\r\n"
+)
+NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
+NOT_RECORDED = (
+    b"-TRYAGAIN the command could not be recorded in the cluster's metadata: nothing was done; try again, or "
+    b"see comity status\r\n"
+)
 INTERNAL_ERROR = b"-ERR internal error: nothing was done; see this node's log, and please report the bug\r\n"
 REPLICA_DAMAGED = b"-CLUSTERDOWN this node's replica is damaged: nothing was done; use another node\r\n"
 MALFORMED_RELAY = b"-ERR malformed relay\r\n"

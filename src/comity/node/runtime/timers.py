@@ -34,6 +34,7 @@ class TimerId(IntEnum):
     IDLE_CLIENTS = auto()
     RATE_LIMITS = auto()
     PARKED_CLIENTS = auto()
+    OUTAGE = auto()
     PACING = auto()
     PROXIED_REQUESTS = auto()
     LOGINS = auto()

@@ -23,7 +23,7 @@ from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
+from comity.node.runtime.errors import CONTENTION_ERROR, HELD, INDETERMINATE, MOVED, OVERLOADED
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import Transaction
 from comity.store.commands import migration
@@ -49,10 +49,6 @@ BACKOFF_NS = MILLISECOND_NS
 MAX_BACKOFF_NS = 32 * MILLISECOND_NS
 """The upper bound of the randomized backoff before an aborted two-phase commit is retried."""
 
-CONTENTION_ERROR = (
-    b"-TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try "
-    b"again later\r\n"
-)
 SCRIPT_CONTENTION_ERROR = (
     b"-TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; "
     b"try again\r\n"

@@ -10,7 +10,9 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
+from comity.client.adapter import handshake_options
 from comity.formats.resp import as_mapping
+from comity.version import TOOL_LIBRARY
 
 Command = Sequence[bytes]
 CONNECT_TIMEOUT_S = 10.0
@@ -21,7 +23,13 @@ def connection_pool(options: Mapping[str, Any]) -> Any:
     """Return a redis-py pool for RESP2 connections that neither decode replies nor resend commands."""
     timeouts = {"socket_connect_timeout": CONNECT_TIMEOUT_S, "socket_timeout": REPLY_TIMEOUT_S}
     fixed = {"protocol": 2, "decode_responses": False, "retry": Retry(NoBackoff(), 0)}
-    settings: dict[str, Any] = {**timeouts, **options, **fixed, "health_check_interval": 0}
+    settings: dict[str, Any] = {
+        **timeouts,
+        **handshake_options(TOOL_LIBRARY),
+        **options,
+        **fixed,
+        "health_check_interval": 0,
+    }
     return redis.ConnectionPool(**settings)
 
 

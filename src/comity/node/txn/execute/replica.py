@@ -22,7 +22,7 @@ from comity.node.dispatch.blocking import BlockedClients
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import submit
 from comity.node.groups.local import LocalReplica, LogReplicaBase
-from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, OVERLOADED
+from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, NOT_CAUGHT_UP, OVERLOADED
 from comity.node.txn.commit.one_group import ConflictSet, GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.queue import SpeculationQueue, merge_overlapping
@@ -41,7 +41,6 @@ from comity.store.scripts.lua import ScriptError
 from comity.store.scripts.overlay import OUTGROWN, STALE, Overlay
 from comity.units import MILLISECOND_NS
 
-NOT_CAUGHT_UP = b"-TRYAGAIN this node could not get the current list of keys: nothing was done\r\n"
 MAX_BATCH_WORK = 3_000_000
 """The work after which no further script joins a batch; see `LuaLimits.slice_work`."""
 MAX_PIPELINING_NS = 150 * MILLISECOND_NS

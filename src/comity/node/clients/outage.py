@@ -1,0 +1,162 @@
+"""Keeps the errors of an outage from clients: with `comity-outage wait`, and while the node stops.
+
+Executors know nothing of this. They fail a command as usual, and `ClientManager` shows the error to `Outage`
+before it sends it. A command that certainly had no effect is held, and later passes the dispatcher again, so
+it is authorized and routed anew. In every other case the node hangs up: it closes the connection without
+another reply, which is how a Redis client learns that an outcome is unknown.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+
+from comity.node.clients.command_info import LOCAL, READ, CommandIndex
+from comity.node.clients.connection import Connection
+from comity.node.clients.request import ClientRequest
+from comity.node.runtime import errors
+from comity.node.runtime.context import NodeContext
+from comity.node.runtime.timers import TimerId
+from comity.replica import NEVER
+from comity.units import MILLISECOND_NS
+
+RETRY_NS = 100 * MILLISECOND_NS
+SAME_OUTAGE_TIMEOUTS = 3
+"""A blocking command that fails more than this many request timeouts after its retry has met a new outage."""
+
+_REFUSALS = frozenset(
+    {errors.NO_QUORUM, errors.STOPPING, errors.MOVED, errors.HELD, errors.REPLICA_BEHIND, errors.PARK_TIMEOUT}
+    | {errors.CONTENTION_ERROR, errors.NOT_CAUGHT_UP, errors.NOT_RECORDED}
+)
+"""The errors of a command that had no effect. Other TRYAGAIN errors are about limits, and are sent."""
+_ENDINGS = frozenset(
+    {errors.INDETERMINATE, errors.PARTLY_EXECUTED, errors.REPLY_NOT_STORED}
+    | {errors.DISK_STALLED, errors.NOT_A_MEMBER, errors.REPLICA_DAMAGED}
+)
+"""The errors after which a retry is unsafe, or another node would serve the client better."""
+
+
+def is_outage_error(reply: bytes) -> bool:
+    """Return whether a reply means that this node or a group is unavailable."""
+    return reply[:1] == b"-" and (
+        reply.startswith(b"-CLUSTERDOWN") or reply in _REFUSALS or reply in _ENDINGS
+    )
+
+
+@dataclass(eq=False)
+class _Hold:
+    """A client with held commands, or one whose retry may fail again."""
+
+    answered_commands: int
+    """Identifies the first held command."""
+    limit_ns: int
+    changed_ns: int = 0
+    """When the commands last failed, or were released."""
+
+
+@dataclass(eq=False)
+class Outage:
+    """The clients of one node that wait for the end of an outage."""
+
+    context: NodeContext
+    command_index: CommandIndex
+    resume: Callable[[Connection], None]
+    close: Callable[[Connection], None]
+    has_recovered: Callable[[Connection, int], bool]
+    """Returns whether the groups of a client's first held command have answered since a given time."""
+    is_active: bool = False
+    """False if no connection is affected."""
+    _holds: dict[Connection, _Hold] = field(default_factory=dict)
+
+    def __post_init__(self) -> None:
+        self._timer = self.context.timers.register(TimerId.OUTAGE, self._on_timer)
+        self.context.settings.watch(self.configure)
+
+    def configure(self) -> None:
+        """Adopt the setting, and the start of a graceful stop."""
+        self._waits = self.context.settings.text("comity-outage") == "wait"
+        self.is_active = self._waits or self.context.stopping or bool(self._holds)
+
+    def hides(self, connection: Connection, reply: bytes) -> bool:
+        """Return whether a client must not get this reply."""
+        is_on = self._waits or self.context.stopping
+        return is_on and is_outage_error(reply) and not connection.needs_outage_errors
+
+    def on_rejected(self, connection: Connection, args: Sequence[bytes], error: bytes) -> None:
+        """Take over a command that was not outstanding, and whose error the node `hides`."""
+        command = connection.first_unanswered() or ([*args] if self._is_plain_command(args) else None)
+        if command is None or error in _ENDINGS or connection.may_have_executed(args or command):
+            self._hang_up(connection)
+        else:
+            self._hold(connection, [command], self.context.now_ns)
+
+    def on_failed(self, request: ClientRequest, replies: list[bytes], start: int) -> None:
+        """Take over a request's commands from position `start`, whose reply the node `hides`. The earlier
+        ones must have been answered.
+        """
+        connection, commands = request.connection, self._as_sent(request, len(replies))[start:]
+        # Requeued commands precede these, but would be retried after them.
+        if (
+            commands
+            and not connection.requeued_count
+            and all(map(self._may_repeat, commands, replies[start:]))
+        ):
+            self._hold(connection, commands, request.arrived_ns)
+        else:
+            self._hang_up(connection)
+
+    def _as_sent(self, request: ClientRequest, count: int) -> list[list[bytes]]:
+        """Return the client's form of a request's commands, which an executor may have rewritten, or []."""
+        connection, commands = request.connection, request.commands[:count]
+        if count == 1 and (command := connection.first_unanswered()):
+            # An XREAD continues from the IDs that its `$` stood for.
+            is_resolved = request.info.name == "xread" and commands and commands[0][0] == command[0]
+            return commands if is_resolved and len(commands[0]) == len(command) else [command]
+        is_intact = request.finish is None and not request.is_rewritten and len(commands) == count
+        return commands if is_intact and all(map(self._is_plain_command, commands)) else []
+
+    def _is_plain_command(self, args: Sequence[bytes]) -> bool:
+        info = self.command_index.find(args[0]) if args else None
+        return info is not None and not info.may_block and (info.kind != LOCAL or info.runs_script)
+
+    def _may_repeat(self, args: list[bytes], reply: bytes) -> bool:
+        info = self.command_index.find(args[0])
+        if info is None or reply in _ENDINGS:
+            return False
+        if info.runs_script or info.kind == LOCAL:  # A script can return an error after it has written.
+            return reply in _REFUSALS
+        return info.kind == READ or is_outage_error(reply)
+
+    def _hold(self, connection: Connection, commands: list[list[bytes]], arrived_ns: int) -> None:
+        context, hold = self.context, self._holds.get(connection)
+        if context.stopping or connection.closing or connection.closed or connection.input.half_closed:
+            self._hang_up(connection)
+            return
+        if hold is None or hold.answered_commands != connection.answered_commands:
+            limit_ns = arrived_ns + context.outage_limit_ns
+            hold = self._holds[connection] = _Hold(connection.answered_commands, limit_ns)
+        hold.changed_ns = context.now_ns
+        connection.hold(commands)
+        self._timer.advance(context.now_ns + RETRY_NS)
+
+    def _hang_up(self, connection: Connection) -> None:
+        connection.hang_up()
+        self.close(connection)
+
+    def _on_timer(self) -> None:
+        now_ns = self.context.now_ns
+        forgotten_ns = now_ns - SAME_OUTAGE_TIMEOUTS * self.context.request_timeout_ns
+        for connection, hold in list(self._holds.items()):
+            if not connection.held_commands:
+                if hold.changed_ns < forgotten_ns or hold.answered_commands != connection.answered_commands:
+                    del self._holds[connection]
+            elif now_ns >= hold.limit_ns:
+                self._hang_up(connection)
+            elif not connection.outstanding and (
+                not self._waits or self.has_recovered(connection, hold.changed_ns)
+            ):
+                hold.changed_ns = now_ns
+                connection.release_held()
+                self.resume(connection)
+        self._timer.set(now_ns + RETRY_NS if self._holds else NEVER)
+        self.configure()

@@ -1,0 +1,137 @@
+"""With `comity-outage wait`, clients see silence or a closed connection, and no command runs twice."""
+
+from itertools import permutations
+
+import pytest
+from msgspec.structs import replace
+from tests.support.memory_client import OK, Client
+from tests.support.memory_cluster import Cluster
+
+from comity.node.runtime.config import NodeLimits
+from comity.units import SECOND_NS
+from comity.version import ASK_FOR_ERRORS
+
+QUEUED = b"QUEUED"
+INCR = "return redis.call('INCR', KEYS[1])"
+LIMIT_MS = 15_000
+
+
+class Impatient(Cluster):
+    def configured(self, config):
+        return replace(config, outage_limit_ns=LIMIT_MS * 1_000_000)
+
+
+def waiting_cluster(*commands):
+    cluster = Impatient(3, bounds=NodeLimits(request_deadline_ns=SECOND_NS))
+    cluster.elect()
+    cluster.run(100)
+    for command in ("CONFIG SET comity-outage wait", *commands):
+        assert Client(cluster)(command) == OK
+        cluster.run(500)
+    return cluster
+
+
+def isolate_all(cluster, for_ms):
+    cluster.cut = set(permutations(cluster.hosts, 2))
+    cluster.run(for_ms)
+
+
+def is_closed(client):
+    connection = client.cluster.hosts[client.node].clients.connections[client.connection]
+    return connection.closing and not connection.outstanding
+
+
+def pipelines(prefix):
+    """Return pipelines of every kind of request, each with its replies."""
+    a, b, c, d, e, f, g, h, i = (f"{prefix}{letter}" for letter in "abcdefghi")
+    return [
+        ([f"INCR {a}"], [1]),
+        ([f"GET {i}"], [None]),
+        ([f"APPEND {b} 1", f"GET {b}", "PING", f"APPEND {b} 2", f"GET {b}"], [1, b"1", b"PONG", 2, b"12"]),
+        (["MULTI", f"INCR {c}", f"INCR {d}", "PUBLISH c m", "EXEC"], [OK, *[QUEUED] * 3, [1, 1, 0]]),
+        ([f"WATCH {e}", "MULTI", f"INCR {e}", "EXEC"], [OK, OK, QUEUED, [1]]),
+        ([["EVAL", INCR, 1, f]] * 3, [1, 2, 3]),
+        (["MULTI", f"INCR {g}", "EXEC"] * 3, [OK, QUEUED, [1], OK, QUEUED, [2], OK, QUEUED, [3]]),
+        (["SELECT 2", f"INCR {h}"], [OK, 1]),
+        ([f"MGET {i} {i}2 {i}3"], [[None] * 3]),
+        ([f"BRPOP {i} 0.1"], [None]),
+        (["SUBSCRIBE news"], [[b"subscribe", b"news", 1]]),
+    ]
+
+
+@pytest.mark.parametrize("layout", ["", "SHARDS 3", "REPLICAS 1"])
+@pytest.mark.parametrize("delay_ms", [0, 3000])
+def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):
+    cluster = waiting_cluster(f"KEYSPACE CREATE k {layout}")
+    cases = [(Client(cluster, node), *case) for node in cluster.hosts for case in pipelines(f"k:{node}")]
+    isolate_all(cluster, delay_ms)
+    for client, commands, _ in cases:
+        client.send(*commands)
+    cluster.run(5000)
+    cluster.cut.clear()
+    cluster.run(5000)
+    found = [(commands, client.receive(0), replies, is_closed(client)) for client, commands, replies in cases]
+    assert not "\n".join(str(each) for each in found if each[1] != each[2] or each[3])
+
+
+def test_blocked_clients_and_watches_miss_nothing_that_the_majority_wrote():
+    cluster = waiting_cluster()
+    leader = cluster.elect()
+    node = leader % 3 + 1
+    worker, reader, watcher = (Client(cluster, node) for _ in range(3))
+    worker.send("BRPOP jobs 0")
+    reader.send("XREAD BLOCK 0 STREAMS events $")
+    assert watcher.pipeline("WATCH key", "MULTI", "SET key mine") == [OK, OK, QUEUED]
+    cluster.cut = {link for link in permutations(cluster.hosts, 2) if node in link}
+    cluster.run(3000)
+    watcher.send("EXEC")
+    Client(cluster, leader).pipeline("LPUSH jobs one", "XADD events 1-1 f v", "SET key theirs")
+    cluster.run(3000)
+    cluster.cut.clear()
+    assert worker.receive() == [[b"jobs", b"one"]]
+    assert reader.receive() == [[[b"events", [[b"1-1", [b"f", b"v"]]]]]]
+    assert watcher.receive() == [None]
+
+
+def test_held_command_is_authorized_when_it_runs_and_dropped_if_its_client_has_left():
+    cluster = waiting_cluster("ACL SETUSER app on >secret ~* &* +@all")
+    leader = cluster.elect()
+    node = leader % 3 + 1
+    cluster.cut = {link for link in permutations(cluster.hosts, 2) if node in link}
+    cluster.run(3000)
+    revoked, departed, admin = Client(cluster, node), Client(cluster, node), Client(cluster, leader)
+    revoked.send("AUTH app secret", "SELECT 0", "SET a 1")
+    departed.send("SET b 1")
+    admin("ACL SETUSER app -set", within_ms=12_000)
+    cluster.run(2000)
+    assert not cluster.hosts[node].client_input.on_half_close(departed.connection, False)
+    cluster.hosts[node].client_input.on_disconnect(departed.connection)
+    cluster.cut.clear()
+    *greeting, denial = revoked.receive(3)
+    assert (greeting, denial.split()[0]) == ([OK, OK], "NOPERM")
+    assert admin("EXISTS a b") == 0
+
+
+def test_connection_is_closed_at_the_limit_but_own_clients_get_errors():
+    cluster = waiting_cluster()
+    logged, held, own, tool = (Client(cluster, cluster.elect()) for _ in range(4))
+    assert own(ASK_FOR_ERRORS) == tool("CLIENT SETINFO LIB-NAME comity-tools") == OK
+    isolate_all(cluster, 0)
+    logged.send("INCR logged", "PING")
+    cluster.run(3000)
+    for client in (held, own, tool):
+        client.send("INCR held", "PING")
+    cluster.run(LIMIT_MS - 4000)
+    assert not any(map(is_closed, (held, logged)))
+    cluster.run(4200)
+    assert [(client.receive(0), is_closed(client)) for client in (held, logged)] == [([], True)] * 2
+    assert [client.receive()[0].split()[0] for client in (own, tool)] == ["CLUSTERDOWN"] * 2
+    cluster.cut.clear()
+    assert Client(cluster)("MGET held logged") in ([None, None], [None, b"1"])
+
+
+def test_script_that_returns_an_outage_error_is_not_repeated():
+    cluster = waiting_cluster()
+    Client(cluster).send(["EVAL", "redis.call('INCR', 'n') return {err='CLUSTERDOWN mine'}", 0])
+    cluster.run(1000)
+    assert Client(cluster)("GET n") == b"1"
