@@ -95,6 +95,7 @@ from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime import messages
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST, EventInterest
 from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.process_info import ProcessInfo
@@ -300,7 +301,9 @@ class Components:
         self.key_subscriptions = self.blocked_clients.subscriptions
         self.recovery = Recovery(*common)
         self.tracking = TrackingTable(self.context, self.clients, self.router)
-        self.pubsub = PubSub(*common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client)
+        self.pubsub = PubSub(
+            *common, self.peers, self.slots, upcalls.run_local, upcalls.kill_client, self.tracking
+        )
 
     def _build_transactions(self, upcalls: _Upcalls) -> None:
         """Build the stages of `comity.node.txn`, from the last to the first."""
@@ -437,7 +440,7 @@ class Components:
             ConnectionCommands(*common, config.version, self.authenticator, self.databases),
             users,
             self.client_commands,
-            CachingCommands(*common, self.tracking),
+            CachingCommands(*common, self.tracking, self.pubsub.on_broadcast_tracking),
             DiagnosticCommands(*common),
             ConfigCommands(*common, updates, users.set_default_password, self.exports.directory),
             UpgradeCommands(*common, updates, self.reconciler.cluster_version),
@@ -559,6 +562,8 @@ class Components:
             messages.KIND_SUBSCRIBER_UPDATE: decoding_handler(
                 messages.SubscriberUpdate, self.pubsub.remote.on_update
             ),
+            KIND_EVENT_INTEREST: decoding_handler(EventInterest, self.pubsub.source.on_interest),
+            KIND_ENTRY_EVENTS: self.pubsub.relay.on_events,
             messages.KIND_SUBSCRIBER_ACK: decoding_handler(messages.SubscriberAck, self.pubsub.feed.on_ack),
             messages.KIND_KEY_SUBSCRIPTION: decoding_handler(
                 messages.KeySubscription, self.key_subscriptions.on_request

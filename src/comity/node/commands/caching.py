@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from comity.formats import resp
@@ -38,6 +39,8 @@ class CachingCommands(Commands):
     """The CLIENT subcommands that configure client-side caching."""
 
     tracking: TrackingTable
+    on_broadcast: Callable[[Connection], None]
+    """Called when a client turns on BCAST."""
 
     def __post_init__(self) -> None:
         self.declare(
@@ -76,6 +79,8 @@ class CachingCommands(Commands):
         elif tracking.prefixes:
             raise CommandError(b"ERR PREFIX option requires BCAST mode to be enabled")
         self.tracking.enable(connection, tracking)
+        if tracking.prefixes:
+            self.on_broadcast(connection)
         return resp.OK
 
     def _parse_options(self, connection: Connection, words: list[bytes]) -> tuple[Tracking, set[bytes]]:

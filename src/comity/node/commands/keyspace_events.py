@@ -1,4 +1,4 @@
-"""Sends keyspace notifications for the locally applied writes to this node's subscribers.
+"""Sends keyspace notifications to this node's subscribers, from local replicas and from `event_relay`.
 
 Every replica applies every write, but few nodes have a subscriber for its notifications. A node collects the
 changes of keys only while one of its subscriptions could match a notification's channel.
@@ -10,17 +10,27 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from comity.formats.versions import WITH_RELAYED_EVENTS
 from comity.node.commands.remote_subscribers import PATTERN, SHARD_CHANNEL
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.dynamic_config import ALL_EVENT_CLASSES
 from comity.node.runtime.interruptions import Interruption
 from comity.store.compat.glob import may_match_prefix
-from comity.store.machine.notifications import events_of
+from comity.store.machine.notifications import Event, events_of
 
 _PREFIXES = {"K": b"__keyspace@", "E": b"__keyevent@"}
 """The start of the channels that each of these letters of `notify-keyspace-events` turns on."""
+
+
+class Origin(NamedTuple):
+    """Where a notification comes from."""
+
+    group: int
+    database: int
+    is_relayed: bool
 
 
 @dataclass(eq=False)
@@ -37,6 +47,8 @@ class KeyspaceEvents:
     """Closes the connections with a subscription whose kind and name satisfy a condition."""
 
     def __post_init__(self) -> None:
+        self.origin = Origin(0, 0, False)
+        """The origin of the notification that is being delivered."""
         self._subscriptions = dict.fromkeys(_PREFIXES, 0)
         """For each of `_PREFIXES`, the number of subscribed channels and patterns that may start with it."""
         self._wanted: set[str] = set()
@@ -62,6 +74,11 @@ class KeyspaceEvents:
     def _is_heard(self) -> bool:
         return not self._wanted.isdisjoint(_PREFIXES)
 
+    @property
+    def has_subscriptions(self) -> bool:
+        """Whether a subscription would get notifications if they were turned on."""
+        return any(self._subscriptions.values())
+
     def awaited_groups(self) -> Iterable[int]:
         """Return all groups if there may be a subscriber of notifications."""
         return [group.number for group in self.router.groups()] if self._is_heard else ()
@@ -85,21 +102,28 @@ class KeyspaceEvents:
 
     def _send(self) -> None:
         """Send the notifications of the log entry that has just been applied."""
-        wanted, changes = self._wanted, self.context.changes
-        database = self.router.database_of(changes.group)
-        by_key, event_channels = "K" in wanted, dict[str, bytes]()
-        for args, touched in changes.changes_by_command:
-            for kind, event, key in events_of(args, touched):
-                if kind not in wanted:
-                    continue
-                if by_key:
-                    self.deliver(b"__keyspace@%d__:%b" % (database, key), event.encode(), key)
-                if (channel := event_channels.get(event)) is None:
-                    channel = b"__keyevent@%d__:%b" % (database, event.encode())
-                    is_heard = "E" in wanted and self.has_subscribers(channel)
-                    channel = event_channels[event] = channel if is_heard else b""
-                if channel:
-                    self.deliver(channel, key, key)
+        group = self.context.changes.group
+        if group not in self.router.proxies or self.context.format < WITH_RELAYED_EVENTS:
+            self.notify(group, self.router.database_of(group), self.entry_events())
+
+    def entry_events(self) -> list[Event]:
+        """Return the events of the enabled classes in the log entry that has just been applied."""
+        wanted, commands = self._wanted, self.context.changes.changes_by_command
+        return [each for args, touched in commands for each in events_of(args, touched) if each[0] in wanted]
+
+    def notify(self, group: int, database: int, events: list[Event], is_relayed: bool = False) -> None:
+        """Send a group's events to this node's subscribers."""
+        self.origin = Origin(group, database, is_relayed)
+        by_key, event_channels = "K" in self._wanted, dict[str, bytes]()
+        for _, event, key in events:
+            if by_key:
+                self.deliver(b"__keyspace@%d__:%b" % (database, key), event.encode(), key)
+            if (channel := event_channels.get(event)) is None:
+                channel = b"__keyevent@%d__:%b" % (database, event.encode())
+                is_heard = "E" in self._wanted and self.has_subscribers(channel)
+                channel = event_channels[event] = channel if is_heard else b""
+            if channel:
+                self.deliver(channel, key, key)
 
 
 def _may_start_with(kind: str, name: bytes, prefix: bytes) -> bool:

@@ -15,6 +15,8 @@ from comity.formats import resp
 from comity.formats.versions import WITH_COLLECTIONS
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
+from comity.node.commands.event_relay import EventRelay
+from comity.node.commands.event_source import EventSource
 from comity.node.commands.keyspace_events import KeyspaceEvents
 from comity.node.commands.pattern_index import PatternIndex
 from comity.node.commands.remote_subscribers import (
@@ -33,6 +35,8 @@ from comity.node.dispatch.local import (
     NodeCommand,
     subcommand,
 )
+from comity.node.dispatch.tracking import CHANNEL as INVALIDATIONS
+from comity.node.dispatch.tracking import TrackingTable
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.timers import TimerId
@@ -61,6 +65,7 @@ class PubSub(Commands):
     run_local: Callable[[ClientRequest], None]
     """Runs a command that the node answers itself."""
     kill_client: Callable[[Connection], None]
+    tracking: TrackingTable
     channels: Subscribers = field(default_factory=dict)
     patterns: Subscribers = field(default_factory=dict)
     shard_channels: Subscribers = field(default_factory=dict)
@@ -122,6 +127,14 @@ class PubSub(Commands):
         self.events = KeyspaceEvents(
             self.context, self.router, self.deliver, self._has_subscribers, self._disconnect
         )
+        self.relay = EventRelay(self.context, self.router, self.peers, self.events, self.tracking)
+        self.source = EventSource(self.context, self.router, self.events.entry_events)
+
+    def on_broadcast_tracking(self, connection: Connection) -> None:
+        """Ask the peers for changed keys, and confirm CLIENT TRACKING like a subscription, once they know."""
+        self.relay.update()
+        if self.router.proxies:
+            self.feed.announce(connection, [(CHANNEL, INVALIDATIONS)])
 
     def submit(self, request: ClientRequest) -> None:
         """Handle a command from a subscribed RESP2 client.
@@ -154,6 +167,7 @@ class PubSub(Commands):
                 self._subscribe(connection, kind, subscribers, channel)
                 count = _subscription_count(connection, kind)
                 confirmations.append(_encode_confirmation(connection, args[0], resp.bulk(channel), count))
+            self.relay.update()  # First, so that the peers' confirmation covers it.
             self.feed.announce(connection, [(kind, channel) for channel in args[1:]])
             return self._send_confirmation(connection, b"".join(confirmations))
 
@@ -303,9 +317,9 @@ class PubSub(Commands):
 
     def _is_notified(self, connection: Connection, key: bytes) -> bool:
         """Return whether a restricted client, or one on the cluster port, gets a key's notification."""
-        group = self.context.changes.group
-        return may_see_key(connection.login.permissions, key, self.router.database_of(group)) and (
-            not connection.on_cluster_port or self.slots.notifies(group, key)
+        group, database, is_relayed = self.events.origin
+        return may_see_key(connection.login.permissions, key, database) and (
+            not connection.on_cluster_port or (not is_relayed and self.slots.notifies(group, key))
         )
 
     def _has_subscribers(self, channel: bytes) -> bool:

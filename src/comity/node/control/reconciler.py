@@ -578,6 +578,8 @@ class CatalogueReconciler:
         arriving = {target for migration in catalogue.migrations.values() for target in migration.targets}
         for log in self.router.log_replicas():
             log.set_notifications(log.number not in arriving)
+        for watcher in self.router.replica_watchers:
+            watcher()
 
     def _keyspace_handle(self, name: str, shards: Shards) -> GroupHandle:
         """Return the handle to which the router sends the keys of a keyspace."""

@@ -151,9 +151,7 @@ class TrackingTable:
             return
         # NOLOOP can skip a client only if every command of the entry was its own.
         alone = {number for number, count in own.items() if count == changes.entry_command_count}
-        keys = dict.fromkeys(
-            [key for _, touched in changes.changes_by_command for key in touched] + changes.locked_keys
-        )
+        keys = changes.changed_keys()
         expired = dict.fromkeys(
             key for args, touched in changes.changes_by_command if args is EXPIRED for key in touched
         )
@@ -165,9 +163,20 @@ class TrackingTable:
                 else:
                     self._invalidate(tracking, [key])
         if self.by_prefix:
-            self._broadcast(keys, expired, alone)
+            self._broadcast(self.router.database_of(changes.group), keys, expired, alone)
 
-    def _broadcast(self, keys: Iterable[bytes], expired: Collection[bytes], alone: Collection[int]) -> None:
+    def on_remote_change(self, database: int, keys: list[bytes] | None) -> None:
+        """Tell the BCAST clients of changes in a group without a local replica. None stands for all keys."""
+        if keys is not None:
+            self._broadcast(database, keys, (), ())
+            return
+        for tracking in self._active_trackings():
+            if tracking.prefixes:
+                self._invalidate(tracking, None)
+
+    def _broadcast(
+        self, database: int, keys: Iterable[bytes], expired: Collection[bytes], alone: Collection[int]
+    ) -> None:
         """Send each BCAST client one invalidation for each of its prefixes that has changed keys. The clients
         in `alone` have made all changes except the expiries.
         """
@@ -179,7 +188,7 @@ class TrackingTable:
             for number, tracking in self.by_prefix[prefix].items():
                 is_own = tracking.noloop and number in alone
                 found = filter(expired.__contains__, changed) if is_own else changed
-                self._invalidate(tracking, [key for key in found if self._may_see(tracking, key)])
+                self._invalidate(tracking, [key for key in found if self._may_see(tracking, database, key)])
 
     def awaited_groups(self) -> Iterable[int]:
         """Return all groups if any client tracks keys, because the table does not record their groups."""
@@ -190,11 +199,11 @@ class TrackingTable:
         if cause is Interruption.UNAVAILABLE:
             self._invalidate_all()
 
-    def _may_see(self, tracking: Tracking, key: bytes) -> bool:
+    def _may_see(self, tracking: Tracking, database: int, key: bytes) -> bool:
         """Return whether a client's ACL allows it to see a key that matches one of its BCAST prefixes."""
         connection = self.tracking_connections[tracking.number]
         return not connection.login.needs_acl_check or may_see_key(
-            connection.login.permissions, key, self.router.database_of(self.context.changes.group)
+            connection.login.permissions, key, database
         )
 
     def _invalidate_all(self) -> None:

@@ -9,6 +9,7 @@ from zlib import crc32
 
 import msgspec
 
+from comity.formats.versions import WITH_RELAYED_EVENTS
 from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID, GroupSpec
 from comity.keyspaces.options import AnyProtocol, is_external
 from comity.node.clients.manager import ClientManager
@@ -240,11 +241,14 @@ class ReplicaFactory:
             self._report_unobserved_owners({group.number for group in before})
 
     def _report_unobserved_owners(self, earlier_owners: Collection[int]) -> None:
-        """Report the groups without a log replica here to which a local replica may have lost keys."""
+        """Report the groups that send no changes here, to which a local replica may have lost keys."""
         observed = {log.keyspace_name for log in self.router.log_replicas() if not log.is_standby}
         for group in self.router.groups():
             is_new = group.number not in earlier_owners
-            if is_new and group.keyspace_name in observed and not isinstance(group, LogReplicaBase):
+            is_heard = isinstance(group, LogReplicaBase) or (
+                group.has_log and self.context.format >= WITH_RELAYED_EVENTS
+            )
+            if is_new and group.keyspace_name in observed and not is_heard:
                 self.context.interruptions.report(group.number, Interruption.SKIPPED)
 
     # -- stored data

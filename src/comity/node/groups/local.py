@@ -215,6 +215,8 @@ class LogReplicaBase(LocalReplica):
     machine: StateMachine
     admin_operations = 0
     """The number of membership changes and leadership transfers in progress."""
+    unobserved_through = 0
+    """The last log index whose changes this replica has skipped, as by installing a snapshot."""
     awaits_other_scripts = False
     """Whether this node's scripts wait for those of another node to be applied."""
     last_index_by_term: dict[int, int]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property
 from typing import NamedTuple
 
@@ -63,6 +63,8 @@ class KeyRouter:
         """The groups whose local replicas do not run, because their data is being restored from a peer."""
         self.unsupported: dict[int, str] = {}
         """An error message for each group whose protocol is not installed on this node."""
+        self.replica_watchers: list[Callable[[], None]] = []
+        """Called once the replicas, proxies and routes of a new catalogue are in place."""
         self.proxies: dict[int, RemoteGroup] = {}
         """Proxies that forward commands to other nodes' replicas, by group number. A proxied group may also
         have a local replica that does not serve clients.

@@ -8,6 +8,7 @@ from typing import Annotated, Any, TypeVar, cast
 import msgspec
 
 from comity.node.runtime.backup_messages import BarrierPlan, Progress
+from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
@@ -792,6 +793,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         *(ScrubRequest, DigestQuery, DigestReport, ScrubVerdict),
         *(RepairState, RepairOffer, ChunkRequest, ChunkResponse),
         *(KeySubscription, KeyChanges),
+        *(EventInterest, EntryEvents),
         *(HistoryRequest, HistorySamples),
         *(ExportRequest, ExportResponse, BarrierNotice),
         *(

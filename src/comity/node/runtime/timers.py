@@ -25,6 +25,8 @@ class TimerId(IntEnum):
     SENTINEL = auto()
     SUBSCRIPTION_FEED = auto()
     REMOTE_SUBSCRIBERS = auto()
+    EVENT_RELAY = auto()
+    EVENT_SOURCE = auto()
     CLIENT_QUERIES = auto()
     KEY_SUBSCRIPTIONS = auto()
     BLOCKED_CLIENTS = auto()

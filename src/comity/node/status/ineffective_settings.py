@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
+from comity.formats.versions import WITH_RELAYED_EVENTS
 from comity.keyspaces.catalogue import DEFAULT, Catalogue
 from comity.keyspaces.options import AnyProtocol, is_external, is_log_replicated
 from comity.node.groups.memory_budget import is_enforced
@@ -34,7 +35,7 @@ def ineffective_settings(
             found[name] = list(
                 _ineffective_without_log(settings, name, protocol, hashed=shards.partition == HASH)
             )
-    if settings.text("notify-keyspace-events"):
+    if settings.text("notify-keyspace-events") and router.default.context.format < WITH_RELAYED_EVENTS:
         voters = router.default.core.members.voters
         for name, nodes in _nodes_without_replica(catalogue, router, voters).items():
             where = ", ".join(map(str, sorted(nodes)))

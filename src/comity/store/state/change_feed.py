@@ -19,6 +19,7 @@ Put = Callable[[bytes, bytes, int], None]
 
 EXPIRED = [b"COMITY.EXPIRED"]
 """The pseudo-command reported for deletions caused by expiry."""
+_EXISTING: Cell = (b"", 0, 0)
 SET_EVENT = "set"
 """The keyspace notification for a string that replaces a key's value."""
 
@@ -115,6 +116,19 @@ class ChangeFeed:
             self.changes_by_command.append((args, self.current_command_changes))
             self.current_command_changes = {}
 
+    def imply(self, args: list[bytes], key: bytes) -> None:
+        """Record that the current command also does to an existing key what `args` would. Only this node's
+        listeners hear of it, so replicated state is not affected.
+        """
+        if self.enabled:
+            self.changes_by_command.append((args, {key: (_EXISTING, _EXISTING)}))
+
+    def changed_keys(self) -> dict[bytes, None]:
+        """Return the keys that the current entry invalidates in client-side caches."""
+        return dict.fromkeys(
+            [key for _, touched in self.changes_by_command for key in touched] + self.locked_keys
+        )
+
     def put_all(
         self, put: Put, keys: Sequence[bytes], values: Sequence[bytes], expiry_times: Iterable[int]
     ) -> None:
@@ -161,6 +175,9 @@ class Relay(ChangeFeed):
         super().__init__()
         self.enabled = True
         self.local = local
+
+    def imply(self, args: list[bytes], key: bytes) -> None:
+        self.local.imply(args, key)
 
     def forward_totals(self) -> None:
         """Pass on what the entry that has been applied has counted."""

@@ -247,6 +247,7 @@ class LogReplica(LogReplicaBase):
         if serves and machine.changes is UNWATCHED:
             # Nodes that adopted the cutover earlier may have sent writes, all routed by a newer catalogue.
             if self._has_unwatched_snapshot or machine.newest_batch_version > self._unwatched_version:
+                self.unobserved_through = machine.applied
                 context.interruptions.report(self.number, Interruption.SKIPPED)
             self._has_unwatched_snapshot = False
         self._unwatched_version = context.catalogue_version
@@ -530,6 +531,7 @@ class LogReplica(LogReplicaBase):
         self.machine.invalidate_migrations()
         self.context.backup_buffers.drop(self.number)
         self.context.changes.invalidate_all()
+        self.unobserved_through = self.machine.applied
         self._has_unwatched_snapshot = self.machine.changes is UNWATCHED
         if not self.is_standby:
             cause = Interruption.SKIPPED_BEFORE_HANDOVER if self.handover_version else Interruption.SKIPPED

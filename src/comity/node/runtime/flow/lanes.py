@@ -8,6 +8,7 @@ from enum import Enum, auto
 import msgspec
 
 from comity.node.runtime import messages
+from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS
 from comity.node.runtime.repair_messages import KIND_CHUNK_RESPONSE
 from comity.node.runtime.turn import Envelope
 from comity.protocols.byzantine.messages import Certificate, SnapshotPiece
@@ -22,7 +23,9 @@ MAX_CONTROL_BYTES = 1 * KIB
 MAX_INSPECTED_BYTES = 2 * MIB
 """A message with more bytes is not decoded to find its lane. Transfers use smaller chunks."""
 
-UNLIMITED_KINDS = frozenset({messages.KIND_PUBLICATION, messages.KIND_RELAY, messages.KIND_RELAYED})
+UNLIMITED_KINDS = frozenset(
+    {messages.KIND_PUBLICATION, messages.KIND_RELAY, messages.KIND_RELAYED, KIND_ENTRY_EVENTS}
+)
 """Clients can cause any number of these messages, so even small ones count towards the window."""
 TRANSFER_KINDS = frozenset(
     {KIND_CHUNK_RESPONSE, messages.KIND_EXPORT_RESPONSE, messages.KIND_DIRTY_KEYS_RESPONSE}

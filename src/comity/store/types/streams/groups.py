@@ -74,6 +74,12 @@ def with_consumer(
     return with_group(metadata, name, group), consumer
 
 
+def announce_if_new(ctx: CommandContext, key: bytes, value: Value, name: bytes, consumer_name: bytes) -> None:
+    """Cause the keyspace notification for a consumer that a read or a claim is about to create."""
+    if ctx.changes.enabled and consumer_name not in metadata_of(value).groups[name].consumers:
+        ctx.changes.imply([b"XGROUP", b"CREATECONSUMER"], key)
+
+
 def _parse_group_position(metadata: StreamMetadata, text: bytes) -> bytes:
     return {b"$": metadata.last, b"-": ZERO_ID, b"+": LAST_ID}.get(text) or parse_id(text)
 
@@ -206,6 +212,7 @@ def xreadgroup(ctx: CommandContext, args: list[bytes]) -> bytes:
     found = []
     for key, place in zip(wanted.keys, places, strict=True):
         value, shown = ctx.for_update(key, STREAM), None
+        announce_if_new(ctx, key, value, name, consumer_name)
         if place is not None:
             shown = _deliver_pending(ctx, value, name, consumer_name, place, wanted.limit)
         elif wanted.min_idle_ms is not None:

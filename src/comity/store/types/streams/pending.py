@@ -21,7 +21,7 @@ from comity.store.compat.replies import ZERO, bulk
 from comity.store.errors import CommandError
 from comity.store.state.context import CommandContext
 from comity.store.types.elements import charge_returned_elements, check_count
-from comity.store.types.streams.groups import with_consumer
+from comity.store.types.streams.groups import announce_if_new, with_consumer
 from comity.store.types.streams.pel import PendingEntries, in_steps
 from comity.store.types.streams.state import (
     ENTRY_REPLY_BYTES,
@@ -172,6 +172,7 @@ def xclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
         group = group._replace(last=last)
         metadata = metadata._replace(groups={**metadata.groups, args[2]: group})
     pel, tree = PendingEntries(value, group), value.trees[0]
+    announce_if_new(ctx, args[1], value, args[2], args[3])
     value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=False)
     forced_count = int(ctx.format >= WITH_CORRECTED_REPLIES)  # Creating the pending entry is a delivery.
     replies: list[bytes] = []
@@ -219,6 +220,7 @@ def xautoclaim(ctx: CommandContext, args: list[bytes]) -> bytes:
     metadata = metadata_of(value)
     pel = PendingEntries(value, metadata.groups[args[2]])
     claimed = [each for each in found if each[1] is not None]
+    announce_if_new(ctx, args[1], value, args[2], args[3])
     value.metadata, consumer = with_consumer(metadata, args[2], args[3], ctx.now_ms, active=bool(claimed))
     gone: list[bytes] = []
     for is_deleted, run in groupby(found, lambda each: each[1] is None):
