@@ -186,6 +186,8 @@ class Connection(msgspec.Struct, eq=False):
     checkpoint: Checkpoint | None = None
     held_commands: list[list[bytes]] = []
     """The commands that wait for the end of an outage. They precede all outstanding and queued commands."""
+    dependents: Callable[[], Iterable[Connection]] | None = None
+    """For an internal connection, returns the connections that wait for its replies."""
     asks_for_errors: bool = False
     """Whether the client is comity's own, and handles the errors of an outage itself."""
 
@@ -524,6 +526,17 @@ class Connection(msgspec.Struct, eq=False):
         """Whether the sender is a node, the probe, or comity's own client or tool."""
         return self.number < 0 or self.is_uncounted or self.asks_for_errors
 
+    def can_outlast_outage(self) -> bool:
+        """Return whether a client still waits for the replies, and none needs a prompt error."""
+        if self.dependents is None:
+            return not (self.needs_outage_errors or self.closed or self.closing or self.input.half_closed)
+        present = [each for each in self.dependents() if not (each.closed or each.closing)]
+        return bool(present) and all(each.can_outlast_outage() for each in present)
+
+    def act_for(self, dependents: Callable[[], Iterable[Connection]]) -> None:
+        """Set `dependents`."""
+        self.dependents = dependents
+
     def ask_for_errors(self) -> None:
         """Exempt the connection from `comity-outage wait`."""
         self.asks_for_errors = True
@@ -719,6 +732,7 @@ class Connection(msgspec.Struct, eq=False):
             multi=Multi(watches=self.multi.watches.copy()),
             tracing=Tracing(self.tracing.span),
             has_waited=self.has_waited,
+            dependents=lambda: [self],
             is_uncounted=True,
         )
 

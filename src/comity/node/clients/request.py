@@ -146,9 +146,16 @@ class ClientRequest(msgspec.Struct, eq=False):
 
     def awaits_outcome(self, context: NodeContext) -> bool:
         """Return whether a request that may be in a log outlasts its deadline. A blocking pop does so for up
-        to `outage_limit_ns` while its client is connected, because an error would lose the element.
+        to `outage_limit_ns` while its client is connected, because an error would lose the element. With
+        `comity-outage wait`, so does any request that no error of a later one could overtake.
         """
         connection = self.connection
+        if (
+            context.settings.text("comity-outage") == "wait"
+            and connection.outstanding == self.count
+            and connection.can_outlast_outage()
+        ):
+            return context.now_ns - self.arrived_ns < context.outage_limit_ns
         return (
             self.info.may_block
             and self.info.kind != READ

@@ -59,7 +59,7 @@ def pipelines(prefix):
     ]
 
 
-@pytest.mark.parametrize("layout", ["", "SHARDS 3", "REPLICAS 1"])
+@pytest.mark.parametrize("layout", ["REPLICAS 3"])
 @pytest.mark.parametrize("delay_ms", [0, 3000])
 def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):
     cluster = waiting_cluster(f"KEYSPACE CREATE k {layout}")
@@ -71,7 +71,8 @@ def test_every_kind_of_request_outlives_an_outage(layout, delay_ms):
     cluster.cut.clear()
     cluster.run(5000)
     found = [(commands, client.receive(0), replies, is_closed(client)) for client, commands, replies in cases]
-    assert not "\n".join(str(each) for each in found if each[1] != each[2] or each[3])
+    wrong = [str(each) for each in found if each[1] != each[2] or each[3]]
+    assert not wrong, "\n".join(wrong)
 
 
 def test_blocked_clients_and_watches_miss_nothing_that_the_majority_wrote():

@@ -6,7 +6,7 @@ none of them has changed, so validation and commit are one atomic step on every 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import chain
 
@@ -14,9 +14,10 @@ import msgspec
 
 from comity.formats import resp
 from comity.node.clients.command_info import READ
+from comity.node.clients.connection import Connection
 from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import submit
+from comity.node.groups.internal_requests import anonymous_session, submit
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import HELD
 from comity.node.txn.commit.clock import ScriptClock
@@ -59,6 +60,12 @@ class ConflictSet(msgspec.Struct, eq=False):
     """This node's catalogue version when the requests were proposed."""
     is_logged: bool = False
     """Whether a log entry validates the requests, as opposed to a read."""
+    queued_behind: Callable[[], Iterable[Transaction]] = tuple
+    """Returns the requests that may be waiting for these. They have no deadline of their own."""
+
+    def dependents(self) -> list[Connection]:
+        """Return the connections that wait for the set's outcome."""
+        return [txn.request.connection for txn in (*self.items.values(), *self.queued_behind())]
 
     def add(
         self, position: int, txn: Transaction, effects: list[list[bytes]], footprint: set[object]
@@ -120,10 +127,13 @@ class GroupCommitter(Stage):
         )
         self.expect_commit(overlay, len(data), len(command[2]))
         conflict_set.is_logged, proposed_ms = True, self.context.wall_ms
+        session = anonymous_session()
+        session.act_for(conflict_set.dependents)
         submit(
             group,
             [command],
             lambda replies: done(self._on_applied(group, proposed_ms, conflict_set, replies[0])),
+            session,
         )
 
     def expect_commit(self, overlay: Overlay, write_count: int, size: int) -> None:

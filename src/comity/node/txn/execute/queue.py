@@ -79,6 +79,7 @@ class SpeculationQueue(msgspec.Struct, eq=False):
         """Record that the writes of a set of requests have been proposed to the log, so that later requests
         on the same keys or connections wait.
         """
+        conflict_set.queued_behind = lambda: (*self.deferred, *self.incoming)
         self.in_flight[id(conflict_set)] = conflict_set
         self.busy_footprint |= conflict_set.footprint
 

@@ -158,6 +158,7 @@ class ReplyOrder(Commands):
         """Dequeue the script that `peek_script` has found."""
         txn = self.open(connection, info, connection.queue.popleft())
         txn.request.size, txn.is_pipelined = sum(map(len, txn.command)), True
+        txn.request.commands = [txn.command]
         connection.release_bytes(txn.request.size)
         info.calls += 1
         return txn
