@@ -152,6 +152,10 @@ class BlockedClients(Commands):
 
     def _on_peeked(self, waiter: Waiter, peek: Peek) -> None:
         request, connection = waiter.request, waiter.request.connection
+        is_present = not (connection.closed or connection.input.half_closed)
+        if peek.error in (HELD, MOVED) and is_present and self._spans_groups(self._route(waiter)):
+            self._execute(waiter)  # A transaction queues for locked keys, where peeks could starve.
+            return
         if peek.error or peek.is_empty:
             self.clients.deliver([request], [peek.error or resp.null_array(connection.protocol)])
             return

@@ -36,6 +36,8 @@ def retried_request(command):
     assert client.pipeline("KEYSPACE CREATE far REPLICAS 2 NODES 2,3", "RPUSH far:l a b c") == [OK, 3]
     proxy = cluster.hosts[1].router.tables[0].route_key(b"far:l")
     assert isinstance(proxy, GroupProxy)
+    blocked = cluster.hosts[1].blocked_clients
+    blocked._peek = blocked._execute  # The fault has to strike the pop, and not the read before it.
     cluster.cut = {(2, 1), (3, 1)}
     client.send(command)
     cluster.run(5)
