@@ -165,6 +165,11 @@ class ClientRequest(msgspec.Struct, eq=False):
             and context.now_ns - self.arrived_ns < context.outage_limit_ns
         )
 
+    @property
+    def unsent_replies(self) -> list[bytes]:
+        """The replies that the sender has been given in this turn."""
+        return self.connection.output
+
     def has_same_sender(self, other: ClientRequest) -> bool:
         """Return whether two requests have to stay in order."""
         return self.connection is other.connection

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
 
+from comity.node.clients.ticket import Ticket
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
+from comity.store.payloads.batches import Claim
 
 LEVELS = (LINEARIZABLE, SEQUENTIAL, CAUSAL, SESSION, EVENTUAL)
 """The consistency levels that a client can request."""
@@ -48,10 +51,33 @@ class Session(msgspec.Struct, eq=False):
     """The positions of the connection's writes, for WAIT."""
     retired_replica: RetiredReplica | None = None
     """The replica that still owes this connection replies, although it no longer serves its group."""
+    ticket: Ticket | None = None
+    """The ticket of the request, if another node has proxied it here."""
+    claims: Sequence[Claim] = ()
+    """In the session of a commit of scripts, the claims of those that have tickets."""
+    has_spanning_script: bool = False
+    """Whether a replica has returned the client's next script, because it needs other groups too."""
 
     def fork(self) -> Session:
         """Return the session for a part of a command. It shares the positions, so the part advances them."""
         return Session(self.level, self.read_quorum, self.write_quorum, self.tokens, self.written)
+
+    def use_ticket(self, ticket: Ticket) -> None:
+        """Have the replies to this sender's writes recorded under a ticket."""
+        self.ticket = ticket
+
+    def commit_for(self, claims: Sequence[Claim]) -> None:
+        """Have this sender's commit of scripts carry their claims."""
+        self.claims = claims
+
+    def on_script_returned(self) -> None:
+        """Record that the next script has to run on this node, because it needs several groups."""
+        self.has_spanning_script = True
+
+    def take_spanning_script(self) -> bool:
+        """Return and clear `has_spanning_script`."""
+        found, self.has_spanning_script = self.has_spanning_script, False
+        return found
 
     def include(self, other: Session) -> None:
         """Take over the positions of a session that has acted for this one."""

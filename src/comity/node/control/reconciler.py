@@ -328,6 +328,7 @@ class CatalogueReconciler:
         for migration in self.metadata.catalogue.migrations.values():
             if self.context.node in migration.absent:
                 self._fail_stale_requests(migration)
+        self.router.lineage.record_cutovers(before, catalogue)
         self._track_handovers(before, next_version, leaving)
         serving = [log for log in self.router.log_replicas() if not log.is_standby]
         for keyspace in changed:

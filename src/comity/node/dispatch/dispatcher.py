@@ -188,6 +188,7 @@ class Dispatcher:
                     group is self.router.multi_group_placeholder
                     and info.first_key
                     and self.context.format >= WITH_TRANSACTIONS
+                    and connection.session.ticket is None
                 ):
                     return self._dequeue_alone(connection, self.executors.cross_shard, info)
                 level = connection.session.level or group.level

@@ -18,6 +18,7 @@ from comity.node.clients.connection import UNUSED_PARSER, Connection
 from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
+from comity.node.clients.ticket import Ticket
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
@@ -29,6 +30,7 @@ from comity.node.runtime.spans import parse_traceparent
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.commands.two_phase import REFUSED
+from comity.store.sessions.tickets import FENCED
 
 DUPLICATE_WINDOW_REQUESTS = 4096
 """The number of request IDs remembered for each peer. One group's requests are not reordered that far."""
@@ -95,6 +97,10 @@ class ProxyServer(Commands):
             self._unanswered[relayed] = self.context.now_ns
             self._timer.advance(self.context.now_ns + self._notice_interval_ns)
         group = self.router.replicas.get(number)
+        if relay.ticket is not None and group is not None:
+            positions = {id(args): at for at, args in enumerate(relay.commands)}
+            connection.session.use_ticket(Ticket(*relay.ticket, positions, relayed.replies))
+            group.serves_tickets = True
         first = relay.commands[0][0] if relay.commands else b""
         if number in self.router.unsupported:
             rejection = (
@@ -209,10 +215,27 @@ class ProxyServer(Commands):
             # The session's next command may go to another replica, which must have applied at least as much.
             group.advance_session(connection.session)
         token = connection.session.tokens.get(number, b"")
+        replies, ticket = relayed.replies, connection.session.ticket
+        if ticket is not None and FENCED in replies and not self._is_script(relay.commands[0]):
+            # The later writes were refused too, so the later reads have run too early.
+            done, ticket.is_refused = replies.index(FENCED), True
+            replies = replies[:done] + [MOVED] * (len(replies) - done)
         answer = messages.Relayed(
-            relay.incarnation, relay.request, relayed.replies, token, connection.session.written, is_partial
+            relay.incarnation,
+            relay.request,
+            replies,
+            token,
+            connection.session.written,
+            is_partial,
+            ticket is not None and ticket.is_refused,
+            ticket is not None and ticket.spans_groups,
         )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
+
+    def _is_script(self, args: list[bytes]) -> bool:
+        """Return whether a command runs a script, which can choose any reply."""
+        info = self.admission.command_index.find(args[0])
+        return info is not None and info.runs_script
 
 
 class ProxiedRequest(msgspec.Struct, eq=False):

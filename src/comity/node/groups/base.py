@@ -72,6 +72,8 @@ class GroupHandle:
     """A number that increases when a SWAPDB of the group's database begins or ends. A request that was routed
     under another number may be misrouted.
     """
+    serves_tickets = False
+    """Whether this replica has ever been proxied a request with a `Ticket`."""
     has_locks = False
     """Whether cross-shard transactions hold locks on any of the group's keys."""
 
@@ -357,6 +359,10 @@ class RemoteGroup(ActiveGroup):
 
     def extend_script_deadlines(self, peer: int) -> None:
         """Restart the deadlines of the scripts that were proxied to a peer that is running a long script."""
+
+    @abc.abstractmethod
+    def on_group_migrated(self) -> None:
+        """End the requests to a group that a migration has removed, or settle them with its heir."""
 
     @abc.abstractmethod
     def retire(self) -> None:

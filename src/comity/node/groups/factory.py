@@ -13,6 +13,7 @@ from comity.formats.versions import WITH_RELAYED_EVENTS
 from comity.keyspaces.catalogue import DEFAULT, FIRST_GROUP_ID, GroupSpec
 from comity.keyspaces.options import AnyProtocol, is_external
 from comity.node.clients.manager import ClientManager
+from comity.node.groups.base import RemoteGroup
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -217,7 +218,11 @@ class ReplicaFactory:
             if group is not None:
                 if directory.by_name.get(group.name.encode()) is group:
                     del directory.by_name[group.name.encode()]
-                group.fail_pending()
+                if isinstance(group, RemoteGroup) and number in directory.lineage.heirs and not group.idle:
+                    directory.retired_proxies[number] = group
+                    group.on_group_migrated()
+                else:
+                    group.fail_pending()
         if replica is not None:
             self.context.backup_buffers.drop(number)
             self.jobs.queue_erasure(replica.machine.erase, partial(self._on_erased, replica))

@@ -1,21 +1,29 @@
-"""Makes proxied writes safe to retry by wrapping them in `CLIENT ONCE`, so that the log deduplicates them."""
+"""Decides how a proxied request survives the loss of its replica.
+
+Reads and idempotent steps are sent again. Other writes to a log get a ticket (`store.sessions.tickets`).
+Before cluster format 11, a few plain writes are wrapped in `CLIENT ONCE` instead.
+"""
 
 from __future__ import annotations
 
 import msgspec
 
 from comity.formats.resp import OK
+from comity.formats.versions import WITH_TICKETS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.request import ClientRequest
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.commands import two_phase
+from comity.store.commands.settlement import SETTLE
 from comity.store.sessions.client_sessions import UNKNOWN_CLIENT
 
 UNKNOWN_CLIENT_REPLY = b"-" + UNKNOWN_CLIENT + b"\r\n"
-IDEMPOTENT_COMMANDS = frozenset(command.name for command in two_phase.COMMANDS)
-"""The names of the two-phase commit commands, which are safe to send repeatedly."""
+IDEMPOTENT_COMMANDS = frozenset({SETTLE, *(command.name for command in two_phase.COMMANDS)})
+"""The names of the internal commands that are safe to send repeatedly."""
+COMMITS = frozenset({b"EXEC", b"COMITY.EFFECTS"})
+"""The internal writes that get a ticket, because a client waits for them."""
 UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
 NODE_CLIENT_PREFIX = b"node:"
@@ -49,6 +57,15 @@ class InflightRequest(msgspec.Struct, eq=False):
     trace: ActiveSpan | None = None
     swap_epoch: int = 0
     """The group's `swap_epoch` when the commands were routed."""
+    ticket: tuple[bytes, int] | None = None
+    """The channel and sequence of the current attempt."""
+    sent_ns: int = 0
+    is_lost: bool = False
+    """Whether no useful reply is expected from `target`."""
+    is_settling: bool = False
+    """Whether a COMITY.SETTLE for the ticket is in flight."""
+    is_overdue: bool = False
+    """Whether the request waits for its outcome beyond the request deadline."""
 
     def checked_replies(self, replies: list[bytes]) -> list[bytes]:
         """Return the replies, with rejected writes changed to indeterminate if the request was retried.
@@ -66,7 +83,7 @@ class InflightRequest(msgspec.Struct, eq=False):
 
 
 class ProxyRequestIds:
-    """The pool of CLIENT ONCE client IDs with which this node makes its proxied writes safe to retry."""
+    """The pool of channels, or of CLIENT ONCE IDs, that make proxied writes safe to retry."""
 
     def __init__(self, context: NodeContext) -> None:
         self.context = context
@@ -75,11 +92,36 @@ class ProxyRequestIds:
         self._free_ids: list[tuple[int, int]] = []
         """The unused client IDs, each with its last sequence number."""
         self._ids_created = 0
+        self._used_tickets: list[tuple[bytes, int]] = []
+        """The last ticket of each channel that has no request."""
+
+    def next_ticket(self) -> tuple[bytes, int]:
+        """Return a ticket in a free channel."""
+        if self._used_tickets:
+            channel, sequence = self._used_tickets.pop()
+            return channel, sequence + 1
+        self._ids_created += 1
+        node, incarnation = self.context.node, self.context.incarnation
+        return b"%b%d.%d:%b:%d" % (NODE_CLIENT_PREFIX, node, incarnation, self._secret, self._ids_created), 1
+
+    def free_channel(self, ticket: tuple[bytes, int]) -> None:
+        """Reuse a ticket's channel. If the attempt is still under way, the next ticket fences it."""
+        self._used_tickets.append(ticket)
+
+    def discard_channels(self) -> None:
+        """Stop using the free channels, because the group may have evicted them."""
+        self._used_tickets.clear()
 
     def build_request(self, request: ClientRequest, target: int, logged: bool) -> InflightRequest:
-        """Build the request for a batch, and decide whether it can be retried. If the group has a log, a
-        small batch of ordinary client commands has its writes wrapped in CLIENT ONCE.
-        """
+        """Build the request for a batch, and decide how it can be retried."""
+        if request.mode == READ:
+            return InflightRequest(request, target, request.commands, retryable=True)
+        if (
+            logged
+            and self.context.format >= WITH_TICKETS
+            and (not request.is_internal or (request.count == 1 and request.commands[0][0] in COMMITS))
+        ):
+            return InflightRequest(request, target, request.commands, ticket=self.next_ticket())
         kinds = [
             route.kind
             for route, _, _ in request.validated

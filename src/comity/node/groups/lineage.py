@@ -1,4 +1,4 @@
-"""What WAIT needs to know about past migrations, in order to follow a write to the groups that have it now.
+"""What WAIT and proxies need to know about past migrations, to follow a write to the groups that have it now.
 
 A migration copies what its source has at that moment. If the source is asynchronous, a failover may already
 have discarded an acknowledged write, and once the source is removed no replica can tell.
@@ -23,10 +23,20 @@ FIRST_TERM = make_term(FIRST_EPOCH, 1)
 
 @dataclass(eq=False)
 class Lineage:
-    """A node's record of the removed groups that could lose writes."""
+    """A node's record of the groups that migrations have removed."""
 
     _last_epochs: dict[str, dict[int, int | None]] = field(default_factory=dict)
     """By keyspace name and group ID, the epoch whose writes have all been copied. None if there is none."""
+    heirs: dict[int, int] = field(default_factory=dict)
+    """For each group that has given up all its keys, one that has received its client sessions."""
+
+    def record_cutovers(self, before: Catalogue, after: Catalogue) -> None:
+        """Record the heirs in the migrations whose targets have taken over between two catalogues."""
+        for name, migration in before.migrations.items():
+            shards = after.shard_maps().get(name)
+            if shards is not None and migration.targets and migration.targets[0] in shards.groups:
+                for source in set(migration.sources).difference(migration.retained_sources):
+                    self.heirs[source] = migration.targets[0]
 
     def on_group_removed(self, spec: GroupSpec, group: GroupHandle, before: Catalogue) -> None:
         """Record the end of a group. `before` is the last catalogue that has it."""

@@ -102,6 +102,8 @@ class Peers:
         """Whether a majority of the metadata group's voters is reachable, counting this node."""
         self.last_contact_ns: dict[int, int] = {}
         """The time at which the last frame from each peer arrived."""
+        self.last_handshake_ns: dict[int, int] = {}
+        """When each peer last connected to this node. What it sent before then may have been lost."""
         self.silent: set[int] = set()
         """The peers whose heartbeats have stopped, see `NodeHeartbeats`."""
         self.withdrawn_until_ns: dict[int, int] = {}
@@ -208,6 +210,7 @@ class Peers:
             self.listener.on_first_release_data()
         if peer in self._handshakes or len(self._handshakes) < MAX_HANDSHAKE_PEERS:
             self._handshakes[peer] = (incarnation, directory)
+            self.last_handshake_ns[peer] = self.context.now_ns
             self._join_tokens[peer] = invitation
             self.formats_by_node[peer] = formats
         self._record_directory(peer, directory)

@@ -1,14 +1,15 @@
 """Proxies commands to a group that is replicated on other nodes.
 
 Each batch from one connection is one request to one replica. The connection waits for the replies before it
-continues, which preserves its order. If the replica is lost, the request is retried on another only if that
-is safe: for reads, for the steps of two-phase commit, and for writes that a log can deduplicate. Other writes
-are reported as indeterminate.
+continues, which preserves its order. If the replica is lost or silent, reads go to another one. For writes,
+the proxy first settles the request's ticket (`store.sessions.tickets`), delivers the replies to the commands
+that were executed, and sends only the others again. So callers see no more than a delay.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 from comity.keyspaces.options import AnyProtocol
@@ -16,21 +17,29 @@ from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
-from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, RemoteGroup
+from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, GroupHandle, RemoteGroup
 from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
+from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import (
+    DISK_STALLED,
     INDETERMINATE,
+    LOADING,
     MOVED,
     NO_QUORUM,
     OVERLOADED,
     REPLICA_BEHIND,
+    REPLICA_DAMAGED,
+    REPLY_LOST,
+    REPLY_NOT_STORED,
+    STOPPING,
     TIMEOUT_PREFIXES,
 )
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
+from comity.store.commands.settlement import SETTLE, settled_replies
 
 WARM_UP_NS = 1_000_000_000
 """A replica whose connection is younger than this is avoided, because it may still be catching up."""
@@ -40,6 +49,12 @@ GRACE_NS = 200_000_000
 """The extra time before a request times out here. The replica times out first, and knows more about the
 outcome.
 """
+CHECK_INTERVAL_NS = 100_000_000
+"""How often the requests in flight are checked for a silent replica."""
+SILENCE_NS = 1_500_000_000
+"""A replica is given up once it has sent nothing for this long. Every peer sends a heartbeat each second."""
+NODE_REJECTIONS = (STOPPING, DISK_STALLED, REPLICA_DAMAGED, LOADING)
+"""The errors with which one replica rejects commands that another may accept."""
 
 
 class GroupProxy(RemoteGroup):
@@ -69,6 +84,7 @@ class GroupProxy(RemoteGroup):
         """The epoch of the replica set (view) that `replica_nodes` comes from."""
         self._lag_reported_ns: dict[int, int] = {}
         """The time at which each replica last reported that it lags."""
+        self._next_check_ns = 0
 
     def apply_view(self, view: View) -> None:
         self._epoch = view.epoch
@@ -111,6 +127,8 @@ class GroupProxy(RemoteGroup):
         inflight = self.request_ids.build_request(request, 0, self.has_log)
         inflight.swap_epoch = self.swap_epoch
         inflight.retried = request.may_have_executed
+        if not self.requests:
+            self._next_check_ns = self.context.now_ns + CHECK_INTERVAL_NS
         self._send(inflight)
         self.admission_epoch = STALE_EPOCH  # This request may fill the queue, so make admission check again.
 
@@ -122,6 +140,7 @@ class GroupProxy(RemoteGroup):
             level = SESSION  # A read after WATCH must not be older than the watched version, on any replica.
         able = self._candidate_replicas()
         inflight.target, inflight.may_decline = self._choose_replica(able, run, level), len(able) > 1
+        inflight.sent_ns, inflight.is_lost = context.now_ns, inflight.target not in self.peers.up
         request = context.next_request_id()
         self.requests[request] = inflight
         trace = ""
@@ -143,28 +162,107 @@ class GroupProxy(RemoteGroup):
             inflight.may_decline,
             trace,
             inflight.swap_epoch,
+            inflight.ticket,
         )
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty_groups[self.key] = None
 
+    # -- failover
+
     def on_peer_lost(self, peer: int, gone: bool) -> None:
-        """Retry the requests to a lost peer on another replica where that is safe. Fail the other requests if
+        """Move the requests to a lost peer to another replica where that is safe. Fail the other requests if
         the peer's process has exited (`gone`), or else leave them to time out.
         """
-        for request in [request for request, asked in self.requests.items() if asked.target == peer]:
-            inflight = self.requests[request]
-            if not inflight.retryable or self.is_disconnected():
-                if gone:
-                    self._fail(request)
-                continue
-            self._finish(request)
-            inflight.retried = True
-            self._send(inflight)
+        for request, inflight in [each for each in self.requests.items() if each[1].target == peer]:
+            inflight.is_lost = True
+            if gone and inflight.ticket is None and (not inflight.retryable or self.is_disconnected()):
+                self._fail(request)
+        self._recover_lost_requests()
+
+    def _is_responsive(self, node: int) -> bool:
+        peers, context = self.peers, self.context
+        quiet_ns = context.now_ns - peers.last_contact_ns.get(node, 0)
+        return quiet_ns < SILENCE_NS + context.timeout_extension.ns and peers.is_in_service(node)
+
+    def _suspect_silent_replicas(self) -> None:
+        """Mark the requests as lost whose replica has reconnected, or is silent while another is not."""
+        targets = {inflight.target for inflight in self.requests.values()}
+        silent = {node for node in targets if not self._is_responsive(node)}
+        has_choice = bool(silent) and any(map(self._is_responsive, self._candidate_replicas()))
+        for inflight in self.requests.values():
+            has_reconnected = self.peers.last_handshake_ns.get(inflight.target, 0) > inflight.sent_ns
+            inflight.is_lost |= has_reconnected or (has_choice and inflight.target in silent)
+
+    def _recover_lost_requests(self) -> None:
+        lost = [each for each in self.requests.items() if each[1].is_lost]
+        for request, inflight in lost:
+            if inflight.ticket is not None:
+                self._settle(request, inflight)
+            elif inflight.retryable and not self.is_disconnected():
+                self._finish(request)
+                inflight.retried = True
+                self._send(inflight)
+        if lost:
+            self._sort_requests()
+
+    def _ticket_keeper(self) -> GroupHandle | None:
+        """Return the group that has this proxy's tickets now, if it can be reached."""
+        router, number = self.peers.router, self.number
+        while (group := router.serving_handle(number)) is router.unknown_placeholder:
+            if number not in router.lineage.heirs:
+                return None
+            number = router.lineage.heirs[number]
+        return group if group.has_log and not group.is_disconnected() else None
+
+    def _settle(self, request: int, inflight: InflightRequest) -> None:
+        """Ask the log for the outcome of a request. The replica's own reply still counts if it is first."""
+        assert inflight.ticket is not None
+        if not inflight.is_settling and (group := self._ticket_keeper()) is not None:
+            sender, (channel, sequence) = new_session(self.context), inflight.ticket
+            inflight.is_settling = True
+            done = partial(self._on_settled, request, group, sender.session)
+            submit(group, [[SETTLE, channel, b"%d" % sequence]], done, sender)
+
+    def _on_settled(self, request: int, group: GroupHandle, session: Session, results: list[bytes]) -> None:
+        if (inflight := self.requests.get(request)) is None:
+            return
+        inflight.is_settling = False
+        if results[0][:1] != b"$":
+            return  # The next check asks again.
+        run, known = inflight.client_request, settled_replies(results[0])
+        self._finish(request)
+        if known is None:
+            self.request_ids.discard_channels()
+        elif not known and group is self and (not run.info.may_block or self._awaits_outcome(inflight)):
+            self._resend(inflight)  # Nothing is popped for a client that has left.
+            return
+        group.advance_session(session)
+        run.session.include(session)
+        replies = [REPLY_LOST] * run.count if known is None else [reply or REPLY_LOST for reply in known]
+        self._deliver(inflight, replies + [MOVED] * (run.count - len(replies)), is_partial=True)
+
+    def _resend(self, inflight: InflightRequest) -> None:
+        """Send a request again of which the last attempt has executed nothing."""
+        if inflight.ticket is not None:
+            inflight.ticket, inflight.is_settling = self.request_ids.next_ticket(), False
+        self._send(inflight)
         self._sort_requests()
+
+    def on_group_migrated(self) -> None:
+        for request, inflight in list(self.requests.items()):
+            run, inflight.is_lost, inflight.may_decline = inflight.client_request, True, False
+            if run.mode == READ:
+                self._deliver(self._finish(request), [MOVED] * run.count, is_partial=False)
+            elif inflight.ticket is None or self._ticket_keeper() is None:
+                self._fail(request)
+
+    # -- requests in flight
 
     def _finish(self, request: int, failed: str = "") -> InflightRequest:
         """Stop tracking a request, end its span, and return it."""
         inflight = self.requests.pop(request)
+        if inflight.ticket is not None:
+            self.request_ids.free_channel(inflight.ticket)
         if inflight.trace is not None:
             self.context.tracer.end(inflight.trace, failed)
             inflight.trace = None
@@ -177,14 +275,15 @@ class GroupProxy(RemoteGroup):
         )
 
     def _candidate_replicas(self) -> Sequence[int]:
-        """Return the replicas that are likely to answer soon: members that have been connected for a while
-        and do not lag. Each criterion is dropped if no replica meets it.
+        """Return the replicas that are likely to answer soon: responsive members that have been connected
+        for a while and do not lag. Each criterion is dropped if no replica meets it.
         """
         peers, now = self.peers, self.context.now_ns
         linked: Sequence[int] = self.replica_nodes
         if not (peers.up.issuperset(linked) and peers.members.issuperset(linked)):
             linked = [node for node in linked if node in peers.members] or linked
             linked = [node for node in linked if node in peers.up] or linked
+        linked = [*filter(self._is_responsive, linked)] or linked
         linked = [
             node for node in linked if now - peers.connected_since_ns.get(node, 0) >= WARM_UP_NS
         ] or linked
@@ -217,57 +316,84 @@ class GroupProxy(RemoteGroup):
         inflight = self.requests.get(relayed.request)
         if relayed.incarnation != self.context.incarnation or inflight is None:
             return True
+        self._on_replies(inflight, relayed)
+        return True
+
+    def _on_replies(self, inflight: InflightRequest, relayed: messages.Relayed) -> None:
+        run, replies, now_ns = inflight.client_request, relayed.replies, self.context.now_ns
+        if len(replies) != run.count:
+            self._fail(relayed.request)
+            return
+        if (
+            inflight.ticket is not None
+            and (INDETERMINATE in replies or REPLY_NOT_STORED in replies)
+            and (run.arrived_ns > self.deadlines.late_ns() or self._awaits_outcome(inflight))
+        ):
+            self._lag_reported_ns[inflight.target], inflight.is_lost = now_ns, True
+            self._settle(relayed.request, inflight)
+            return
         self._finish(relayed.request)
-        if inflight.may_decline and REPLICA_BEHIND in relayed.replies:
-            self._lag_reported_ns[peer] = self.context.now_ns
-            self._send(inflight)
-            self._sort_requests()
-            return True
-        run, replies = inflight.client_request, inflight.checked_replies(relayed.replies)
+        if relayed.is_ticket_refused and not inflight.is_lost:
+            self.request_ids.discard_channels()
+        if inflight.may_decline and replies[-1][:1] == b"-":
+            if replies[-1] == REPLICA_BEHIND or all(reply in NODE_REJECTIONS for reply in replies):
+                self._lag_reported_ns[inflight.target] = now_ns
+                self._resend(inflight)
+                return
+            if replies[-1] in NODE_REJECTIONS and run.finish is None:
+                done = 1 + max(at for at, reply in enumerate(replies) if reply not in NODE_REJECTIONS)
+                replies = replies[:done] + [MOVED] * (run.count - done)
+            if replies[-1] == MOVED and not (relayed.is_partial or relayed.spans_groups):
+                self._lag_reported_ns[inflight.target] = now_ns  # It may be starting or stopping.
         if not self.request_ids.release(inflight, relayed.replies):
             renewed = self.request_ids.build_request(run, 0, self.has_log)
             renewed.swap_epoch = inflight.swap_epoch
             self._send(renewed)
             self._sort_requests()
-            return True
-        self.waiting_bytes -= run.size
-        if len(replies) != run.count:
-            self.clients.deliver_error([run], INDETERMINATE)
-            return True
-        if not replies[-1].startswith(TIMEOUT_PREFIXES):
-            self.deadlines.on_progress(run.arrived_ns)
-        elif self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns:
-            self.deadlines.on_timeout(affects_reads=run.info.kind == READ)
+            return
         if relayed.token:
             run.session.tokens[self.number] = relayed.token
         if relayed.written:
             run.session.written.update(relayed.written)
         elif relayed.written is None and run.mode == LOG:
             self._assume_write(run.session, relayed.token)
-        # A blocking command or COMITY.AT would be repeated without its request ID, and a prepare as a new
-        # transaction.
-        loses_id = run.is_internal or (inflight.client_ids and (run.finish or run.is_rewritten))
-        if inflight.retried and run.mode == LOG and (loses_id or inflight.swap_epoch != self.swap_epoch):
+        if relayed.spans_groups:
+            run.session.on_script_returned()
+        self._deliver(inflight, replies, relayed.is_partial or relayed.spans_groups)
+
+    def _deliver(self, inflight: InflightRequest, replies: list[bytes], is_partial: bool) -> None:
+        """Deliver the replies to a finished request, and requeue its last commands if they are `MOVED`."""
+        run, replies = inflight.client_request, inflight.checked_replies(replies)
+        self.waiting_bytes -= run.size
+        if not replies[-1].startswith(TIMEOUT_PREFIXES):
+            self.deadlines.on_progress(run.arrived_ns)
+        elif (
+            replies[-1] != MOVED
+            and self.context.now_ns - run.arrived_ns >= self.context.bounds.request_deadline_ns
+        ):
+            self.deadlines.on_timeout(affects_reads=run.info.kind == READ)
+        is_uncertain = inflight.retried and run.mode == LOG
+        # A blocking command or COMITY.AT would be repeated without its request ID.
+        loses_id = inflight.client_ids and (run.finish or run.is_rewritten)
+        if is_uncertain and (loses_id or inflight.swap_epoch != self.swap_epoch):
             # The new group could not recognize commands that an earlier attempt has executed.
             replies = [INDETERMINATE if reply == MOVED else reply for reply in replies]
-        if replies[-1] == MOVED and run.finish is None:
-            # Unless the replica has merely stopped early, the two nodes have different catalogue versions.
-            # The commands are then held until they agree.
-            done = replies.index(MOVED)
-            commands = inflight.commands if inflight.retried else run.commands
-            if inflight.retried:
-                run.mark_maybe_executed(commands[done:])
-            run.count = done
-            if done and relayed.is_partial:
-                self.clients.requeue_rest(run, commands[done:])
-                self.clients.deliver([run], replies[:done])
-                return True
-            if done:  # First, because holding the others may time them out.
-                self.clients.deliver([run], replies[:done])
-            self.clients.requeue_rest(run, commands[done:], hold=True)
-        else:
+        if replies[-1] != MOVED or run.finish is not None:
             self.clients.deliver([run], replies)
-        return True
+            return
+        # Unless the replica has merely stopped early, the two nodes have different catalogue versions.
+        # The commands are then held until they agree.
+        run.count = done = replies.index(MOVED)
+        rest = (inflight.commands if is_uncertain else run.commands)[done:]
+        if is_uncertain:
+            run.mark_maybe_executed(rest)
+        is_held = not (is_partial and (done or run.session.has_spanning_script))
+        if not is_held:
+            self.clients.requeue_rest(run, rest)
+        if done:  # Before the others are held, which may time them out.
+            self.clients.deliver([run], replies[:done])
+        if is_held:
+            self.clients.requeue_rest(run, rest, hold=True)
 
     def _assume_write(self, session: Session, token: bytes) -> None:
         """Record a write that a node of an earlier release has executed without reporting its position."""
@@ -290,14 +416,33 @@ class GroupProxy(RemoteGroup):
     def deadline_ns(self) -> int:
         if not self.requests:
             return NEVER
-        return self.deadlines.started_ns(self.oldest_ns()) + self.context.request_timeout_ns + GRACE_NS
+        for inflight in self.requests.values():
+            if not inflight.is_overdue:
+                started_ns = self.deadlines.started_ns(inflight.client_request.arrived_ns)
+                return min(self._next_check_ns, started_ns + self.context.request_timeout_ns + GRACE_NS)
+        return self._next_check_ns
 
     def on_timer(self, now_ns: int) -> None:
-        """Time out the requests that are past their deadline."""
-        limit_ns = self.deadlines.late_ns(self.context.request_timeout_ns + GRACE_NS)
-        while self.oldest_ns() <= limit_ns:
-            self.deadlines.on_timeout(affects_reads=True)
-            self._fail(next(iter(self.requests)))
+        """Time out the requests that are past their deadline, and move those whose replica is silent."""
+        timeout_ns = self.context.request_timeout_ns + GRACE_NS
+        limit_ns = self.deadlines.late_ns(timeout_ns)
+        for request, inflight in list(self.requests.items()):
+            if inflight.client_request.arrived_ns > limit_ns:
+                break
+            if self._awaits_outcome(inflight):
+                inflight.is_overdue = True
+                inflight.is_lost |= now_ns - inflight.sent_ns >= timeout_ns
+            else:
+                self.deadlines.on_timeout(affects_reads=True)
+                self._fail(request)
+        if now_ns >= self._next_check_ns:
+            self._next_check_ns = now_ns + CHECK_INTERVAL_NS
+            self._suspect_silent_replicas()
+            self._recover_lost_requests()
+
+    def _awaits_outcome(self, inflight: InflightRequest) -> bool:
+        """Return whether a request may outlast its deadline, as a blocking pop does."""
+        return inflight.ticket is not None and inflight.client_request.awaits_outcome(self.context)
 
     def on_requests_advancing(self, notice: messages.RelaysAdvancing) -> None:
         """Restart the deadlines of the requests that wait in a replica's queue, and of those behind them."""

@@ -10,6 +10,7 @@ INDETERMINATE = (
     b"-INDETERMINATE no answer within the deadline; the command may have been or may yet be carried out\r\n"
 )
 REPLY_NOT_STORED = b"-INDETERMINATE the command was carried out once, but its answer is no longer kept\r\n"
+REPLY_LOST = b"-INDETERMINATE the reply was lost with another node; the command may have been executed\r\n"
 PARTLY_EXECUTED = (
     b"-INDETERMINATE the command was executed on some keys; on the others it failed or is still pending\r\n"
 )

@@ -299,6 +299,8 @@ class Relay(msgspec.Struct, frozen=True, array_like=True):
     trace: Word = ""
     # The swap epoch of the group's database when the sender routed the commands.
     swap_epoch: int = 0
+    # The channel and sequence under which the log records the replies. Since cluster format 11.
+    ticket: tuple[bytes, Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)]] | None = None
 
 
 class Relayed(msgspec.Struct, frozen=True, array_like=True):
@@ -314,6 +316,10 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     """Whether the replies are so large that the last commands may have been left unexecuted. Their replies
     are then `MOVED`, and they can be sent again at once. Since cluster format 10.
     """
+    is_ticket_refused: bool = False
+    """See `Ticket.is_refused`. Since cluster format 11."""
+    spans_groups: bool = False
+    """Whether the first `MOVED` is for a script that the sender must run itself. Since cluster format 11."""
 
 
 class RelaysAdvancing(msgspec.Struct, frozen=True, array_like=True):

@@ -31,6 +31,7 @@ from comity.store.execution import (
     ENVIRONMENT_ERRORS,
     INTERNAL_ERROR,
     POSTPONED,
+    FailureHandler,
     ReadAbandoned,
     execute_batch,
     execute_nested,
@@ -42,6 +43,7 @@ from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker, used_keys
 from comity.store.machine.batch_dedup import OriginRow
+from comity.store.machine.claims import execute_with_claims
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
 from comity.store.machine.indexer import Indexer
@@ -424,7 +426,10 @@ class StateMachine:
                 if batch.protocol != context.protocol:
                     context.set_protocol(batch.protocol)
                 context.reply_budget = self._answer_bytes if wanted else 0
-                if count >= MIN_COMPACT_COMMANDS and set_all_expiring(context, commands):
+                if batch.claims:
+                    execute = partial(execute_with_claims, batch)
+                    self._execute_with_prepares(context, commands, replies, execute)
+                elif count >= MIN_COMPACT_COMMANDS and set_all_expiring(context, commands):
                     replies += [OK] * len(commands)
                 elif PREPARE in map(_name_of, filter(None, commands)):
                     self._execute_with_prepares(context, commands, replies)
@@ -454,7 +459,13 @@ class StateMachine:
         row.rejected_batches += 1
 
     def _execute_with_prepares(
-        self, context: CommandContext, commands: list[list[bytes]], replies: list[bytes]
+        self,
+        context: CommandContext,
+        commands: list[list[bytes]],
+        replies: list[bytes],
+        execute: Callable[
+            [CommandContext, list[list[bytes]], list[bytes], FailureHandler], None
+        ] = execute_batch,
     ) -> None:
         """Execute a batch's prepares last, because its other commands were checked before these locks
         existed. The replies keep the order of the commands.
@@ -463,7 +474,7 @@ class StateMachine:
         error, and its coordinator repeats it.
         """
         places = [at for at, args in enumerate(commands) if not args or args[0] != PREPARE]
-        execute_batch(context, [commands[at] for at in places], replies, self._on_command_failure)
+        execute(context, [commands[at] for at in places], replies, self._on_command_failure)
         if len(replies) < len(places):
             commands = commands[: places[len(replies)]]
         votes = [args for args in commands if args and args[0] == PREPARE]

@@ -25,6 +25,21 @@ from comity.store.limits import MAX_STORED_BYTES
 Natural = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
 
 
+class Claim(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Puts commands of a batch under a ticket; see `sessions.tickets`."""
+
+    channel: bytes
+    sequence: Natural
+    at: Natural
+    """The position of the first command in the batch."""
+    count: Natural
+    """The number of commands. 0 stands for one COMITY.EFFECTS, which counts only if it commits."""
+    position: Annotated[int, msgspec.Meta(ge=0, le=1 << 20)]
+    """The position in the proxied request at which `replies` begin. Those of the commands follow them."""
+    replies: list[bytes]
+    """The replies that the origin has computed itself, such as those of scripts."""
+
+
 class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unknown_fields=True):
     """An ordered batch of commands from the clients of one node."""
 
@@ -55,6 +70,8 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     """
     normalized: tuple[Natural, ...] = ()
     """The positions of the commands whose last argument comes from `Command.normalize`. Since format 10."""
+    claims: tuple[Claim, ...] = ()
+    """The tickets of the commands that other nodes have proxied to the origin. Since format 11."""
 
 
 class Normalized(bytes):
@@ -182,13 +199,14 @@ def encode_batch(
     version: int = 0,
     refusals: int = 0,
     normalized: Sequence[int] = (),
+    claims: Sequence[Claim] = (),
 ) -> bytes:
     """Encode a `Batch`, using the compact form if it has at least `MIN_COMPACT_COMMANDS` commands and all are
     plain SETs.
     """
-    if normalized:
+    if normalized or claims:
         head = (origin, incarnation, sequence, after, version, protocol)
-        return _encode((*head, commands, (), (), refusals, normalized))
+        return _encode((*head, commands, (), (), refusals, normalized, *([claims] if claims else [])))
     if len(commands) < MIN_COMPACT_COMMANDS and not refusals:
         return _encode((origin, incarnation, sequence, after, version, protocol, commands))
     head = (origin, incarnation, sequence, after, version, protocol)

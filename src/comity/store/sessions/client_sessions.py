@@ -172,6 +172,14 @@ class SessionTable:
         self.reply_bytes += receipts.reply_bytes - before
         self._enforce_limits(now_ms)
 
+    def replace_receipts(self, client: bytes, receipt: Receipt, now_ms: int) -> None:
+        """Make `receipt` the only one of a client, whatever its size."""
+        receipts, size = self._touch_and_get_receipts(client), len(receipt.reply or b"")
+        self.reply_bytes += size - receipts.reply_bytes
+        receipts.own_receipts, receipts.reply_bytes = {(receipt.sequence, receipt.scope): receipt}, size
+        receipts.inherited_receipts.clear()
+        self._enforce_limits(now_ms)
+
     def _touch_and_get_receipts(self, client: bytes) -> Receipts:
         row = self._touch_session(client)
         if row.receipts is None:

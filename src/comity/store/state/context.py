@@ -123,6 +123,7 @@ class CommandContext(WriteBackCache):
         "frozen_version",
         "generated_bytes",
         "has_fixed_format",
+        "has_local_reply",
         "index",
         "indexed_prefixes",
         "inside_client_once",
@@ -197,6 +198,8 @@ class CommandContext(WriteBackCache):
         self.inside_effects = False
         """Whether the commands have already succeeded in a speculative run, possibly in an older format."""
         self.inside_client_once = False
+        self.has_local_reply = False
+        """Set by a command whose reply may differ between replicas."""
         self.keeps_expired_copies = False
         """Whether a migration's copy is stored although it has expired, so that the change feed will record
         its expiry.
@@ -382,6 +385,7 @@ class CommandContext(WriteBackCache):
         """
         if self.inside_client_once:
             raise CommandError(NOT_ALLOWED_IN_ONCE)
+        self.has_local_reply = True
         self.charge_visits(count)
 
     def reset_work_counters(self) -> None:

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from tests.support.memory_client import OK, Client, started
 
+from comity.formats.versions import FIRST, WITH_TICKETS, Formats
 from comity.node.groups.log.writes import WritePipeline
 from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
@@ -31,7 +32,7 @@ def reject_from_now_on(host, monkeypatch, error):
 
 def retried_request(command):
     """Return a client whose proxied command has been sent a second time, and the proxy that holds it."""
-    cluster = started()
+    cluster = started(formats=Formats(FIRST, WITH_TICKETS - 1))  # With a ticket, no write is sent blindly.
     client = Client(cluster)
     assert client.pipeline("KEYSPACE CREATE far REPLICAS 2 NODES 2,3", "RPUSH far:l a b c") == [OK, 3]
     proxy = cluster.hosts[1].router.tables[0].route_key(b"far:l")

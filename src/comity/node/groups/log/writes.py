@@ -14,6 +14,7 @@ from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log.batching import COUNTED_BATCH_BYTES, BatchBuilder, BatchQueue, InflightBatch
+from comity.node.groups.log.claims import ClaimBuilder
 from comity.node.groups.log.linger import BatchLinger
 from comity.node.groups.log.proposer import Proposer
 from comity.node.groups.log.tracing import EntryTracer
@@ -26,7 +27,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import NEVER
 from comity.store.command_table import NORMALIZERS, with_normalized_arguments
 from comity.store.commands.two_phase import DECIDE
-from comity.store.payloads.batches import FROZEN, encode_batch
+from comity.store.payloads.batches import FROZEN, Claim, encode_batch
 from comity.units import MILLISECOND_NS
 
 SLOW_BATCH_BYTES = 2 << 20
@@ -296,7 +297,13 @@ class WritePipeline:
             builder.catalogue_version,
             builder.refusals,
             normalized,
+            self._claims_of(builder) if self.replica.serves_tickets else (),
         )
+
+    def _claims_of(self, builder: BatchBuilder) -> list[Claim]:
+        found = ClaimBuilder(self.replica.machine.context.clients)
+        found.add_requests(builder.requests)
+        return found.claims
 
     def _postpone_resend(self) -> None:
         """Give a large batch in flight half of the `TimeoutExtension` before it is resent."""

@@ -19,15 +19,18 @@ from comity.node.dispatch.tracking import track_reads
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import anonymous_session, submit
 from comity.node.groups.local import LogReplicaBase
-from comity.node.runtime.errors import HELD
+from comity.node.groups.log.claims import ClaimBuilder
+from comity.node.runtime.errors import HELD, MOVED
 from comity.node.txn.commit.clock import ScriptClock
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import ResolvedCommands, Transaction
 from comity.store.commands.transactions import encode_exec
+from comity.store.payloads.batches import Claim
 from comity.store.scripts.effects import Read, encode_effects, with_format_check
 from comity.store.scripts.net_writes import MIN_MERGED_COMMANDS, net_writes
 from comity.store.scripts.overlay import Overlay
+from comity.store.sessions.tickets import FENCED
 
 MIN_REPLIES_SENT_FIRST = 8
 """After this many replies, the next batch waits for the next turn. The replies and the commit index then
@@ -75,6 +78,19 @@ class ConflictSet(msgspec.Struct, eq=False):
         """
         self.items[position], self.effects[position] = txn, effects
         self.footprint |= footprint
+
+    def claims(self, group: LogReplicaBase) -> list[Claim]:
+        """Return the claims of the proxied requests whose scripts have effects."""
+        by_sender: dict[int, list[int]] = {}
+        for position in sorted(self.items):
+            if (request := self.items[position].request).session.ticket is not None:
+                by_sender.setdefault(request.sender, []).append(position)
+        found = ClaimBuilder(group.machine.context.clients)
+        for positions in by_sender.values():
+            if any(self.effects[position] for position in positions):
+                txns = [self.items[position] for position in positions]
+                found.add_scripts(txns[0].request, txns[0].command, [txn.reply for txn in txns])
+        return found.claims
 
 
 @dataclass(eq=False)
@@ -127,13 +143,15 @@ class GroupCommitter(Stage):
         )
         self.expect_commit(overlay, len(data), len(command[2]))
         conflict_set.is_logged, proposed_ms = True, self.context.wall_ms
-        session = anonymous_session()
-        session.act_for(conflict_set.dependents)
+        sender = anonymous_session()
+        sender.act_for(conflict_set.dependents)
+        if group.serves_tickets:
+            sender.session.commit_for(conflict_set.claims(group))
         submit(
             group,
             [command],
             lambda replies: done(self._on_applied(group, proposed_ms, conflict_set, replies[0])),
-            session,
+            sender,
         )
 
     def expect_commit(self, overlay: Overlay, write_count: int, size: int) -> None:
@@ -146,6 +164,11 @@ class GroupCommitter(Stage):
         self, group: LogReplicaBase, proposed_ms: int, conflict_set: ConflictSet, result: bytes
     ) -> list[Transaction]:
         """Handle the reply to a set's log command; see `finish`."""
+        if result == FENCED:
+            result = MOVED
+            for txn in conflict_set.items.values():
+                if (ticket := txn.request.session.ticket) is not None:
+                    ticket.is_refused = True
         if result[:1] != b"-":
             self.clock.on_applied(group, proposed_ms)
         if result == resp.OK:

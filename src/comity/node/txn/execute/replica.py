@@ -329,6 +329,10 @@ class ReplicaExecutor(Stage):
         elif reason == NEEDS_CURRENT_REPLICA:
             # Unlike a linearizable read, an empty entry works in every replication mode.
             submit(group, [encode_effects([], [], 0)], on_applied)
+        elif (ticket := txn.request.session.ticket) is not None:
+            # Only the coordinator of a two-phase commit is sure to learn its outcome.
+            ticket.spans_groups = True
+            self.retries.fail(txn, MOVED)
         else:
             database = self.router.database_of(group.number)
             keys = sorted([(database, key) for key in txn.footprint if isinstance(key, bytes)])

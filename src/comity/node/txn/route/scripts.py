@@ -55,6 +55,11 @@ class ScriptRouter(Stage):
         if connection.proxied_group == REROUTED:
             return MOVED
         group = self.router.tables[connection.database].route_command(info, args)
+        session = connection.session
+        if session.ticket is not None and group.key != connection.proxied_group:
+            return MOVED
+        if session.take_spanning_script():
+            group = self.router.multi_group_placeholder
         try:
             call = self.runner.parse_call(args)
         except ScriptError as error:

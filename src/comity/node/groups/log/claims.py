@@ -1,0 +1,54 @@
+"""Builds the claims with which a batch has the replies to proxied writes recorded under their tickets."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from msgspec.structs import replace
+
+from comity.node.clients.request import ClientRequest
+from comity.store.payloads.batches import Claim
+from comity.store.sessions.client_sessions import SessionTable
+from comity.store.sessions.tickets import MAX_RECORDED_BYTES, recorded_attempt, within
+
+
+class ClaimBuilder:
+    """The claims of one batch, or of one commit of scripts."""
+
+    def __init__(self, table: SessionTable) -> None:
+        self._table = table
+        self._bytes_left = MAX_RECORDED_BYTES
+        self.claims: list[Claim] = []
+
+    def add_requests(self, requests: Iterable[ClientRequest]) -> None:
+        """Add the claims of all requests of a batch."""
+        at = 0
+        for request in requests:
+            session = request.session
+            if session.ticket is not None:
+                self._add(request, request.commands[0], at, request.count, [])
+            for claim in session.claims:
+                self.claims.append(replace(claim, at=at, replies=self._kept(claim.replies)))
+            at += request.count
+
+    def add_scripts(self, request: ClientRequest, first: list[bytes], replies: list[bytes]) -> None:
+        """Add the claim for consecutive scripts of one sender, which begin with the command `first`."""
+        self._add(request, first, 0, 0, replies)
+
+    def _add(
+        self, request: ClientRequest, first: list[bytes], at: int, count: int, replies: list[bytes]
+    ) -> None:
+        ticket = request.session.ticket
+        assert ticket is not None
+        position = ticket.positions[id(first)]
+        # Earlier reads and rejections are recorded too, because they cannot be repeated after this write.
+        if position and len(answered := ticket.replies + request.unsent_replies) >= position:
+            attempt = recorded_attempt(self._table, ticket.channel, ticket.sequence)
+            earlier = answered[len(attempt.replies) : position] if attempt else []
+            position, replies = position - len(earlier), earlier + replies
+        self.claims.append(Claim(ticket.channel, ticket.sequence, at, count, position, self._kept(replies)))
+
+    def _kept(self, replies: list[bytes]) -> list[bytes]:
+        replies = within(replies, self._bytes_left)
+        self._bytes_left -= sum(map(len, replies))
+        return replies

@@ -1,0 +1,165 @@
+"""A client of a node without a replica sees only a delay when the replica that has its request fails."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_cluster import Cluster
+
+from comity.node.runtime import messages
+from comity.node.runtime.turn import Turn
+from comity.store.limits import ReplicatedLimits, StoreLimits
+
+GATEWAY, LEADER, FOLLOWERS = 1, 3, (4, 5)
+INCR = "return redis.call('INCR', KEYS[1])"
+GET = "return redis.call('GET', KEYS[1])"
+INCR_UNDECLARED = "redis.call('INCR', 'elsewhere') " + INCR
+LIBRARY = "#!lua name=l\nredis.register_function('up', function(k) return redis.call('INCR', k[1]) end)"
+Command = tuple[str | int, ...]
+
+REQUESTS: list[tuple[list[Command], bytes]] = [
+    ([("INCR", "o:a")], b":1\r\n"),
+    ([("MULTI",), ("INCR", "o:b"), ("EXEC",)], b"+OK\r\n+QUEUED\r\n*1\r\n:1\r\n"),
+    ([("EVAL", INCR, 1, "o:c")], b":1\r\n"),
+    ([("FCALL", "up", 1, "o:d")], b":1\r\n"),
+    ([("GET", "o:e"), ("INCR", "o:e"), ("GET", "o:e")], b"$-1\r\n:1\r\n$1\r\n1\r\n"),
+    ([("EVAL", script, 1, "o:f") for script in (GET, INCR, GET)], b"$-1\r\n:1\r\n$1\r\n1\r\n"),
+    ([("EVAL", INCR_UNDECLARED, 1, "o:g")], b":1\r\n"),
+    ([("CLIENT", "ONCE", "me", 1, "INCR", "o:h")], b":1\r\n"),
+    ([("INCR", "o:many")] * 200, b"".join(b":%d\r\n" % number for number in range(1, 201))),
+    ([("BRPOP", "o:jobs", 0)], b"*2\r\n$6\r\no:jobs\r\n$1\r\n1\r\n"),
+    ([("GET", "o:missing")], b"$-1\r\n"),
+    ([("WATCH", "o:missing")], b"+OK\r\n"),
+]
+
+
+class Shard(Cluster):
+    """Five nodes, of which the last three replicate the keyspace `o`."""
+
+    def __init__(self, replication: str = "raft", limits: StoreLimits | None = None) -> None:
+        self.held_kind = -1
+        """The kind of the messages between `GATEWAY` and `LEADER` that are put aside."""
+        self.held: list[tuple[int, int, bytes]] = []
+        super().__init__(5, limits=limits)
+        self.elect()
+        create = ("KEYSPACE", "CREATE", "o", "REPLICATION", replication, "REPLICAS", 3, "NODES", "3,4,5")
+        assert self.ask(*create) == b"+OK\r\n"
+        self.ask("FUNCTION", "LOAD", LIBRARY)
+        assert self.ask("LPUSH", "o:jobs", 1, 2) == b":2\r\n"
+        self.run(1200)
+
+    def ask(self, *command: str | int) -> bytes:
+        return self.call(GATEWAY, command, within_ms=4000)
+
+    def turned(self, node: int, turn: Turn) -> None:
+        for peer, envelopes in turn.frames:
+            if {node, peer} == {GATEWAY, LEADER}:
+                held = [each for each in envelopes if self._is_held(*each)]
+                self.held += held
+                envelopes[:] = [each for each in envelopes if each not in held]
+
+    def _is_held(self, group: int, kind: int, body: bytes) -> bool:
+        """Internal requests pass, such as the read that precedes a pop."""
+        if kind != self.held_kind:
+            return False
+        message = messages.decode(messages.Relay if kind == messages.KIND_RELAY else messages.Relayed, body)
+        inflight = self.hosts[GATEWAY].router.proxies[group].requests[message.request]
+        return not inflight.client_request.is_internal
+
+    def release(self) -> None:
+        """Deliver the held requests."""
+        self.held_kind = -1
+        self.hosts[LEADER].peer_input.on_frame(GATEWAY, self.held)
+        self.turn(LEADER)
+
+    def isolate(self, *nodes: int) -> None:
+        self.cut |= {pair for node in nodes for peer in self.hosts for pair in ((node, peer), (peer, node))}
+
+    def begin(self, held_kind: int) -> list[int]:
+        self.held_kind = held_kind
+        clients = [self.connect(GATEWAY) for _ in REQUESTS]
+        for client, (commands, _) in zip(clients, REQUESTS, strict=True):
+            self.send(GATEWAY, client, *commands)
+        self.run(50)
+        assert len(self.held) >= len(REQUESTS)
+        self.held_kind = -1
+        return clients
+
+    def check_executed_once(self, clients: list[int]) -> None:
+        assert [self.received(GATEWAY, client) for client in clients] == [reply for _, reply in REQUESTS]
+        for key in ("elsewhere", *(f"o:{name}" for name in "abcdefgh")):
+            assert self.ask("GET", key) == b"$1\r\n1\r\n", key
+        assert self.ask("GET", "o:many") == b"$3\r\n200\r\n"
+        assert self.ask("LLEN", "o:jobs") == b":1\r\n"
+
+
+lost_messages = pytest.mark.parametrize(
+    "lost", [messages.KIND_RELAY, messages.KIND_RELAYED], ids=["request", "reply"]
+)
+
+
+@lost_messages
+@pytest.mark.parametrize("fault", ["kill", "isolate"])
+@pytest.mark.parametrize("replication", ["raft", "chain", "primary-backup"])
+def test_requests_run_once_when_their_replica_fails(replication: str, fault: str, lost: int) -> None:
+    cluster = Shard(replication)
+    clients = cluster.begin(lost)
+    getattr(cluster, fault)(LEADER)
+    cluster.run(4500)
+    cluster.check_executed_once(clients)
+
+
+def test_requests_that_arrive_after_they_were_moved_have_no_effect() -> None:
+    cluster = Shard()
+    clients = cluster.begin(messages.KIND_RELAY)
+    cluster.cut.add((LEADER, GATEWAY))
+    cluster.run(2500)
+    cluster.release()
+    cluster.run(500)
+    cluster.check_executed_once(clients)
+
+
+@lost_messages
+def test_requests_run_once_when_a_reshard_removes_their_group(
+    lost: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("comity.node.control.migration.coordinator.CLEANUP_GRACE_NS", 0)
+    cluster = Shard()
+    clients = cluster.begin(lost)
+    cluster.send(2, cluster.connect(2), ("KEYSPACE", "ALTER", "o", "SHARDS", 4))
+    cluster.run(4500)
+    assert len(cluster.hosts[GATEWAY].router.tables[0].owners[b"o"].groups) == 4
+    cluster.check_executed_once(clients)
+
+
+def test_pop_waits_for_its_outcome_beyond_the_deadline() -> None:
+    cluster = Shard()
+    cluster.held_kind = messages.KIND_RELAY
+    worker, writer = cluster.connect(GATEWAY), cluster.connect(GATEWAY)
+    cluster.send(GATEWAY, worker, ("BRPOP", "o:jobs", 0))
+    cluster.run(10)
+    cluster.cut |= {(node, peer) for node in FOLLOWERS for peer in cluster.hosts}
+    cluster.release()
+    cluster.run(8000)
+    assert not cluster.received(GATEWAY, worker)
+    cluster.cut.clear()
+    cluster.run(4000)
+    assert cluster.received(GATEWAY, worker).endswith(b"o:jobs\r\n$1\r\n1\r\n")
+    cluster.send(GATEWAY, writer, ("LLEN", "o:jobs"))
+    cluster.run(100)
+    assert cluster.received(GATEWAY, writer) == b":1\r\n"
+
+
+@pytest.mark.parametrize("command", [("INCR", "o:a"), ("EVAL", INCR, 1, "o:a")], ids=["plain", "script"])
+def test_evicted_channel_is_replaced_and_never_repeats_a_write(command: Command) -> None:
+    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients=1)))
+    assert cluster.call(LEADER, ("CLIENT", "ONCE", "first", 1, "INCR", "o:z")) == b":1\r\n"
+    assert cluster.ask(*command) == b":1\r\n"
+    cluster.run(200)
+    cluster.held_kind, client = messages.KIND_RELAYED, cluster.connect(GATEWAY)
+    cluster.send(GATEWAY, client, command)
+    cluster.run(20)
+    assert cluster.call(LEADER, ("CLIENT", "ONCE", "second", 1, "INCR", "o:z")) == b":2\r\n"
+    cluster.kill(LEADER)
+    cluster.run(3000)
+    assert cluster.received(GATEWAY, client).startswith(b"-INDETERMINATE")
+    assert cluster.ask(*command) == b":3\r\n"
