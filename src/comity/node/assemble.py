@@ -553,6 +553,9 @@ class Components:
             messages.KIND_DIRTY_KEYS_RESPONSE: decoding_handler(
                 messages.DirtyKeysResponse, keyspaces.migration_workers.on_dirty_keys
             ),
+            messages.KIND_KNOWN_SCRIPTS: decoding_handler(
+                messages.KnownScripts, self.scripts.cache.on_known_scripts
+            ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
             messages.KIND_SCRIPT_STATUS: decoding_handler(
                 messages.ScriptStatus, self.long_scripts.statuses.on_status
@@ -650,6 +653,7 @@ class _Upcalls:
         self._node.clock.on_peer_connected(peer)
         self._node.pubsub.feed.on_link_up(peer)
         self._node.sentinel_ports.on_link_up(peer)
+        self._node.scripts.cache.on_link_up(peer)
 
     def on_link_down(self, peer: NodeId) -> None:
         self._node.pubsub.feed.on_link_down(peer)

@@ -557,6 +557,8 @@ class StorageJobs:
         def then() -> None:
             for number, (index, cursor, chunk) in enumerate(found, 1):
                 read = replace(request, snapshot=index, cursor=cursor, continues=number < len(found))
+                if chunk is not None and not (chunk.next_cursor or group.is_damaged):
+                    group.send_snapshot_replies(request.peer, chunk.index, chunk.term)
                 group.core.snapshot_chunk(self.context.now_ns, read, None if group.is_damaged else chunk)
             self.context.dirty_groups[group.key] = None
 

@@ -273,6 +273,10 @@ class LogReplicaBase(LocalReplica):
         """
 
     @abc.abstractmethod
+    def send_snapshot_replies(self, peer: int, index: int, term: int) -> None:
+        """Send a peer the replies to its batches that it will skip with the snapshot at this position."""
+
+    @abc.abstractmethod
     def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
         """Resume after a snapshot at `index` was installed. `replaces` means that the snapshot comes from a
         diverged history, so this replica's later log entries are discarded too.

@@ -33,6 +33,10 @@ KIND_RELAYED = 5
 """The replies to proxied commands: a `Relayed`."""
 KIND_RELAYS_ADVANCING = 170
 """A `RelaysAdvancing` notice."""
+KIND_SNAPSHOT_REPLIES = 180
+"""A `SnapshotReplies` message."""
+KIND_KNOWN_SCRIPTS = 181
+"""A `KnownScripts` message."""
 PROXY_KINDS = frozenset({KIND_RELAYED, KIND_RELAYS_ADVANCING})
 """The kinds that are addressed to a group's proxy, and not to its replica."""
 KIND_REPORT = 3
@@ -399,6 +403,25 @@ class Script(msgspec.Struct, frozen=True, array_like=True):
     """The source of a script, which clients can then call on the receiver by its SHA-1."""
 
     text: bytes
+
+
+class KnownScripts(msgspec.Struct, frozen=True, array_like=True):
+    """Asks for each `Script` but those with these SHA-1s. Since cluster format 11."""
+
+    shas: list[bytes]
+    is_response: bool
+    """If false, the receiver responds with its own list."""
+
+
+class SnapshotReplies(msgspec.Struct, frozen=True, array_like=True):
+    """The replies to the receiver's latest batches, which precede a snapshot. Since cluster format 11."""
+
+    index: int
+    term: int
+    """With `index`, the position of the snapshot."""
+    incarnation: int
+    replies: dict[int, list[bytes] | None]
+    """The `Answer.replies` by sequence, with None for `FROZEN`."""
 
 
 class ScriptStatus(msgspec.Struct, frozen=True, array_like=True):
@@ -789,6 +812,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
     for kind in (
         *(Forward, NotLeader, NodeReport, Relay, Relayed, NotAMember, Publication, Script, AuditHead),
         RelaysAdvancing,
+        *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),

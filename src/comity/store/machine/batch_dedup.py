@@ -1,11 +1,13 @@
 """Batch deduplication: applies the batches of each proposing node (origin) once, and in order.
 
-A node numbers its batches from 1 in each incarnation and may resend them. Only the origin builds the replies,
-when it applies the batch itself, so replies are not part of the replicated state.
+A node numbers its batches from 1 in each incarnation and may resend them. The origin gets the replies when
+it applies the batch itself, so they are not part of the replicated state. Other replicas keep the latest in
+memory, for an origin that receives a snapshot in place of the batch.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Iterator
 
 import msgspec
@@ -15,6 +17,8 @@ from comity.store.payloads.batches import Batch
 
 FIRST_SESSION_ORIGIN = 1 << 62
 """Origin IDs from this value up are sessions of Byzantine-mode clients, which are evicted before any node."""
+RECENT_BATCHES, MAX_RECENT_REPLY_BYTES = 4, 256 << 10
+"""The number of each origin's batches whose replies are kept, and the size limit for each batch's replies."""
 
 
 class OriginRecord(msgspec.Struct, array_like=True, gc=False):
@@ -38,13 +42,15 @@ class OriginRow:
     the number of its batches that were rejected because of a locked key (see `Batch`).
     """
 
-    __slots__ = ("incarnation", "last_sequence", "last_used_index", "rejected_batches")
+    __slots__ = ("incarnation", "last_sequence", "last_used_index", "recent_replies", "rejected_batches")
 
     def __init__(self, incarnation: int) -> None:
         self.incarnation = incarnation
         self.last_sequence = 0
         self.last_used_index = 0
         self.rejected_batches = 0
+        self.recent_replies: deque[tuple[int, list[bytes]]] = deque(maxlen=RECENT_BATCHES)
+        """The sequence and the `Answer.replies` of the latest batches."""
 
 
 _encode = msgspec.msgpack.Encoder().encode

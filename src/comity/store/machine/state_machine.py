@@ -20,6 +20,7 @@ from comity.formats.versions import (
     WITH_LARGE_COLLECTIONS,
     WITH_PACED_CLEANUP,
     WITH_RUN_FORMATS,
+    WITH_SNAPSHOT_REPLIES,
 )
 from comity.store.command_table import names_with_flag
 from comity.store.commands.two_phase import PREPARE
@@ -42,7 +43,7 @@ from comity.store.feed.log import FeedLog
 from comity.store.feed.records import FeedSettings, FeedState
 from comity.store.limits import KEY_OVERHEAD_BYTES, MAX_ELEMENTS, REPLY_BYTES_PER_SCANNED_KEY, StoreLimits
 from comity.store.machine.access_tracker import AccessTracker, used_keys
-from comity.store.machine.batch_dedup import OriginRow
+from comity.store.machine.batch_dedup import MAX_RECENT_REPLY_BYTES, OriginRow
 from comity.store.machine.claims import execute_with_claims
 from comity.store.machine.digest import digest_of
 from comity.store.machine.footprint import Footprint
@@ -444,7 +445,13 @@ class StateMachine:
             # Prefetched keys count as misses too. Otherwise only every second batch would prefetch.
             self._last_batch_cache_misses = context.misses - misses
         self._origins.record_applied(row, batch, index)
-        return Answer(batch.origin, batch.incarnation, batch.sequence, replies) if wanted else None
+        if wanted:
+            return Answer(batch.origin, batch.incarnation, batch.sequence, replies)
+        # The reply budget has counted down from 0.
+        is_small = -context.reply_budget <= MAX_RECENT_REPLY_BYTES or batch.keys or not replies
+        if is_small and context.format >= WITH_SNAPSHOT_REPLIES:
+            row.recent_replies.append((batch.sequence, replies))
+        return None
 
     def _report_validations(self, origin: int) -> None:
         validations, self._context.validations = self._context.validations, []
@@ -574,6 +581,11 @@ class StateMachine:
         """Return how many batches from `origin` were rejected for a locked key; see `Batch.refusals`."""
         row = self._origins.rows.get(origin)
         return 0 if row is None else row.rejected_batches
+
+    def recent_replies(self, origin: int) -> tuple[int, dict[int, list[bytes]]]:
+        """Return another node's incarnation, and the `Answer.replies` of its latest batches by sequence."""
+        row = self._origins.rows.get(origin)
+        return (0, {}) if row is None else (row.incarnation, dict(row.recent_replies))
 
     def last_sequence(self, origin: int, incarnation: int) -> int:
         """Return the highest batch sequence applied from a node's incarnation, or 0 for none."""

@@ -57,7 +57,7 @@ from comity.store.leaderless.scan import MAX_EXACT_COUNT
 from comity.store.machine.footprint import Footprint
 from comity.store.machine.lock_checks import is_blocked
 from comity.store.machine.state_machine import StateMachine
-from comity.store.payloads.batches import decode_batch, decode_proposal
+from comity.store.payloads.batches import FROZEN, decode_batch, decode_proposal
 from comity.store.state.change_feed import UNWATCHED
 from comity.units import MILLISECOND_NS
 
@@ -126,6 +126,7 @@ class LogReplica(LogReplicaBase):
         self._throttled = False
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = self._expiry_timer_ns = 0
+        self._snapshot_replies: messages.SnapshotReplies | None = None
         self._logged_faults = 0
         self._next_notice_request_ns = 0
         self._unwatched_version = 0
@@ -511,10 +512,23 @@ class LogReplica(LogReplicaBase):
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
 
+    def send_snapshot_replies(self, peer: int, index: int, term: int) -> None:
+        incarnation, recent = self.machine.recent_replies(peer)
+        if recent and isinstance(self.core, LoggedCore):
+            replies = {sequence: None if each is FROZEN else each for sequence, each in recent.items()}
+            message = messages.encode(messages.SnapshotReplies(index, term, incarnation, replies))
+            self.context.send(peer, self.number, messages.KIND_SNAPSHOT_REPLIES, message)
+
+    def _take_snapshot_replies(self) -> dict[int, list[bytes]]:
+        """Return the replies that came with the snapshot that was just installed, by batch sequence."""
+        sent, self._snapshot_replies = self._snapshot_replies, None
+        expected = self.machine.applied, self.machine.applied_term, self.context.incarnation
+        if sent is None or (sent.index, sent.term, sent.incarnation) != expected:
+            return {}
+        return {sequence: FROZEN if each is None else each for sequence, each in sent.replies.items()}
+
     def on_snapshot_installed(self, index: int, now_ns: int, replaces: bool = False) -> None:
-        """Resume after a snapshot has replaced the state. This node's batches that the snapshot includes are
-        reported as indeterminate, because it does not contain their replies.
-        """
+        """Resume after a snapshot has replaced the state, and answer this node's batches that it includes."""
         self.installing_snapshot = False
         self.read_ahead.clear()
         kept = () if replaces else (entry for entry in self.committed_entries if entry.index > index)
@@ -523,7 +537,7 @@ class LogReplica(LogReplicaBase):
         self._pace_sender()
         self.core.snapshot_installed(now_ns, index)
         last = self.machine.last_sequence(self.context.node, self.context.incarnation)
-        self.writes.on_snapshot_installed(last, replaces)
+        self.writes.on_snapshot_installed(last, replaces, self._take_snapshot_replies())
         if replaces:
             self.last_index_by_term.clear()
             self.reads.on_history_replaced()
@@ -622,11 +636,13 @@ class LogReplica(LogReplicaBase):
     # -- peers
 
     def on_message(self, peer: int, kind: int, body: bytes | memoryview) -> bool:
-        """Handle forwarded batches, a declined forward, or the trace context of an entry."""
+        """Handle forwarded batches, a declined forward, a snapshot's replies, or an entry's trace."""
         if kind == messages.KIND_FORWARD:
             self.writes.proposer.on_forward(peer, body)
         elif kind == messages.KIND_NOT_LEADER:
             self.writes.on_decline(peer, body)
+        elif kind == messages.KIND_SNAPSHOT_REPLIES and isinstance(self.core, LoggedCore):  # Not Byzantine.
+            self._snapshot_replies = messages.decode(messages.SnapshotReplies, body)
         elif kind == messages.KIND_TRACED:
             self.entry_tracer.on_traced(body)
             return True

@@ -440,12 +440,12 @@ class WritePipeline:
         self.draining = bool(self.inflight_batches)
         self.clients.requeue(self.queue.drain())
 
-    def on_snapshot_installed(self, last: int, replaces: bool) -> None:
-        """After a snapshot was installed, report the batches up to sequence number `last` as indeterminate:
-        it contains their effects but not their replies. `replaces` means that it discarded the log's history.
+    def on_snapshot_installed(self, last: int, replaces: bool, replies: dict[int, list[bytes]]) -> None:
+        """Answer the batches up to sequence number `last`, whose effects a snapshot contains. Those without
+        `replies` are indeterminate. `replaces` means that the snapshot has discarded the log's history.
         """
         for sequence in [sequence for sequence in self.inflight_batches if sequence <= last]:
-            self.on_batch_applied(sequence, None)
+            self.on_batch_applied(sequence, replies.get(sequence))
         if replaces:
             # The next batch cannot follow one that was applied only in the discarded history.
             self.applied_sequence = last

@@ -6,6 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from comity.formats import resp
+from comity.formats.versions import WITH_SCRIPT_EXCHANGE
 from comity.node.clients.connection import Connection
 from comity.node.groups.peers import Peers
 from comity.node.runtime import messages
@@ -14,6 +15,8 @@ from comity.store.compat import replies
 from comity.store.scripts.lua import SCRIPT_OVERHEAD_BYTES, Lua, Program, ScriptError, flags_of, sha_of
 
 MAX_SCRIPT_BYTES = 1 << 20
+MAX_EXCHANGED_SCRIPTS, MAX_EXCHANGED_BYTES = 5000, 8 << 20
+"""The limits on the scripts that a node offers to a peer that has connected."""
 
 
 @dataclass(eq=False)
@@ -28,6 +31,8 @@ class ScriptCache:
     named: set[bytes] = field(default_factory=set)
     """The cached scripts that a client has loaded, or called by their SHA-1. They are evicted last."""
     _cached_bytes: int = 0
+    _flushed: list[bytes] = field(default_factory=list)
+    """The latest scripts that SCRIPT FLUSH has removed. A peer that connects does not bring them back."""
 
     def register(self, text: bytes) -> bytes:
         """Cache a script, send it to the connected peers if it is new, and return its SHA-1. Raises
@@ -66,6 +71,33 @@ class ScriptCache:
             with suppress(ScriptError):  # An invalid script is not cached, so EVALSHA returns NOSCRIPT.
                 self._cache_script(sha, text)
 
+    def on_link_up(self, peer: int) -> None:
+        """Exchange scripts with a peer, since either may have restarted, joined or missed a broadcast."""
+        if not self.peers.config.charters_only and peer in self.peers.linked_with_format(
+            WITH_SCRIPT_EXCHANGE
+        ):
+            self._send_known(peer, is_response=False)
+
+    def _send_known(self, peer: int, is_response: bool) -> None:
+        known = messages.KnownScripts([*self._most_needed(), *self._flushed], is_response)
+        self.context.send(peer, 0, messages.KIND_KNOWN_SCRIPTS, messages.encode(known))
+
+    def _most_needed(self) -> list[bytes]:
+        """Return the scripts that would be evicted last."""
+        return sorted(self.programs, key=self.named.__contains__)[::-1][:MAX_EXCHANGED_SCRIPTS]
+
+    def on_known_scripts(self, peer: int, number: int, message: messages.KnownScripts) -> None:
+        """Send a peer the scripts that it lacks."""
+        known, bytes_left = set(message.shas), MAX_EXCHANGED_BYTES
+        for sha in self._most_needed():
+            text = self.programs[sha].text
+            if (bytes_left := bytes_left - len(text)) < 0:
+                break
+            if sha not in known:
+                self.context.send(peer, 0, messages.KIND_SCRIPT, messages.encode(messages.Script(text)))
+        if not message.is_response:
+            self._send_known(peer, is_response=True)
+
     def load(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle SCRIPT LOAD."""
         try:
@@ -83,6 +115,7 @@ class ScriptCache:
         """Handle SCRIPT FLUSH. It empties only this node's cache."""
         if len(args) > 3 or (args[2:] and args[2].upper() not in (b"ASYNC", b"SYNC")):
             return resp.error("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+        self._flushed = [*dict.fromkeys([*self._most_needed(), *self._flushed])][:MAX_EXCHANGED_SCRIPTS]
         self.programs.clear()
         self.named.clear()
         self.lua.reset()
