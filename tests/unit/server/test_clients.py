@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -63,9 +64,7 @@ class Port:
         self.room = OutputRoom(self.resumed.append)
         host = SimpleNamespace(
             config=SimpleNamespace(bounds=NodeLimits(**bounds)),
-            clients=SimpleNamespace(
-                connections={n: SimpleNamespace(permissions=True) for n in range(10)}, output_room=self.room
-            ),
+            clients=SimpleNamespace(connections={n: Mock() for n in range(10)}, output_room=self.room),
             context=SimpleNamespace(request_limits=SimpleNamespace(extra_bytes=0), settings=DynamicConfig()),
             client_drain=SimpleNamespace(may_be_sending=lambda _: False),
             client_input=SimpleNamespace(
@@ -168,7 +167,7 @@ def test_large_read_waits_for_a_slow_reader_but_not_forever(
     port = Port(monkeypatch, output_bytes=40 * MEGABYTE)
     client, transport = port.client()
     port.answer(client, 60 * MEGABYTE)
-    port.room.wait(cast("Any", SimpleNamespace(number=9)), 10 * MEGABYTE)
+    port.room.wait(Mock(number=9), 10 * MEGABYTE)
     while not port.resumed:
         assert port.now_s < 40
         transport.waiting -= step_bytes
