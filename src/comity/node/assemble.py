@@ -114,6 +114,7 @@ from comity.node.status.readiness import Readiness
 from comity.node.status.trace_collector import TraceCollector
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
+from comity.node.txn.commit.claims import Claims
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.one_group import GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
@@ -312,9 +313,10 @@ class Components:
         nested = NestedNodeCommands(*common, upcalls.local_reply, self.pubsub.count_receivers)
         stage = *common, order, Retries(self.context, order, lease, self.recorder)
         committer = GroupCommitter(*stage, nested)
-        self.coordinator = TxnCoordinator(*stage, control.was_dropped, self.waves.writes)
-        lock_free = LockFreeReads(*stage, self.coordinator)
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
+        claims = Claims(self.context, self.peers, statuses.hold_for_transactions)
+        self.coordinator = TxnCoordinator(*stage, control.was_dropped, self.waves.writes, claims)
+        lock_free = LockFreeReads(*stage, self.coordinator)
         self.long_scripts = LongScripts(self.context, statuses)
         self.scripts = runner = ScriptRunner(
             *common,
@@ -326,7 +328,14 @@ class Components:
             lease,
         )
         fetcher = FetchedKeysExecutor(
-            *stage, databases, nested, self.long_scripts, lock_free, self.coordinator
+            *stage,
+            databases,
+            nested,
+            self.long_scripts,
+            lock_free,
+            self.coordinator,
+            self.blocked_clients,
+            lambda: control.catalogue,
         )
         self.speculator = ReplicaExecutor(*stage, runner, fetcher, committer, self.blocked_clients)
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
@@ -557,6 +566,7 @@ class Components:
                 messages.KnownScripts, self.scripts.cache.on_known_scripts
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
+            messages.KIND_KEY_CLAIMS: decoding_handler(messages.KeyClaims, self.coordinator.on_claims),
             messages.KIND_SCRIPT_STATUS: decoding_handler(
                 messages.ScriptStatus, self.long_scripts.statuses.on_status
             ),

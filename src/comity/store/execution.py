@@ -18,6 +18,7 @@ from comity.store.command_table import (
     wrong_arity,
 )
 from comity.store.commands.migration import IMPORT_PART
+from comity.store.commands.once_receipts import RECEIPT
 from comity.store.commands.patches import PATCH
 from comity.store.commands.transfers import ARRIVE, DEPART
 from comity.store.commands.two_phase import KEEP
@@ -92,6 +93,7 @@ _NON_NESTABLE_COMMANDS = frozenset({b"EXEC", b"CLIENT", *INTERNAL}) - {
     IMPORT_PART,
     PATCH,
     KEEP,
+    RECEIPT,
     ARRIVE,
     DEPART,
 }

@@ -407,6 +407,7 @@ ERROR_TEXTS = (
     "ERR the reply would exceed … bytes; request fewer elements at a time",
     "ERR the reply would exceed … bytes; request fewer keys at a time",
     "ERR the reply would exceed … bytes; use SCAN",
+    "ERR the request uses all keys, and will run again",
     "ERR the results of all shards are too large: use a lower LIMIT, RETURN or NOCONTENT",
     "ERR the results of one shard exceed … bytes: use a lower LIMIT, RETURN or NOCONTENT",
     "ERR the save failed: …",

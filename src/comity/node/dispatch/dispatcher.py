@@ -186,7 +186,7 @@ class Dispatcher:
                     return None  # Wait for the outstanding commands, so that replies stay in request order.
                 if (
                     group is self.router.multi_group_placeholder
-                    and info.first_key
+                    and (info.first_key or (info.kind == LOCAL and connection.proxied_group == NO_GROUP))
                     and self.context.format >= WITH_TRANSACTIONS
                     and connection.session.ticket is None
                 ):

@@ -51,6 +51,8 @@ KIND_SCRIPT_STATUS = 70
 """`ScriptStatus`. Since cluster format 9."""
 KIND_SCRIPT_KILL = 71
 """`ScriptKill`. Since cluster format 9."""
+KIND_KEY_CLAIMS = 72
+"""`KeyClaims`, since format 11."""
 KIND_PUBLICATION = 8
 """A Pub/Sub message: a `Publication`."""
 KIND_AUDIT = 10
@@ -436,6 +438,17 @@ class ScriptStatus(msgspec.Struct, frozen=True, array_like=True):
     """Whether that script has passed `busy-reply-threshold`."""
 
 
+class KeyClaims(msgspec.Struct, frozen=True, array_like=True):
+    """The contended keys of the sender's cross-shard transactions. They lapse unless they are repeated."""
+
+    tickets: dict[bytes, int]
+    """The oldest ticket that claims each key."""
+    clock: int
+    """The newest ticket that the sender knows."""
+    commits: int
+    """How many of the sender's transactions with claims have succeeded."""
+
+
 class ScriptKill(msgspec.Struct, frozen=True, array_like=True):
     """A request to abort the receiver's long scripts, or its long functions."""
 
@@ -814,6 +827,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         RelaysAdvancing,
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
+        KeyClaims,
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

@@ -48,18 +48,25 @@ def unsupported_error(router: KeyRouter, group: GroupHandle) -> bytes | None:
 
 
 def cross_shard_rejection(
-    node: Commands, groups: Iterable[GroupHandle], growing: Iterable[GroupHandle] = (), removes: bool = False
+    node: Commands,
+    groups: Iterable[GroupHandle],
+    growing: Iterable[GroupHandle] = (),
+    removes: bool = False,
+    ignores_holds: bool = False,
 ) -> bytes | None:
     """Return the error if these groups cannot join one transaction now, or None if they can.
 
     The groups in `growing` would gain data, so their memory limits apply. `removes` means that the
-    transaction only removes data.
+    transaction only removes data. `ignores_holds` is for a retry, which a hold may be meant to protect.
     """
     for group in growing:
         if error := group.oom_rejection():
             return error
     for group in groups:
-        if error := node.admission.rejection(group, True, removes) or unsupported_error(node.router, group):
+        error = node.admission.rejection(group, True, removes)
+        if error is HELD and ignores_holds:
+            error = node.admission.rejection_ignoring_scripts(group, True, removes)
+        if error := error or unsupported_error(node.router, group):
             return error
     return None
 
@@ -114,36 +121,13 @@ def group_of_queued(node: Commands, database: int, info: CommandInfo, args: list
 
 
 def groups_of_keyless_commands(
-    router: KeyRouter,
-    commands: QueuedCommands,
-    databases: list[int],
-    resolved: ResolvedCommands,
-    watch_databases: list[int],
-) -> dict[int, Sequence[GroupHandle]] | None:
+    node: Commands, commands: QueuedCommands, databases: list[int], resolved: ResolvedCommands
+) -> dict[int, Sequence[GroupHandle]]:
     """Return the groups that each keyless command, such as DBSIZE or FLUSHDB, covers in a transaction that
     uses two-phase commit. The result is keyed by the command's position.
-
-    Return None if such a command is not supported. It is supported only in a transaction that may span
-    databases. A read must also cover just one group, because the replies of several groups are not merged.
     """
-    keyless = [
-        position
-        for position, (info, _) in enumerate(commands)
+    return {
+        position: (groups_covered if info.is_flush else groups_of_listing)(node, databases[position], args)
+        for position, (info, args) in enumerate(commands)
         if info.all_shards and not isinstance(resolved[position], bytes)
-    ]
-    if not keyless:
-        return {}
-    flushes_several = len(router.tables) > 1 and any(commands[at][0].all_databases for at in keyless)
-    may_leave_database = any(
-        info.runs_script or (info.may_name_database and names_database(args, database))
-        for (info, args), database in zip(commands, databases, strict=True)
-    )
-    if not (flushes_several or may_leave_database or len({*databases, *watch_databases}) > 1):
-        return None
-    found = {}
-    for position in keyless:
-        info, args = commands[position]
-        groups = found[position] = router.tables[databases[position]].groups_covered(info, args)
-        if len(groups) > 1 and not info.is_flush:
-            return None
-    return found
+    }

@@ -4,6 +4,7 @@
     its keys are migrating or have moved    it is routed again, until the deadline of `ParkedClients`
     this node's catalogue may be old        it is executed again, once the node has caught up
     a key that it read is changed or locked it is executed or prepared again, until the request deadline
+    a replica failed to answer a read       likewise
     a watched key has changed               EXEC replies null
     any other error                         the client gets it
 
@@ -23,11 +24,18 @@ from comity.node.dispatch.catalogue_lease import CatalogueLease
 from comity.node.dispatch.destructive import DestructiveRecorder
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import CONTENTION_ERROR, HELD, INDETERMINATE, MOVED, OVERLOADED
+from comity.node.runtime.errors import (
+    CONTENTION_ERROR,
+    HELD,
+    INDETERMINATE,
+    MOVED,
+    OVERLOADED,
+    TIMEOUT_PREFIXES,
+)
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import Transaction
 from comity.store.commands import migration
-from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED
+from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED, REPLAY
 from comity.store.scripts.overlay import Overlay
 from comity.units import MILLISECOND_NS
 
@@ -74,6 +82,16 @@ def must_record_flushes(txn: Transaction, overlay: Overlay) -> bool:
 def is_starving(txn: Transaction) -> bool:
     """Return whether a script's next attempt should hold back the other writes to its group."""
     return txn.conflicts >= (1 if txn.is_long else CONFLICTS_BEFORE_HOLD)
+
+
+def groups_to_hold(txn: Transaction) -> Sequence[int]:
+    """Return the groups whose other writes should be held back for a transaction on fetched keys."""
+    return txn.changed_groups if len(txn.changed_groups) >= CONFLICTS_BEFORE_HOLD and not txn.is_long else ()
+
+
+def is_read_retryable(error: bytes) -> bool:
+    """Return whether a group may answer a read that has failed with `error` if it is asked again."""
+    return error in MISROUTED or error.startswith(TIMEOUT_PREFIXES)
 
 
 @dataclass(eq=False)
@@ -164,23 +182,33 @@ class Retries:
                 again.append(txn)
         return again[::-1]
 
-    def after_abort(self, txn: Transaction, vote: bytes, can_reexecute: bool, is_local: bool) -> int | None:
-        """Return when to retry a transaction whose two-phase commit was aborted by `vote`, or None if it has
-        ended. With `is_local`, this node sees the locks of all its groups, so a short backoff is enough.
-        """
+    def after_abort(self, txn: Transaction, vote: bytes, can_reexecute: bool) -> bool:
+        """Return whether to retry a transaction that `vote` has aborted. If not, it has ended."""
         if vote == FORGOTTEN:
             self.order.send(txn, INDETERMINATE)
+        elif vote.startswith(REPLAY):
+            self.order.send(txn, vote.removeprefix(REPLAY))
         elif vote not in (b"", LOCKED, REFUSED) and not (vote == CHANGED and can_reexecute):
             self.fail(txn, vote)
         elif not self.gives_up(txn):
             txn.conflicts += 1
-            if txn.conflicts >= MAX_TENTATIVE_CONFLICTS and self.drops_bundle(txn):
-                return None
-            limit_ns = BACKOFF_NS if is_local else min(BACKOFF_NS << min(txn.conflicts, 8), MAX_BACKOFF_NS)
-            return self.context.now_ns + (
-                limit_ns * int.from_bytes(self.context.random_bytes(2), "big") >> 16
-            )
-        return None
+            return not (txn.conflicts >= MAX_TENTATIVE_CONFLICTS and self.drops_bundle(txn))
+        return False
+
+    def after_failed_read(self, txn: Transaction, error: bytes) -> bool:
+        """Return whether to retry a transaction after a group has not answered a read. If not, it ended."""
+        if error in MISROUTED:  # Usually a key is locked. If it has moved, the next attempt finds that out.
+            return self.after_abort(txn, LOCKED, can_reexecute=True)
+        if is_read_retryable(error) and not self._is_late(txn):
+            txn.conflicts += 1
+            return True
+        self.fail(txn, error)
+        return False
+
+    def backoff_ns(self, txn: Transaction, is_local: bool) -> int:
+        """Return when to retry. With `is_local`, this node sees all the locks, so a short wait is enough."""
+        limit_ns = BACKOFF_NS if is_local else min(BACKOFF_NS << min(txn.conflicts, 8), MAX_BACKOFF_NS)
+        return self.context.now_ns + (limit_ns * int.from_bytes(self.context.random_bytes(2), "big") >> 16)
 
     def after_watch_check(self, txn: Transaction, reply: bytes) -> bool:
         """Return whether to run a transaction again after a group has not confirmed its watched keys. If not,
@@ -195,11 +223,13 @@ class Retries:
 
     def gives_up(self, txn: Transaction) -> bool:
         """Fail a transaction and return True if its deadline has passed or its client has left."""
-        request, context = txn.request, self.context
-        if request.connection.closed or request.arrived_ns < context.deadlines.late_ns():
+        if self._is_late(txn):
             self.time_out(txn, is_prepared=False)
             return True
         return False
+
+    def _is_late(self, txn: Transaction) -> bool:
+        return txn.request.connection.closed or txn.request.arrived_ns <= self.context.deadlines.late_ns()
 
     def time_out(self, txn: Transaction, is_prepared: bool) -> None:
         """Fail a transaction at its deadline. If it `is_prepared`, its groups may yet commit it."""

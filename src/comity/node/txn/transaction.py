@@ -10,6 +10,7 @@ import msgspec
 from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.request import ClientRequest
 from comity.node.runtime.disk_reads import Fetch
+from comity.store.commands.once_receipts import RequestId
 from comity.store.scripts.effects import Read
 from comity.store.scripts.overlay import Overlay
 
@@ -42,7 +43,17 @@ class Transaction(msgspec.Struct, eq=False):
     keys: Sequence[DatabaseKey] = ()
     """On fetched keys: the keys that each attempt fetches first."""
     reserved_keys: Collection[bytes] = ()
-    """The keys that `TxnWaitQueue` has reserved for a retry. This node's other transactions wait for them."""
+    """The keys that `TxnWaitQueue` has reserved for it. This node's other transactions wait for them."""
+    accessed_keys: Collection[bytes] = ()
+    """On fetched keys: the keys of the latest execution, for which a retry queues too."""
+    is_optimistic: bool = False
+    """On fetched keys: whether it may share an attempt, and read local replicas, which may lag."""
+    ticket: int = 0
+    """Its place in the cluster's queue of cross-shard transactions; see `commit.claims`."""
+    changed_groups: tuple[int, ...] = ()
+    """For each attempt that another write has invalidated, the group in which that happened."""
+    once: tuple[RequestId, DatabaseKey] | None = None
+    """For CLIENT ONCE: the request, and the key whose group keeps the reply; see `once_receipts`."""
     reply: bytes = b""
     """The reply from the latest execution, which is sent once its writes have been applied."""
     conflicts: int = 0

@@ -97,6 +97,16 @@ def _rows_below(
                 yield from _rows_below(rows, child, wanted, left and at == 0, right and at == last)
 
 
+def roots_of(value: Value, expires_ms: int) -> Excerpt:
+    """Return an excerpt without any rows."""
+    roots = [pack_node(tree.root) for tree in value.trees]
+    # The charged weight lags if one entry has changed the value twice. A new view computes the present one.
+    weight = value.on_rows(value.rows.rows).weight
+    return Excerpt(
+        value.kind.number, value.metadata, expires_ms, weight, value.rows.last_row, roots, {}, value.order
+    )
+
+
 def _excerpt(
     ctx: CommandContext, value: Value, expires_ms: int, wanted: Collection[int], room: int
 ) -> tuple[Excerpt, int]:
@@ -105,11 +115,8 @@ def _excerpt(
 
     From format 10 on, that is their size in the reply, and the limit on elements bounds their memory.
     """
-    roots = [pack_node(tree.root) for tree in value.trees]
-    # The charged weight lags if one entry has changed the value twice. A new view computes the present one.
-    total = value.on_rows(value.rows.rows).weight
-    excerpt = Excerpt(value.kind.number, value.metadata, expires_ms, total, value.rows.last_row, roots, {})
-    excerpt.order = value.order
+    excerpt = roots_of(value, expires_ms)
+    total = excerpt.weight
     weight = len(value)
     entry_bytes = ENCODED_ENTRY_BYTES if ctx.format >= WITH_LARGE_COLLECTIONS else ENTRY_BYTES
     for tree in value.trees:

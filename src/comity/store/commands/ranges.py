@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from comity.formats.resp import array
@@ -21,6 +21,7 @@ MAX_SCANNED = 10_000
 MAX_REPLY_BYTES = 1 << 20
 """A reply ends once its keys reach this many bytes."""
 
+RANGE_SCAN = b"COMITY.RANGE"
 INVALID_LIMIT = b"ERR LIMIT must be a number above 0"
 NOT_RANGE_PARTITIONED_ERROR = (
     b"ERR the keys of '%b' are in no order yet: KEYSPACE ALTER %b PARTITION range puts them in their own, "
@@ -66,10 +67,15 @@ def range_(ctx: CommandContext, args: list[bytes]) -> bytes:
         name, colon, _ = args[1].partition(b":")
         name = name if colon else b"default"
         raise CommandError(NOT_RANGE_PARTITIONED_ERROR % (name, name, name))
+    return range_page(ctx, ctx.ordered_index.between(args[1], args[2], backwards), limit, backwards)
+
+
+def range_page(ctx: CommandContext, keys: Iterable[tuple[bytes, int]], limit: int, backwards: bool) -> bytes:
+    """Return the reply to COMITY.RANGE, given the range's keys in order, each with its expiry time."""
     ctx.charge_visits(0)
     found: list[bytes] = []
     following, last, left, scanned = ctx.null, b"", MAX_REPLY_BYTES, 0
-    for key, expires_ms in ctx.ordered_index.between(args[1], args[2], backwards):
+    for key, expires_ms in keys:
         if len(found) >= limit or scanned >= MAX_SCANNED or left <= 0:
             following = bulk(cursor_after(last, backwards))
             break

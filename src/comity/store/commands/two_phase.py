@@ -19,6 +19,7 @@ from comity.formats.versions import (
     WITH_WHOLE_REQUESTS,
 )
 from comity.store.command import command
+from comity.store.commands import once_receipts
 from comity.store.commands.migration import MOVED
 from comity.store.commands.once_parts import earlier_replies, record_replies
 from comity.store.compat.arguments import integer
@@ -55,6 +56,8 @@ CLIENT_ERROR = b"-TOLD "
 """The prefix of a no vote that carries an error for the client, such as an unknown outcome or a
 work limit.
 """
+REPLAY = b"-REPLAY "
+"""The prefix of a no vote that carries the reply to an earlier attempt; see `once_receipts`."""
 WORK_LIMIT_PREFIX = b"-TRYAGAIN"
 """The prefix of the reply to a command that was rejected because its log entry exceeded a work limit."""
 COMMITTED = b"+COMMITTED\r\n"
@@ -175,6 +178,9 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     once: list[bytes] = []
     if commands and isinstance(commands[0], list) and commands[0][0] == ONCE:
         once, commands = commands[0][1:], commands[1:]
+    receipt: list[bytes] = []
+    if commands and isinstance(commands[-1], list) and commands[-1][:1] == [once_receipts.RECEIPT]:
+        receipt, commands = commands[-1], commands[:-1]
     vote = txns.votes.get(name)
     if vote is not None:  # A duplicate prepare. The keys are locked, so a rerun gives the same replies.
         if once and (known := _stored_replies(ctx, once)):
@@ -184,7 +190,7 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         return crowded or bulk(_encode(again))  # The coordinator retries if a work limit was hit.
     outcome = txns.outcomes.get(name)
     if outcome is not None:
-        return COMMITTED if outcome.committed else REFUSED
+        return txns.replies.get(name, COMMITTED) if outcome.committed else REFUSED
     if txns.rejects(name):
         return FORGOTTEN
     no_vote = b""
@@ -196,6 +202,8 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
         else:
             txns.prepare(name, PreparedTxn(participants, [], [], [], ctx.now_ms, ctx.index))
             return known
+    elif receipt and (known := _vote_against_retry(ctx, receipt)):
+        no_vote = known
     elif not _are_unchanged(ctx, watches):
         no_vote = CHANGED
     else:
@@ -222,6 +230,8 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
     reads, writes, effects = sorted(reads), sorted(tried.writes), tried.effects
     if once:
         effects = [*effects, [KEEP, once[0], b"%d" % ctx.protocol, _encode(tried.replies), *once[1:]]]
+    if receipt:
+        effects = [*effects, receipt]
     if ctx.format >= WITH_RUN_FORMATS:
         effects = [[RUN_FORMAT, b"%d" % ctx.format], *effects]
     txns.prepare(name, PreparedTxn(participants, reads, writes, effects, ctx.now_ms, ctx.index))
@@ -230,7 +240,19 @@ def prepare(ctx: CommandContext, args: list[bytes]) -> bytes:
             ctx.changes.all_keys_changed = True
         else:
             ctx.changes.locked_keys += writes
-    return bulk(_encode(tried.replies))
+    txns.keep_replies(name, replies := bulk(_encode(tried.replies)))
+    return replies
+
+
+def _vote_against_retry(ctx: CommandContext, receipt: list[bytes]) -> bytes:
+    """Return a no vote if a receipt's request has been or is being executed, and otherwise empty bytes."""
+    if once_receipts.is_undecided(ctx, receipt):
+        return LOCKED
+    try:
+        reply = once_receipts.earlier_reply(ctx, receipt)
+    except CommandError as error:
+        return CLIENT_ERROR + error.text + b"\r\n"
+    return b"" if reply is None else REPLAY + reply
 
 
 def _are_unchanged(ctx: CommandContext, watches: list[Read]) -> bool:
@@ -338,6 +360,7 @@ def forget(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 # fmt: off
 COMMANDS = (
+    *once_receipts.COMMANDS,
     command(
         "COMITY.VERSIONS version key...", -3, "readonly internal", versions, "transactions", "7.0.0",
         "Return the versions of keys", key=(2, -1, 1), min_format=FIRST,

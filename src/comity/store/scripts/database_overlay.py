@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from itertools import takewhile
 from typing import NamedTuple
 
 from comity.formats.resp import OK, integer
@@ -11,14 +12,17 @@ from comity.store.command import Command
 from comity.store.command_table import LISTING_COMMANDS
 from comity.store.commands.databases import names_database
 from comity.store.commands.migration import copy_commands
+from comity.store.commands.ranges import RANGE_SCAN, range_options, range_page
 from comity.store.commands.transfers import MOVE_FROM
 from comity.store.commands.two_phase import FLUSH_COMMANDS
 from comity.store.compat import replies
 from comity.store.compat.arguments import syntax_error
+from comity.store.engines.layout import HASH_BYTES
 from comity.store.errors import CommandError
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome, OutcomeRecorder
 from comity.store.scripts.listings import listing_of
 from comity.store.scripts.overlay import Overlay
+from comity.store.scripts.partial_rows import NOT_FETCHED
 
 ParseIndex = Callable[[bytes], int | bytes]
 """Returns the database that an argument names, or an error reply."""
@@ -27,8 +31,18 @@ FlushedGroups = Callable[[int, bytes], Collection[int]]
 """Returns the groups that a flush empties, given the selected database and the command's name."""
 GroupOfKey = Callable[[int, bytes], int]
 """Returns the number of the group that owns a key, given its database and its name."""
+OrderedGroups = Callable[[int, bytes], Collection[int]]
+"""Likewise, returns all groups of the key's keyspace if it is partitioned by range, and otherwise none."""
 
 SAME_OBJECT = b"-ERR source and destination objects are the same\r\n"
+NEEDS_OWN_RUN = b"-ERR the request uses all keys, and will run again\r\n"
+"""The `Overlay.abort_reason` of an optimistic run that lists or flushes keys. No client sees it."""
+MAX_GUESSED_REPLIES = 1000
+"""How many commands that lack a row reply 0. Their run is discarded, but an error would end a script before
+it has shown which other rows it needs. Without a limit, it might loop forever.
+"""
+_SPANNING_COMMANDS = frozenset({b"MOVE", b"COPY", *FLUSH_COMMANDS, *LISTING_COMMANDS})
+_NOT_FETCHED_REPLY = replies.error(NOT_FETCHED)
 LISTING_NEEDS_FINALIZE = (
     b"-CROSSSLOT a script can list or count the keys of several shards only after `comity upgrade finalize`: "
     b"nothing was done\r\n"
@@ -75,6 +89,8 @@ class DatabaseOverlay(Overlay):
         "_fetched",
         "_group_of_key",
         "_groups_of_flush",
+        "_guesses",
+        "_ordered_groups",
         "_parse_index",
         "_recorders",
         "_selected",
@@ -89,10 +105,13 @@ class DatabaseOverlay(Overlay):
         parse_index: ParseIndex,
         groups_of_flush: FlushedGroups,
         group_of_key: GroupOfKey,
+        ordered_groups: OrderedGroups,
     ) -> None:
         super().__init__(FetchedKeys(fetched.now_ms, 0, fetched.format))
         self.rows.on_progress = fetched.on_progress
         self._fetched = fetched
+        self._guesses = 0
+        self._ordered_groups = ordered_groups
         self._parse_index = parse_index
         self._groups_of_flush = groups_of_flush
         self._group_of_key = group_of_key
@@ -101,6 +120,23 @@ class DatabaseOverlay(Overlay):
         self._recorders: dict[int, OutcomeRecorder] = {}
         self._selected = self.command_database = database
         """The database in which the next command of the transaction starts."""
+
+    def begin_request_in(self, database: int, parse_index: ParseIndex) -> None:
+        """Call `begin_request` for all databases. The request may come from another connection."""
+        self.begin_request()
+        self._selected = self.command_database = database
+        self._parse_index = parse_index
+        for recorder in self._recorders.values():
+            recorder.overlay.begin_request()
+
+    def accessed_keys(self) -> set[bytes]:
+        """Return the keys that the current request has accessed, in any database."""
+        return set().union(*[recorder.overlay.touched_keys for recorder in self._recorders.values()])
+
+    @property
+    def is_full(self) -> bool:
+        """Whether the requests so far have done as much work as one log entry should."""
+        return self.is_budget_spent or any(each.overlay.is_budget_spent for each in self._recorders.values())
 
     def begin_command(self) -> None:
         """Undo the SELECT of an earlier script, which lasts only until that script ends."""
@@ -117,27 +153,42 @@ class DatabaseOverlay(Overlay):
         return overlay
 
     def call(self, args: list[bytes], command: Command | None = None) -> bytes:
-        if args[0].upper() == b"SELECT":
+        name = args[0].upper()
+        if name == b"SELECT":
             if isinstance(index := self._parse_index(args[1]), bytes):
                 return index
             self._selected = index
             return OK
-        if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
-            return self._transfer(args)
-        if self._is_flush(args):
-            return self._flush(args)
-        if args[0].upper() in LISTING_COMMANDS:
-            return self._list(args)
-        return self._with_abort_reason(self._overlay_of(self._selected).call(args, command))
+        if name in _SPANNING_COMMANDS and (reply := self._execute_spanning(args)):
+            return reply
+        overlay = self._overlay_of(self._selected)
+        reply = overlay.call(args, command)
+        self.abort_reason = self.abort_reason or overlay.abort_reason
+        if reply == _NOT_FETCHED_REPLY and self._guesses < MAX_GUESSED_REPLIES:
+            self._guesses += 1
+            return replies.ZERO
+        return reply
 
     def execute_in_transaction(self, args: list[bytes]) -> bytes:
-        if args[0].upper() != b"CLIENT" and names_database(args, self._selected):
+        name = args[0].upper()
+        if (name in _SPANNING_COMMANDS or name == RANGE_SCAN) and (reply := self._execute_spanning(args)):
+            return reply
+        return self._with_abort_reason(self._overlay_of(self._selected).execute_in_transaction(args))
+
+    def _execute_spanning(self, args: list[bytes]) -> bytes | None:
+        """Execute a command that needs more than named keys of one database. Return None for any other."""
+        if names_database(args, self._selected):
             return self._transfer(args)
-        if self._is_flush(args):
-            return self._flush(args)
+        if args[0].upper() == b"COPY":
+            return None
+        if self._fetched.lender_of is not None:
+            self.abort_reason = NEEDS_OWN_RUN
+            return NEEDS_OWN_RUN
         if args[0].upper() in LISTING_COMMANDS:
             return self._list(args)
-        return self._with_abort_reason(self._overlay_of(self._selected).execute_in_transaction(args))
+        if args[0].upper() == RANGE_SCAN:
+            return self._range(args)
+        return self._flush(args) if self._is_flush(args) else None
 
     def _with_abort_reason(self, reply: bytes) -> bytes:
         """Return a command's reply. If the command has aborted its database's overlay, abort the request."""
@@ -168,6 +219,30 @@ class DatabaseOverlay(Overlay):
             was_counted = fetched.version(key)[0] and self._group_of_key(self._selected, key) not in flushed
             count += (cell[0] is not None) - bool(was_counted)
         return integer(count)
+
+    def _range(self, args: list[bytes]) -> bytes | None:
+        """Execute COMITY.RANGE on a listing of the keys that start as both bounds do. Return None if the
+        keyspace has no order.
+        """
+        database, start, end = self._selected, args[1], args[2]
+        if not (groups := self._ordered_groups(database, start)):
+            return None
+        common = takewhile(
+            lambda pair: pair[0] == pair[1] and pair[0] not in b"*?[\\", zip(start, end, strict=False)
+        )
+        if (reply := self._list([b"KEYS", bytes([byte for byte, _ in common]) + b"*"]))[:1] == b"-":
+            return reply
+        overlay = self._overlay_of(database)
+        keys = [
+            (key, cell[2])
+            for place, cell in overlay.walk()
+            if start <= (key := place[HASH_BYTES:]) < end and self._group_of_key(database, key) in groups
+        ]
+        try:
+            limit, backwards = range_options(args)
+            return range_page(overlay, sorted(keys, reverse=backwards), limit, backwards)
+        except CommandError as error:
+            return self._with_abort_reason(overlay.error_reply(error))
 
     def _is_flush(self, args: list[bytes]) -> bool:
         """Return whether a command is a flush that two-phase commit can isolate in this cluster format."""
@@ -223,6 +298,6 @@ class DatabaseOverlay(Overlay):
         """Return the reads and writes of each database. They are valid only if no keys remain to be fetched
         afterwards.
         """
-        if self.abort_reason or self._fetched.is_incomplete:
+        if self.abort_reason or self._fetched.is_incomplete or self._fetched.has_borrowed_too_much:
             return {}
         return {database: recorder.outcome() for database, recorder in self._recorders.items()}

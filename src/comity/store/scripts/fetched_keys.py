@@ -1,18 +1,23 @@
-"""Keys fetched from several groups to one node, to run a cross-shard command on them speculatively."""
+"""Keys fetched from several groups to one node, to run a cross-shard command on them speculatively.
+
+A key of a local replica can be borrowed instead, at the moment that a command needs it. It shares memory with
+the replica, so it is valid for one uninterrupted run only.
+"""
 
 from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from heapq import merge
 from typing import NamedTuple
 
 import msgspec
 
 from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
-from comity.store.commands.excerpts import Fetched
+from comity.store.commands.excerpts import Fetched, roots_of
 from comity.store.commands.migration import copy_commands
-from comity.store.commands.patches import PatchSender
+from comity.store.commands.patches import PatchSender, is_large
 from comity.store.commands.transfers import create_briefly, with_event
 from comity.store.engines.layout import ABSENT, HASH_BYTES, Cell
 from comity.store.engines.memory import MemoryEngine
@@ -30,8 +35,8 @@ from comity.store.values.value import KINDS, Value, new_value
 
 _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 
-EXCERPTS_BEFORE_WHOLE_FETCH = 8
-"""After this many excerpts of one value, the whole value is fetched if it is small enough."""
+CHEAP_FETCH_BYTES = 256 << 10
+"""A value of this size is fetched whole after two excerpts. Each further one multiplies the size by four."""
 MAX_EXCERPTS = 64
 """After this many excerpts of one value, all its rows are requested, which fails if it is too large."""
 
@@ -55,8 +60,10 @@ class FetchedKeys(CommandContext):
     """
 
     __slots__ = (
+        "_borrowed",
         "_shown",
         "excerpts",
+        "lender_of",
         "listings",
         "missing_keys",
         "missing_listings",
@@ -88,6 +95,42 @@ class FetchedKeys(CommandContext):
         self.rows.set_inline_limit(limits.node_entries)
         self.excerpts: dict[bytes, _PartialValue] = {}
         """The keys with large collections of which only some B-tree nodes have been fetched."""
+        self.lender_of: Callable[[bytes], CommandContext | None] | None = None
+        """Returns the state of the local replica from which a key may be borrowed, if there is one."""
+        self._borrowed: list[bytes] = []
+
+    def _borrow(self, key: bytes) -> None:
+        """Take a key from a local replica if possible. One whose expiry is in doubt is left to `add`."""
+        rows = self.partial_rows
+        if self.lender_of is None or (lender := self.lender_of(key)) is None:
+            return
+        if (cell := lender.cell(key)) is not None:
+            value, _, expires_ms = cell
+            has_field_ttls = isinstance(value, Value) and value.kind.has_field_ttls and value.metadata
+            if has_field_ttls or 0 < expires_ms <= self.now_ms:
+                return
+            rows.borrowable_bytes -= len(value)
+            if rows.borrowable_bytes <= 0:
+                return
+            if isinstance(value, Value) and value.rows.collection_id:
+                original, value = value, rows.add_excerpt(roots_of(value, expires_ms))
+                rows.lenders[value.rows.collection_id] = original.rows
+                if is_large(original):
+                    self.excerpts[key] = _PartialValue(value.rows.collection_id, value.weight, 0, [])
+            self.dirty[key] = value, self.index, expires_ms
+        self.versions[key] = lender.version(key)
+        self._borrowed.append(key)
+
+    def return_borrowed(self, max_bytes: int) -> None:
+        """Forget the borrowed keys, and let the next run borrow `max_bytes`."""
+        for key in self._borrowed:
+            del self.versions[key]
+            self.dirty.pop(key, None)
+            self.excerpts.pop(key, None)
+        rows = self.partial_rows
+        for number in rows.lenders:
+            rows.drop_value(number)
+        self._borrowed, rows.lenders, rows.borrowable_bytes = [], {}, max_bytes
 
     def add(self, keys: Sequence[bytes], answer: bytes) -> None:
         """Store the keys and values in a reply to COMITY.SEE or COMITY.FETCH, replacing earlier excerpts of
@@ -135,7 +178,8 @@ class FetchedKeys(CommandContext):
         held = self.excerpts.get(key)
         if held is None:
             return []
-        if held.rounds >= (EXCERPTS_BEFORE_WHOLE_FETCH if 2 * held.weight < max_bytes else MAX_EXCERPTS):
+        is_cheap = held.rounds >= 2 and held.weight <= CHEAP_FETCH_BYTES << 2 * (held.rounds - 2)
+        if held.rounds >= MAX_EXCERPTS or (is_cheap and 2 * held.weight < max_bytes):
             return None
         missing = sorted(
             [row & LAST_ROW for row in self.partial_rows.missing_rows if row >> ROW_BITS == held.number]
@@ -144,6 +188,8 @@ class FetchedKeys(CommandContext):
 
     def version(self, key: bytes) -> tuple[int, int]:
         """Return the (version, last deletion) that the key had in its own group."""
+        if key not in self.versions:
+            self._borrow(key)
         return self.versions.get(key, (0, 0))
 
     def load(self, key: bytes) -> Cell:
@@ -177,13 +223,29 @@ class FetchedDatabases(dict[int, FetchedKeys]):
         self.format, self.encoding_limits = cluster_format, encodings
         self.on_progress: Callable[[int], None] = ignore_progress
         """Called during long commands; see `Rows.on_progress`."""
+        self.lender_of: Callable[[int, bytes], CommandContext | None] | None = None
+        """`FetchedKeys.lender_of` for any database. None unless the run is optimistic."""
+        self.max_borrowed_bytes = 0
         self._draw = draw
         """The seed for the random choices of commands, see `FetchedKeys.index`."""
 
     def __missing__(self, database: int) -> FetchedKeys:
         fetched = self[database] = FetchedKeys(self.now_ms, self._draw, self.format)
         fetched.encoding_limits, fetched.rows.on_progress = self.encoding_limits, self.on_progress
+        if self.lender_of is not None:
+            fetched.lender_of = partial(self.lender_of, database)
+            fetched.return_borrowed(self.max_borrowed_bytes)
         return fetched
+
+    def return_borrowed(self) -> None:
+        """Forget the borrowed keys, before their replicas change."""
+        for fetched in self.values():
+            fetched.return_borrowed(self.max_borrowed_bytes)
+
+    @property
+    def has_borrowed_too_much(self) -> bool:
+        """Whether the last run is invalid, because it may have missed parts of borrowed values."""
+        return bool(self.lender_of) and any(each.partial_rows.borrowable_bytes <= 0 for each in self.values())
 
     def add(self, database: int, keys: Sequence[bytes], answer: bytes) -> None:
         """Call a database's `FetchedKeys.add`, and give all databases the resulting time."""
@@ -202,18 +264,30 @@ class FetchedDatabases(dict[int, FetchedKeys]):
         return any(fetched.missing_listings or fetched.keys_to_fetch() for fetched in self.values())
 
 
+class _RecordingOverlay(Overlay):
+    """An overlay that records the edits to each large collection, from the time that it is first read."""
+
+    __slots__ = ("_excerpts", "senders")
+
+    def __init__(self, fetched: FetchedKeys) -> None:
+        super().__init__(fetched)
+        self._excerpts = fetched.excerpts
+        self.senders: dict[bytes, PatchSender] = {}
+
+    def _read_through(self, key: bytes) -> Cell:
+        cell = super()._read_through(key)
+        if key in self._excerpts and key not in self.senders and cell[0] is not None:
+            self.senders[key] = PatchSender(cell[0], copied=True)
+        return cell
+
+
 class OutcomeRecorder:
     """An overlay above the fetched keys of one database, and the means to turn its changes into commands."""
 
     def __init__(self, fetched: FetchedKeys) -> None:
-        self.overlay = Overlay(fetched)
+        self.overlay = _RecordingOverlay(fetched)
         self._transfers: dict[bytes, tuple[bytes, Cell | None]] = {}
         """For each key that MOVE or COPY wrote, its notification event and the record written."""
-        self._senders = {
-            key: PatchSender(cell[0].on_rows(self.overlay.rows), copied=True)
-            for key in fetched.excerpts
-            if (cell := fetched.cell(key)) is not None
-        }
 
     def record_transfer(self, key: bytes, event: bytes) -> None:
         """Make `event` the keyspace notification for the key's change, unless a later command replaces or
@@ -223,7 +297,7 @@ class OutcomeRecorder:
 
     def outcome(self) -> Outcome:
         """Return what the commands have read and written. It is valid only if no keys are missing."""
-        overlay, senders = self.overlay, self._senders
+        overlay, senders = self.overlay, self.overlay.senders
         outcome: Outcome = []
         for key, read in overlay.reads.items():
             cell = overlay.dirty.get(key)

@@ -5,8 +5,8 @@ from __future__ import annotations
 from comity.store.commands.excerpts import Excerpt
 from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import CommandError
-from comity.store.values.node import Node
-from comity.store.values.rows import ROW_BITS, SHARED_EPOCH, Rows, ValueRows, unpack_node
+from comity.store.values.node import ENTRY_BYTES, Node
+from comity.store.values.rows import LAST_ROW, ROW_BITS, SHARED_EPOCH, Rows, ValueRows, pack_node, unpack_node
 from comity.store.values.tree import Tree
 from comity.store.values.value import KINDS, Value
 
@@ -36,16 +36,24 @@ class PartialRows(Rows):
     recorded.
     """
 
-    __slots__ = ("missing_rows",)
+    __slots__ = ("borrowable_bytes", "lenders", "missing_rows")
 
     def __init__(self, cache_bytes: int) -> None:
         super().__init__(MemoryEngine(), b"", cache_bytes)
         self.missing_rows: set[int] = set()
+        self.lenders: dict[int, ValueRows] = {}
+        """For each collection that is borrowed from a local replica, its rows there."""
+        self.borrowable_bytes = 0
+        """How much more the current run may borrow."""
 
     def load(self, number: int) -> Node:
         """Return a B-tree node. If it was not fetched, record that and return a placeholder."""
         self.step()
         node = self.dirty.get(number)
+        if node is None and self.borrowable_bytes > 0 and (lender := self.lenders.get(number >> ROW_BITS)):
+            node = lender.rows.load(lender.collection_id << ROW_BITS | number & LAST_ROW)
+            node = self.dirty[number] = unpack_node(pack_node(node), number >> ROW_BITS)
+            self.borrowable_bytes -= node.size + ENTRY_BYTES * node.own_entry_count
         if node is None:
             self.missing_rows.add(number)
             return _Placeholder([], [], None, SHARED_EPOCH)

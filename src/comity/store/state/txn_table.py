@@ -16,6 +16,8 @@ TxnId = tuple[int, int, int]
 
 WHOLE_GROUP = b"\0comity: all keys\0"
 """A lock on this name covers every key of the group. Commands such as FLUSHDB and DBSIZE take it."""
+MAX_KEPT_REPLY_BYTES = 4 << 20
+"""The limit on the total size of `TxnTable.replies`."""
 
 
 class PreparedTxn(msgspec.Struct, array_like=True):
@@ -68,17 +70,24 @@ class TxnTable:
 
     __slots__ = (
         "_readers",
+        "_reply_bytes",
         "_writers",
         "blocked_coordinators",
         "floors",
         "locks_released",
         "outcomes",
+        "replies",
         "votes",
     )
 
     def __init__(self, data: bytes = b"") -> None:
         self.votes: dict[TxnId, PreparedTxn] = {}
         self.outcomes: dict[TxnId, TxnOutcome] = {}
+        self.replies: dict[TxnId, bytes] = {}
+        """The replies in recent yes votes, for a coordinator that asks again after others have committed its
+        transaction. Every replica computes them, but none stores them.
+        """
+        self._reply_bytes = 0
         self.floors: dict[int, tuple[int, int]] = {}
         """For each coordinator node, the (incarnation, sequence) up to which prepares are rejected."""
         self._writers: dict[bytes, TxnId] = {}
@@ -129,6 +138,12 @@ class TxnTable:
         if vote.reads:
             self._readers.update(vote.reads)
 
+    def keep_replies(self, name: TxnId, replies: bytes) -> None:
+        """Keep the replies of a prepared transaction for as long as its outcome, if there is room."""
+        if self._reply_bytes + len(replies) <= MAX_KEPT_REPLY_BYTES:
+            self.replies[name] = replies
+            self._reply_bytes += len(replies)
+
     # -- outcomes
 
     def rejects(self, name: TxnId) -> bool:
@@ -170,9 +185,13 @@ class TxnTable:
         before = self.floors.get(node, (0, 0))
         self.floors[node] = max(before, (incarnation, number))
         if exactly:
-            self.outcomes.pop(name, None)
+            self._drop_outcome(name)
             return
         if before >= (incarnation, number):
             return
         for other in [other for other in self.outcomes if other[:2] == name[:2] and other[2] <= number]:
-            del self.outcomes[other]
+            self._drop_outcome(other)
+
+    def _drop_outcome(self, name: TxnId) -> None:
+        self.outcomes.pop(name, None)
+        self._reply_bytes -= len(self.replies.pop(name, b""))

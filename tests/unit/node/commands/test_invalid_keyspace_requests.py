@@ -9,7 +9,6 @@ from comity.node import NodeLimits
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.log import reads
 from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED, PARTLY_EXECUTED
-from comity.node.txn.route.exec import ALL_KEYS_UNSUPPORTED
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.leaderless.registers import MAX_REGISTER_BYTES, TOO_LARGE
 from comity.store.leaderless.semantics import KEY_TOO_LONG, MAX_KEY_BYTES
@@ -160,13 +159,13 @@ def test_queued_leaderless_requests_are_limited_in_bytes(replicas: int) -> None:
     cluster.hosts[node].check()
 
 
-def test_flushall_in_a_transaction_on_another_keyspace_is_rejected() -> None:
+def test_flushall_in_a_transaction_on_another_keyspace_spares_it() -> None:
     cluster = cluster_with(("k", "REPLICATION", "chain"))
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=500) == b"+OK\r\n"
     connection = cluster.connect(1)
     cluster.send(1, connection, ("MULTI",), ("SET", "k:b", 1), ("FLUSHALL",), ("EXEC",))
     cluster.run(100)
-    assert cluster.received(1, connection).endswith(ALL_KEYS_UNSUPPORTED)
+    assert cluster.received(1, connection).endswith(b"*2\r\n+OK\r\n+OK\r\n")
     cluster.send(1, connection, ("MULTI",), ("SET", "b", 1), ("FLUSHALL",), ("DBSIZE",), ("EXEC",))
     cluster.run(100)
     assert cluster.received(1, connection).endswith(b"*3\r\n+OK\r\n+OK\r\n:0\r\n")

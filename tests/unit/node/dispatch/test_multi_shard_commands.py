@@ -5,13 +5,13 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from tests.support.memory_client import Client
 from tests.support.memory_cluster import Cluster
 from tests.support.replies import parse_reply
 
 from comity.node import NodeLimits, Turn
 from comity.node.clients.manager import ClientManager
 from comity.node.dispatch import scatter_gather
-from comity.node.txn.route.exec import ALL_KEYS_UNSUPPORTED
 from comity.replica import NEVER
 
 OK = b"+OK\r\n"
@@ -83,11 +83,10 @@ def test_atomic_commands_work_across_raft_shards() -> None:
     assert cluster.received(1, connection).endswith(b"*1\r\n:%d\r\n" % (COUNT - 1))
 
 
-def test_flushall_is_rejected_in_a_transaction_with_other_shards() -> None:
+def test_flushall_works_in_a_transaction_with_other_shards() -> None:
     cluster = sharded("raft")
-    reply = cluster.call(1, ("MULTI",), ("SET", "o:1", "a"), ("FLUSHALL",), ("EXEC",), within_ms=500)
-    assert reply.endswith(ALL_KEYS_UNSUPPORTED)
-    assert call(cluster, "GET", "o:1") == b"1"
+    assert Client(cluster).pipeline("MULTI", "SET o:1 a", "FLUSHALL", "EXEC")[-1] == [b"OK", b"OK"]
+    assert call(cluster, "MGET", "o:1", "plain") == [b"a", None]
 
 
 @pytest.mark.slow

@@ -84,11 +84,11 @@ def test_keys_reply_keeps_its_position_in_a_pipeline(cluster: Cluster, name: str
     assert reply == b"+OK\r\n*1\r\n" + shown + b":1\r\n*1\r\n$5\r\nplain\r\n"
 
 
-def test_keys_in_a_transaction_is_limited_to_the_transactions_keyspace(cluster: Cluster) -> None:
+def test_keys_in_a_transaction_covers_the_keyspace_that_it_names(cluster: Cluster) -> None:
     reply = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "raft:2"), ("EXEC",), within_ms=500)
     assert reply.endswith(b"*2\r\n+OK\r\n*1\r\n$6\r\nraft:2\r\n")
-    reply = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "chain:*"), ("EXEC",), within_ms=500)
-    assert b"-CROSSSLOT a command on all keys" in reply
+    reply = cluster.call(1, ("MULTI",), ("SET", "raft:0", "0"), ("KEYS", "chain:2"), ("EXEC",), within_ms=500)
+    assert reply.endswith(b"*2\r\n+OK\r\n*1\r\n$7\r\nchain:2\r\n")
     reply = cluster.call(1, ("MULTI",), ("KEYS", "gossip:*"), ("EXEC",), within_ms=500)
     assert b"-ERR keyspace 'gossip' is leaderless and does not support transactions" in reply
 

@@ -185,8 +185,8 @@ def test_copy_names_its_target_database_in_any_pipeline(cluster, client):
         ("MOVE k 16", OUT_OF_RANGE),
         ("MOVE k x", "ERR value is not an integer"),
         ("COPY k j DB 1 DB", "ERR syntax error"),
-        ("CLIENT ONCE c 1 MOVE k 1", "CROSSSLOT"),
-        ("CLIENT ONCE c 1 COPY k j DB 1", "CROSSSLOT"),
+        ("CLIENT ONCE c 1 MOVE k 0", SAME),
+        ("CLIENT ONCE c 1 COPY k j DB 16", OUT_OF_RANGE),
     ],
 )
 def test_invalid_transfer_changes_nothing(cluster, client, command, error):

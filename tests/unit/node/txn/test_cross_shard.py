@@ -398,7 +398,8 @@ def test_client_once_transaction_executes_once_across_retries() -> None:
     for node in (1, 2):  # The same holds for a transaction within one group.
         assert sent(3, ("INCR", "a:x"), ("GET", "a:x"), node=node) == b"*2\r\n:3\r\n$1\r\n3\r\n"
     assert sent(4, ("PING",)) == b"*1\r\n+PONG\r\n"
-    assert b"cannot be in a transaction with CLIENT ONCE" in sent(5, ("RENAME", "a:x", "b:x"))
+    for node in (1, 2):
+        assert sent(5, ("COPY", "a:x", "b:y"), node=node) == b"*1\r\n:1\r\n"
     assert b"sequence is not an integer" in call_each(
         cluster, ("MULTI",), ("CLIENT", "ONCE", "me", "x", "EXEC")
     )

@@ -25,17 +25,21 @@ def cluster():
 def test_script_without_keys_releases_its_reservation_if_it_gives_up_before_a_retry(cluster, monkeypatch):
     client, host = Client(cluster), cluster.hosts[1]
     queue, attempts = host.coordinator._wait_queue, []
-    add = queue.add
+    add, begin = queue.add, host.coordinator.begin
 
-    def conflict_and_then_disconnect(queued):
-        attempts.append(queued)
+    def conflict(plan):
         if len(attempts) == 1:
             host.client_input.on_data(Client(cluster).connection, b"SET k 5\r\n")
-        elif len(attempts) == 2:
+        begin(plan)
+
+    def disconnect_at_the_retry(queued):
+        attempts.append(queued)
+        if len(attempts) == 2:
             host.client_input.on_disconnect(client.connection)
         add(queued)
 
-    monkeypatch.setattr(queue, "add", conflict_and_then_disconnect)
+    monkeypatch.setattr(host.coordinator, "begin", conflict)
+    monkeypatch.setattr(queue, "add", disconnect_at_the_retry)
     client.send("EVAL redis.call('INCR','k')redis.call('INCR','far:k') 0")
     cluster.run(200)
     assert len(attempts) == 2

@@ -19,8 +19,10 @@ from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime.errors import NOT_EXECUTED_PREFIXES
+from comity.node.runtime.messages import KeyClaims
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
+from comity.node.txn.commit.claims import Claims
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
 from comity.node.txn.commit.wait_queue import MAX_BATCH_TXNS, QueuedTxn, TxnWaitQueue
 from comity.node.txn.stage import Stage
@@ -45,6 +47,12 @@ NARROW_BATCHES_NS = 250 * MILLISECOND_NS
 """After an abort, transactions share a batch only if they have the same groups, for this long. One conflict
 aborts a whole batch, so large ones do not pay under contention.
 """
+CLAIM_AFTER_NS = 50 * MILLISECOND_NS
+"""How long a transaction may meet other nodes' locks before it claims its keys. One that has to be executed
+again claims them at its first conflict.
+"""
+
+OnReserved = Callable[[list[Transaction]], None]
 
 ABORT_VOTES = frozenset(
     {two_phase.CHANGED, two_phase.LOCKED, migration.MOVED, two_phase.REFUSED, two_phase.FORGOTTEN}
@@ -59,8 +67,11 @@ class TxnCoordinator(Stage):
     was_deleted: Callable[[int], bool]
     """Returns True if the group with this number once existed and has been deleted."""
     wave: Wave
+    claims: Claims
     has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
+    _reserved_txns: dict[OnReserved, list[Transaction]] = field(default_factory=dict)
+    """The transactions whose keys `reserve` has just obtained, by their callback."""
     _ready_txns: list[CommitPlan] = field(default_factory=list)
     """The transactions that no longer wait for keys, and whose prepare requests can be sent."""
     _undecided_batches: dict[Name, TxnBatch] = field(default_factory=dict)
@@ -101,17 +112,58 @@ class TxnCoordinator(Stage):
         plan.replica_set = plan.common_replica_set() if may_merge else None
         if plan.replica_set is not None:
             self.wave.on_submitted(len(plan.parts))
-        if txn.reserved_keys:
+        if txn.reserved_keys or plan.followers:
             self._wait_queue.replace_reservation(txn.reserved_keys, keys)
             txn.reserved_keys = ()
             self._ready_txns.append(plan)
         else:
-            begin = partial(self._on_keys_free, plan, keys, retry_ns > 0)
-            on_timeout = partial(self.retries.time_out, txn, is_prepared=False)
-            self._wait_queue.add(
-                QueuedTxn(keys, txn.request.arrived_ns, begin, on_timeout, retry_ns, plan.batch_key())
-            )
+            if txn.conflicts:
+                self._claim_if_overdue(txn, keys)
+            self._enqueue(txn, keys, partial(self._on_keys_free, plan), retry_ns, plan.batch_key())
         self._schedule()
+
+    def reserve(
+        self, txn: Transaction, keys: Collection[bytes], then: OnReserved, shares: bool, retry_ns: int
+    ) -> QueuedTxn:
+        """Queue a transaction that has yet to be executed, and call `then` with all whose turn has come.
+        Those that set `shares` need not wait for each other. The keys stay reserved until `begin` or
+        `release_keys`.
+        """
+
+        def on_free() -> None:
+            txn.reserved_keys = keys
+            self._reserved_txns.setdefault(then, []).append(txn)
+
+        if txn.conflicts:
+            self.claims.claim(txn, keys)
+        self._schedule()
+        return self._enqueue(txn, keys, on_free, retry_ns, then if shares else None)
+
+    def _enqueue(
+        self,
+        txn: Transaction,
+        keys: Collection[bytes],
+        begin: Callable[[], None],
+        retry_ns: int,
+        batch_key: Hashable,
+    ) -> QueuedTxn:
+        on_timeout = partial(self.retries.time_out, txn, is_prepared=False)
+        queued = QueuedTxn(keys, txn.request.arrived_ns, begin, on_timeout, retry_ns, batch_key)
+        queued.ticket = self.claims.ticket_of(txn)
+        queued.claimed_earlier = partial(self.claims.claimed_earlier, txn, keys)
+        queued.on_locked = partial(self._claim_if_overdue, txn, keys)
+        self._wait_queue.add(queued)
+        return queued
+
+    def _claim_if_overdue(self, txn: Transaction, keys: Collection[bytes]) -> None:
+        if self.context.now_ns - txn.request.arrived_ns >= CLAIM_AFTER_NS:
+            self.claims.claim(txn, keys)
+
+    def on_claims(self, peer: int, _: int, claims: KeyClaims) -> None:
+        """Handle a peer's announcement, which may let waiting transactions start."""
+        self.claims.on_announcement(peer, claims)
+        if self._wait_queue.waiting:
+            self._schedule()
 
     def _schedule(self) -> None:
         self.has_pending_work = True
@@ -119,11 +171,8 @@ class TxnCoordinator(Stage):
         if self._timeout_check_ns == NEVER:
             self._timeout_check_ns = self.context.now_ns + TIMEOUT_CHECK_NS
 
-    def _on_keys_free(self, plan: CommitPlan, keys: Collection[bytes], is_retry: bool) -> None:
-        if is_retry and plan.reexecute is not None:  # The keys that it has read may have changed.
-            plan.txn.reserved_keys = keys
-            plan.reexecute()
-        elif plan.replica_set is not None:  # Its prepare would wait for the wave anyway.
+    def _on_keys_free(self, plan: CommitPlan) -> None:
+        if plan.replica_set is not None:  # Its prepare would wait for the wave anyway.
             self.wave.when_open(partial(self._on_ready, plan))
         else:
             self._ready_txns.append(plan)
@@ -134,7 +183,7 @@ class TxnCoordinator(Stage):
         self._ready_txns.append(plan)
 
     def release_keys(self, txn: Transaction) -> None:
-        """Release the keys that are reserved for a retry, if it will not be prepared after all."""
+        """Release the keys that are reserved for a transaction, if it will not be prepared after all."""
         if txn.reserved_keys:
             self._wait_queue.release(txn.reserved_keys)
             txn.reserved_keys = ()
@@ -168,8 +217,8 @@ class TxnCoordinator(Stage):
     def _prepare(self, batch: TxnBatch) -> None:
         first, groups = batch.plans[0], sorted(batch.plans_by_group)
         # A retry prepares its groups one by one in a global order, so that two retries cannot abort each
-        # other.
-        name = self.core.begin(groups, in_turn=first.txn.conflicts > 0)
+        # other. A claim achieves that without the further round trips.
+        name = self.core.begin(groups, in_turn=first.txn.conflicts > 0 and first.txn not in self.claims)
         self._undecided_batches[name] = self._batches_holding_locks[name] = batch
         if first.replica_set is not None:
             for number, plans in batch.plans_by_group.items():
@@ -192,6 +241,9 @@ class TxnCoordinator(Stage):
             self.has_pending_work = self.context.locks_released = False
             for queued in wait_queue.pop_ready(self.context.now_ns):
                 queued.begin()
+            while self._reserved_txns:
+                then, txns = self._reserved_txns.popitem()
+                then(txns)
             if self._ready_txns:
                 self._prepare_ready()
             decided, core.decided = core.decided, []
@@ -209,6 +261,7 @@ class TxnCoordinator(Stage):
                 self._send_outcomes_ns = min(self._send_outcomes_ns, self.context.now_ns + OUTCOME_LINGER_NS)
             if requests:
                 self._send(requests)
+        self.claims.announce()
 
     def _drain_outcomes(self) -> list[Request]:
         outcomes, self._unsent_outcomes = self._unsent_outcomes, []
@@ -323,10 +376,12 @@ class TxnCoordinator(Stage):
                 batch.record_replies(participant, reply, session)
                 batch.on_vote(now_ns)
             core.on_vote(name, participant, yes=True)
-        elif reply in ABORT_VOTES or reply.startswith(two_phase.CLIENT_ERROR):
+        elif reply in ABORT_VOTES or reply.startswith((two_phase.CLIENT_ERROR, two_phase.REPLAY)):
             is_conflict = reply in ABORT_VOTES and reply != two_phase.FORGOTTEN
             if batch is not None and not (is_conflict and batch.abort_reason):  # An error takes precedence.
-                batch.abort_reason = reply.replace(two_phase.CLIENT_ERROR, b"-", 1)
+                is_error = reply.startswith(two_phase.CLIENT_ERROR)
+                batch.abort_reason = b"-" + reply.removeprefix(two_phase.CLIENT_ERROR) if is_error else reply
+                batch.aborted_by = participant
             core.on_vote(name, participant, yes=False)
         else:
             if batch is not None and not reply.startswith(NOT_EXECUTED_PREFIXES):
@@ -361,19 +416,38 @@ class TxnCoordinator(Stage):
             return
         if batch.trace is not None:
             self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
-        plans = [plan for plan in batch.plans if not plan.txn.request.done]
+        plans = [plan for plan in batch.plans if plan.unanswered]
         if decided.committed:
-            self.order.send_all([plan.txn for plan in plans], [plan.final_reply() for plan in plans])
+            self.answer(plans)
             return
         self._narrow_until_ns = self.context.now_ns + NARROW_BATCHES_NS
         for plan in plans:
             vote = batch.abort_reason
-            if len(batch.plans) > 1 and vote not in ABORT_VOTES:
+            if (len(batch.plans) > 1 or plan.followers) and vote not in ABORT_VOTES:
                 plan.unbatched, vote = True, two_phase.REFUSED  # The error may belong to another transaction.
-            is_local = all(number in self.router.replicas for number in plan.parts)
-            retry_ns = self.retries.after_abort(plan.txn, vote, plan.reexecute is not None, is_local)
-            if retry_ns is not None:
+                for txn in plan.unanswered:
+                    txn.is_optimistic = False
+            self.retry(plan, vote, batch.aborted_by)
+
+    def answer(self, plans: Sequence[CommitPlan]) -> None:
+        """Reply to the clients of plans that have taken effect."""
+        for plan in plans:
+            plan.txn.reply = plan.final_reply()
+            self.claims.on_committed(plan.txn)
+        txns = [txn for plan in plans for txn in plan.unanswered]
+        self.order.send_all(txns, [txn.reply for txn in txns])
+
+    def retry(self, plan: CommitPlan, vote: bytes, voter: int) -> None:
+        """Retry or fail the transactions of a plan that the group `voter` has rejected with `vote`."""
+        is_local = all(number in self.router.replicas for number in plan.parts)
+        txns = [txn for txn in plan.unanswered if self.retries.after_abort(txn, vote, bool(plan.reexecute))]
+        retry_ns = self.retries.backoff_ns(plan.txn, is_local)
+        for txn in txns:
+            if plan.reexecute is None:
                 self.begin(plan, retry_ns)
+            else:
+                txn.changed_groups += (voter,) * (vote == two_phase.CHANGED)
+                plan.reexecute(txn, retry_ns)
 
     # -- recovery of abandoned transactions
 
@@ -408,7 +482,11 @@ class TxnCoordinator(Stage):
             self.context.timers.invalidate(TimerId.TRANSACTIONS)  # The result changes with the time.
             return context.now_ns
         return min(
-            wait_queue.deadline_ns, self._send_outcomes_ns, self._timeout_check_ns, self.core.deadline_ns
+            wait_queue.deadline_ns,
+            self._send_outcomes_ns,
+            self._timeout_check_ns,
+            self.core.deadline_ns,
+            self.claims.deadline_ns,
         )
 
     def on_timer(self) -> None:
@@ -424,6 +502,7 @@ class TxnCoordinator(Stage):
             self._send(self._drain_outcomes())
         self.context.lock_contended = False
         self.core.on_timer(now_ns)
+        self.claims.announce()
         if self._undecided_batches or self._wait_queue.waiting or self.core.requests:
             self._schedule()
 
@@ -432,12 +511,17 @@ class TxnCoordinator(Stage):
         for queued in self._wait_queue.pop_expired(late_ns):
             queued.on_timeout()
         for name, batch in list(self._undecided_batches.items()):
-            late = [plan.txn for plan in batch.plans if plan.txn.request.arrived_ns <= late_ns]
+            txns = [txn for plan in batch.plans for txn in plan.unanswered]
+            late = [
+                txn
+                for txn in txns
+                if txn.request.arrived_ns <= late_ns and not txn.request.awaits_outcome(self.context)
+            ]
             for txn in late:
                 self.retries.time_out(txn, is_prepared=True)
             if late:
                 self.core.time_out(name)
-            if len(late) == len(batch.plans):
+            if len(late) == len(txns):
                 self._undecided_batches.pop(name, None)
                 if batch.trace is not None:
                     self.context.tracer.end(batch.trace, "timed out")

@@ -8,10 +8,12 @@ import msgspec
 
 from comity.node.clients.connection import Connection
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import KeyRouter
 from comity.node.runtime.errors import REPLY_NOT_STORED
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.txn.transaction import Transaction
 from comity.replica import NEVER
+from comity.store.commands.once_receipts import encode_receipt
 from comity.store.machine.lock_checks import key_accesses
 from comity.store.payloads.batches import SET_SPELLINGS
 from comity.store.scripts.effects import Read
@@ -59,6 +61,13 @@ class Parts(dict[int, Part]):
         """Return a group's part, which is created if it is missing."""
         return self.get(group.number) or self.setdefault(group.number, Part(group))
 
+    def add_receipt(self, router: KeyRouter, txn: Transaction) -> None:
+        """If a transaction has a request ID, make one group keep its `reply`. No command may follow."""
+        if txn.once is not None:
+            request, (database, key) = txn.once
+            receipt = encode_receipt(request, txn.request.connection.protocol, txn.reply)
+            self.of(router.tables[database].route_key(key)).commands.append(receipt)
+
     @property
     def groups(self) -> list[GroupHandle]:
         """The groups to which the parts were routed."""
@@ -77,8 +86,10 @@ class CommitPlan(msgspec.Struct, eq=False):
     """Combines the replies of the commands into the reply to the client."""
     version: int
     """The catalogue version with which the keys were routed to groups."""
-    reexecute: Callable[[], None] | None = None
-    """Executes a transaction again after a conflict, if its writes depend on the values that it has read."""
+    reexecute: Callable[[Transaction, int], None] | None = None
+    """If the writes depend on the values that were read: executes a transaction again, from a given time."""
+    followers: Sequence[Transaction] = ()
+    """The transactions that ran after `txn` on the same fetched keys. The parts include their writes."""
     unbatched: bool = False
     """True if the transaction must not be batched, because its failure would abort the whole batch."""
     replica_set: Hashable = None
@@ -88,6 +99,11 @@ class CommitPlan(msgspec.Struct, eq=False):
 
     def __post_init__(self) -> None:
         self.parts = dict(sorted(self.parts.items()))
+
+    @property
+    def unanswered(self) -> list[Transaction]:
+        """The plan's transactions whose clients still wait."""
+        return [txn for txn in (self.txn, *self.followers) if not txn.request.done]
 
     def final_reply(self) -> bytes:
         """Return the reply to the client of a committed transaction."""
@@ -126,6 +142,8 @@ class TxnBatch(msgspec.Struct, eq=False):
     """The keys that stay locked until a group learns the outcome, by group number."""
     abort_reason: bytes = b""
     """The reply with which a participant voted to abort, or b""."""
+    aborted_by: int = 0
+    """The number of that participant."""
     lost_votes: frozenset[int] = frozenset()
     """The groups that may have voted, although the request for their vote has failed."""
     trace: ActiveSpan | None = None
@@ -162,4 +180,5 @@ class TxnBatch(msgspec.Struct, eq=False):
             for position in part.reply_positions:
                 plan.replies[position] = next(replies)
             part.answered = True
-            plan.txn.request.connection.session.include(session.session)
+            for txn in (plan.txn, *plan.followers):
+                txn.request.connection.session.include(session.session)

@@ -26,7 +26,7 @@ MAX_BATCH_TXNS = 256
 
 
 class QueuedTxn(msgspec.Struct, eq=False):
-    """A transaction that waits for its keys, ordered by the arrival time of the client's request.
+    """A transaction that waits for its keys, ordered by its ticket (see `claims`).
 
     `not_before_ns` is the end of its backoff after a conflict. Transactions with the same `batch_key` need
     not wait for each other; None means unbatched.
@@ -38,6 +38,13 @@ class QueuedTxn(msgspec.Struct, eq=False):
     on_timeout: Callable[[], None]
     not_before_ns: int = 0
     batch_key: Hashable = None
+    ticket: int = 0
+    claimed_earlier: Callable[[], Collection[bytes]] = tuple
+    """Returns those of the keys on which another node goes first."""
+    on_locked: Callable[[], None] = lambda: None
+    """Called when it is first in line here, but another node's transaction has locked one of the keys."""
+    yields: Callable[[], bool] = bool
+    """Returns whether it prefers to wait a moment longer, although it could start."""
 
 
 class TxnWaitQueue:
@@ -59,10 +66,10 @@ class TxnWaitQueue:
         self._lock_tables = lock_tables
 
     def add(self, txn: QueuedTxn) -> None:
-        """Add a transaction, keeping the queue sorted by arrival time."""
+        """Add a transaction, keeping the queue sorted by ticket."""
         self.waiting.append(txn)
-        if len(self.waiting) > 1 and self.waiting[-2].arrived_ns > txn.arrived_ns:
-            self.waiting.sort(key=lambda each: each.arrived_ns)
+        if len(self.waiting) > 1 and self.waiting[-2].ticket > txn.ticket:
+            self.waiting.sort(key=lambda each: each.ticket)
 
     def release(self, keys: Collection[bytes]) -> None:
         """Release keys that were reserved for a transaction."""
@@ -110,8 +117,10 @@ class TxnWaitQueue:
             }
         for txn in scanned:
             batch_key = txn.batch_key
-            if (
-                txn.not_before_ns > now_ns
+            # Joining a batch that has the keys anyway delays no other node.
+            waits = (
+                any(batch_key is None or key not in batch_key_of for key in txn.claimed_earlier())
+                or txn.not_before_ns > now_ns
                 or counts[batch_key] == MAX_BATCH_TXNS
                 or not before.isdisjoint(txn.keys)
                 or not self._yielded_until_ns.keys().isdisjoint(txn.keys)
@@ -119,8 +128,13 @@ class TxnWaitQueue:
                     batch_key is None or batch_key_of.get(key) != batch_key
                     for key in reserved.keys() & txn.keys
                 )
-                or any(lock_table.blocks(txn.keys, writes=True) for lock_table in lock_tables)
-            ):
+            )
+            if not waits and any(lock_table.blocks(txn.keys, writes=True) for lock_table in lock_tables):
+                waits = True
+                txn.on_locked()
+            elif not waits and txn.yields():
+                waits, txn.not_before_ns = True, now_ns + MILLISECOND_NS
+            if waits:
                 still_waiting.append(txn)
                 before.update(txn.keys)
                 continue

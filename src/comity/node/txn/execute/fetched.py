@@ -5,11 +5,16 @@ are then committed in all groups, unless a key that it has read has changed.
 
 Of a large collection, only the stored rows that the commands read are fetched, and only their edits are sent
 back.
+
+An attempt is optimistic at first. It borrows the keys of local replicas instead of fetching them, and the
+transactions that have queued for the same keys run as a batch, each seeing the writes of the earlier ones.
+Only its validation shows that such a run saw a real state. So it gives a client no error of its own: the
+transaction runs again, alone and on fetched keys.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -17,21 +22,28 @@ import msgspec
 
 from comity.formats import resp
 from comity.formats.versions import WITH_ENTRY_FORMATS
+from comity.keyspaces.catalogue import Catalogue
+from comity.node.clients.command_info import ADDS, READ
+from comity.node.clients.connection import NO_GROUP
+from comity.node.dispatch.blocking import BlockedClients
 from comity.node.dispatch.databases import Databases
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import read_from_groups, submit_or_fail
+from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Parts
+from comity.node.txn.execute.queue import linked_by_keys
 from comity.node.txn.lua.databases import NEEDS_CATALOGUE
 from comity.node.txn.lua.long_scripts import LongScript, LongScripts
 from comity.node.txn.participants import cross_shard_rejection, groups_of_flush, groups_of_listing
 from comity.node.txn.reply.node_commands import PUBLISH_COMMANDS, NestedNodeCommands
-from comity.node.txn.retries import must_record_flushes
+from comity.node.txn.retries import MISROUTED, is_read_retryable, must_record_flushes
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import DatabaseKey, Transaction
 from comity.node.txn.validate import read_sets
 from comity.node.txn.validate.lock_free import LockFreeReads
+from comity.placement import RANGE
 from comity.store.commands import excerpts, migration
 from comity.store.commands.two_phase import CHANGED
 from comity.store.engines.layout import HASH_BYTES
@@ -40,7 +52,9 @@ from comity.store.scripts.effects import Read, encode_effects
 from comity.store.scripts.fetched_keys import FetchedDatabases, FetchedKeys, Outcome
 from comity.store.scripts.listings import Listing, decode_listed_keys, encode_list_keys
 from comity.store.scripts.overlay import OUTGROWN
+from comity.store.state.context import CommandContext
 from comity.store.state.key_versions import has_changed
+from comity.units import MILLISECOND_NS
 
 MAX_FETCH_ROUNDS = 100
 """The maximum number of rounds in which one request may fetch undeclared keys."""
@@ -48,6 +62,12 @@ MAX_BUNDLE_FETCH_BYTES = 1 << 20
 """A bundle that needs more from one group fails, so that its commands run where their keys are."""
 BYTES_PER_ARGUMENT = 64
 """This much fetched data is expected to cost as much time as one argument of a request."""
+MAX_BORROWED_BYTES = 8 << 20
+"""How much of each database an optimistic run may read from local replicas."""
+MAX_BATCH_NS = 50 * MILLISECOND_NS
+"""The time after which no further transaction joins a run."""
+MAX_YIELD_NS = 50 * MILLISECOND_NS
+"""The longest that an attempt waits for blocking commands."""
 TOO_MANY_FETCH_ROUNDS = (
     b"-ERR the command accesses too many undeclared keys in other keyspaces or shards: nothing was "
     b"done; pass the keys as arguments\r\n"
@@ -60,9 +80,10 @@ Run = tuple[DatabaseOverlay, dict[int, Outcome]]
 
 
 class Attempt(msgspec.Struct, eq=False):
-    """The keys that have been fetched for one attempt of a transaction."""
+    """The keys that have been fetched for one attempt of a batch of transactions."""
 
-    txn: Transaction
+    txns: list[Transaction]
+    """In the order of execution. There is only one unless the attempt is optimistic."""
     fetched: FetchedDatabases
     catalogue_version: int
     """The catalogue version with which the keys were routed to groups."""
@@ -71,6 +92,20 @@ class Attempt(msgspec.Struct, eq=False):
     """How often the attempt has fetched further keys that the arguments did not name."""
     confirmed_watches: set[DatabaseKey] = set()
     """The missing watched keys that their groups have found unchanged since the fetch."""
+    holders: int = 0
+    """The number of transactions that have not released the attempt."""
+    publications: list[list[bytes]] = []
+    """The PUBLISH commands of the latest run."""
+
+    @property
+    def txn(self) -> Transaction:
+        """The first transaction."""
+        return self.txns[0]
+
+    @property
+    def is_optimistic(self) -> bool:
+        """See the module's docstring."""
+        return self.fetched.lender_of is not None
 
 
 @dataclass(eq=False)
@@ -82,6 +117,8 @@ class FetchedKeysExecutor(Stage):
     long_scripts: LongScripts
     lock_free: LockFreeReads
     coordinator: TxnCoordinator
+    blocked_clients: BlockedClients
+    catalogue: Callable[[], Catalogue]
     _attempt_counter: int = 0
     _fetched_bytes: int = 0
     """The total size of the fetched data that requests still hold, for backpressure."""
@@ -91,35 +128,114 @@ class FetchedKeysExecutor(Stage):
         self.order.accept(txn)
         txn.database = database
         txn.keys = list(dict.fromkeys([*keys, *((number, read[0]) for number, read in txn.watches)]))
-        self._start(txn)
+        # A lagging replica could not judge a watch, and a recorded flush belongs to one connection.
+        txn.is_optimistic = (
+            not (txn.watches or txn.request.connection.recording)
+            and self.context.format >= WITH_ENTRY_FORMATS
+        )
+        groups = dict.fromkeys([self.router.tables[number].route_key(key) for number, key in txn.keys])
+        if rejection := self._rejection([txn], [number for number, _ in txn.keys], groups):
+            self.retries.fail(txn, rejection)
+        else:
+            self._enqueue(txn)
 
-    def _start(self, txn: Transaction) -> None:
-        """Start a new attempt, which takes over the keys that are reserved for the transaction."""
-        reserved_keys, txn.reserved_keys = txn.reserved_keys, ()
+    def _rejection(
+        self,
+        txns: list[Transaction],
+        databases: Iterable[int],
+        groups: Iterable[GroupHandle],
+        growing: Iterable[GroupHandle] = (),
+    ) -> bytes | None:
+        return self.databases.first_creation_rejection(dict.fromkeys(databases)) or cross_shard_rejection(
+            self, groups, growing, ignores_holds=any(txn.conflicts for txn in txns)
+        )
+
+    def _enqueue(self, txn: Transaction, retry_ns: int = 0) -> None:
+        """Leave the current attempt, if any, and queue for the keys of the next."""
         txn.release()
+        # A batch writes each key once, but notifications and change feeds report every transaction.
+        is_observed = self.context.settings.text("notify-keyspace-events") or self.catalogue().feeds
+        shares = txn.is_optimistic and not txn.once and (txn.request.info.kind == READ or not is_observed)
+        keys = {key for _, key in txn.keys}.union(txn.accessed_keys)
+        until_ns = 0
+
+        def yields() -> bool:
+            nonlocal until_ns
+            until_ns = until_ns or self.context.now_ns + MAX_YIELD_NS
+            return self.context.now_ns < until_ns and self._is_about_to_pop(keys)
+
+        self.coordinator.reserve(txn, keys, self._on_reserved, shares, retry_ns).yields = yields
+
+    def _is_about_to_pop(self, keys: Collection[bytes]) -> bool:
+        """Return whether a blocking command in one group's log would invalidate a run on `keys`. A job
+        queue's script wakes a worker, whose pop then precedes the next batch.
+        """
+        return any(
+            any(key in keys for _, key in waiter.keys)
+            for waiter in self.blocked_clients.writes_in_flight.values()
+            if waiter.request.connection.group_id != NO_GROUP
+        )
+
+    def _on_reserved(self, txns: list[Transaction]) -> None:
+        for batch in linked_by_keys(txns):
+            self._start(batch)
+
+    def _start(self, txns: list[Transaction]) -> None:
+        """Start an attempt, now that its keys are reserved."""
         self._attempt_counter += 1
         context = self.context
         seed = context.incarnation << 40 | context.node << 32 | self._attempt_counter
         fetched = FetchedDatabases(context.wall_ms, seed, context.format, context.encoding_limits)
         fetched.on_progress = context.timeout_extension.on_progress
-        attempt = Attempt(
-            txn,
-            fetched,
-            context.catalogue_version,
-        )
-        txn.reserved_keys, txn.on_release = reserved_keys, partial(self._release, attempt)
-        self._fetch_keys(attempt, txn.keys)
+        attempt = Attempt(txns, fetched, context.catalogue_version, holders=len(txns))
+        for txn in txns:
+            txn.on_release = partial(self._release, attempt, txn)
+        keys = list(dict.fromkeys([key for txn in txns for key in txn.keys]))
+        if txns[0].is_optimistic:
+            fetched.lender_of = self._lender_of
+            fetched.max_borrowed_bytes = min(MAX_BORROWED_BYTES, context.request_limits.transaction_bytes)
+            keys = [key for key in keys if self._lender_of(*key) is None]
+        self._fetch_keys(attempt, keys)
 
-    def _release(self, attempt: Attempt) -> None:
-        self._fetched_bytes -= attempt.fetched_bytes
-        self.coordinator.release_keys(attempt.txn)
+    def _release(self, attempt: Attempt, txn: Transaction) -> None:
+        attempt.holders -= 1
+        if not attempt.holders:
+            self._fetched_bytes -= attempt.fetched_bytes
+        self.coordinator.release_keys(txn)
+
+    def _fail(self, attempt: Attempt, reason: bytes) -> None:
+        """End an attempt that had no effect. If it was optimistic, each transaction gets one of its own."""
+        for txn in attempt.txns:
+            if attempt.is_optimistic and reason not in MISROUTED:
+                txn.is_optimistic = False
+                self._enqueue(txn)
+            else:
+                self.retries.fail(txn, reason)
+
+    def _shorten(self, attempt: Attempt, count: int) -> None:
+        """Leave all but the first `count` transactions to a later attempt."""
+        attempt.txns, rest = attempt.txns[:count], attempt.txns[count:]
+        for txn in rest:
+            self._enqueue(txn)
 
     # -- fetching
+
+    def _lender_of(self, database: int, key: bytes) -> CommandContext | None:
+        """Return the state of a key's local replica, if it is likely to be current and is quick to read."""
+        group = self.router.tables[database].route_key(key)
+        if not isinstance(group, LogReplicaBase) or self.context.has_slow_disk or not group.leader:
+            return None
+        if group.closed_reason or group.installing_snapshot or group.is_lagging or group.is_damaged:
+            return None
+        state = group.machine.context
+        if state.txns.votes and state.txns.blocks((key,), writes=False):
+            return None
+        return state
 
     def _fetch_keys(self, attempt: Attempt, keys: Sequence[DatabaseKey]) -> None:
         """Fetch keys. From cluster format 8 on, only the needed parts of a large collection are fetched."""
         limit, version = self.context.request_limits.transaction_bytes, attempt.catalogue_version
-        if attempt.txn.request.connection.is_tentative:
+        if any(txn.request.connection.is_tentative for txn in attempt.txns):
             limit = min(limit, MAX_BUNDLE_FETCH_BYTES)
         parts: dict[tuple[int, GroupHandle], list[bytes]] = {}
         for database, key in keys:
@@ -172,9 +288,11 @@ class FetchedKeysExecutor(Stage):
 
     def _fetch(self, attempt: Attempt, fetches: list[Fetch]) -> None:
         """Store the reply of each group as it arrives, and then execute the transaction."""
-        rejection = self.databases.first_creation_rejection(each[0] for each in fetches)
-        if rejection := rejection or cross_shard_rejection(self, [each[1] for each in fetches]):
-            self.retries.fail(attempt.txn, rejection)
+        attempt.fetched.return_borrowed()
+        if rejection := self._rejection(
+            attempt.txns, [each[0] for each in fetches], [each[1] for each in fetches]
+        ):
+            self._fail(attempt, rejection)
             return
 
         def on_reply(store: Callable[[bytes], None], replies: list[bytes]) -> None:
@@ -188,10 +306,17 @@ class FetchedKeysExecutor(Stage):
 
         def done(errors: list[bytes]) -> None:
             room = self.context.bounds.waiting_bytes + self.context.request_limits.extra_bytes
-            if errors or self._fetched_bytes > room:
-                self.retries.fail(attempt.txn, errors[0] if errors else OVERLOADED)
-            elif not self.retries.gives_up(attempt.txn):
-                self._execute(attempt)
+            if errors and is_read_retryable(errors[0]):
+                retry_ns = self.retries.backoff_ns(attempt.txn, is_local=False)
+                for txn in attempt.txns:
+                    if self.retries.after_failed_read(txn, errors[0]):
+                        self._enqueue(txn, retry_ns)
+            elif errors or self._fetched_bytes > room:
+                self._fail(attempt, errors[0] if errors else OVERLOADED)
+            else:
+                attempt.txns = [txn for txn in attempt.txns if not self.retries.gives_up(txn)]
+                if attempt.txns:
+                    self._execute(attempt)
 
         reads = [(group, [command], partial(on_reply, store)) for _, group, command, store in fetches]
         read_from_groups(reads, done)
@@ -202,7 +327,10 @@ class FetchedKeysExecutor(Stage):
         """Run the transaction on the keys fetched so far, in slices if it takes long."""
         txn, fetched = attempt.txn, attempt.fetched
         if self.context.catalogue_version != attempt.catalogue_version:
-            self._start(txn)  # A key may have migrated to a group with its own version numbers.
+            self._shorten(attempt, 0)  # A key may have migrated to a group with its own version numbers.
+            return
+        if attempt.is_optimistic:
+            self._execute_optimistically(attempt)
             return
         if read_sets.has_swapped_watches(self.router, txn):
             self.retries.fail(txn, CHANGED)
@@ -217,6 +345,8 @@ class FetchedKeysExecutor(Stage):
         if self.retries.drops_bundle(txn):
             return
         txn.is_long = True
+        if not txn.conflicts:
+            self.coordinator.release_keys(txn)  # Others need not wait for so long, unless they starve it.
         runs: list[Run] = []
 
         def on_finished(interruption: bytes) -> None:
@@ -224,11 +354,27 @@ class FetchedKeysExecutor(Stage):
             if interruption:
                 self.retries.fail(txn, interruption)
             elif self.context.catalogue_version != attempt.catalogue_version:
-                self._start(txn)
+                self._enqueue(txn)
             else:
                 self._conclude(attempt, *runs[0])
 
         self.long_scripts.start(LongScript(None, lambda: runs.append(self._run(attempt)), on_finished))
+
+    def _execute_optimistically(self, attempt: Attempt) -> None:
+        """Run a batch. A transaction that aborts leaves partial writes, so those before it run again."""
+        fetched = attempt.fetched
+        self.router.apply_postponed()
+        while attempt.txns:
+            fetched.return_borrowed()
+            overlay, outcomes = self._run(attempt)
+            if fetched.has_borrowed_too_much:
+                self._fail(attempt, OUTGROWN)
+                return
+            if fetched.is_incomplete or not overlay.abort_reason:
+                self._conclude(attempt, overlay, outcomes)
+                return
+            attempt.txns[-1].is_optimistic = False
+            self._shorten(attempt, len(attempt.txns) - 1)
 
     def _confirm_watches(self, attempt: Attempt) -> bool:
         """Return True if the watched keys were unchanged when they were fetched. Otherwise fail the
@@ -257,23 +403,41 @@ class FetchedKeysExecutor(Stage):
                 attempt.confirmed_watches.update((database, watch[0]) for watch in watches)
                 self._execute(attempt)
             elif self.retries.after_watch_check(attempt.txn, replies[0]):
-                self._start(attempt.txn)
+                self._enqueue(attempt.txn)
 
         submit_or_fail(group, [encode_effects(watches, [], 0)], on_reply)
 
     def _run(self, attempt: Attempt) -> Run:
-        txn, connection = attempt.txn, attempt.txn.request.connection
+        """Execute the transactions until one aborts or the batch is full, and queue the others again."""
         overlay = DatabaseOverlay(
             attempt.fetched,
-            txn.database,
-            partial(self.databases.parse_index, connection),
+            attempt.txn.database,
+            partial(self.databases.parse_index, attempt.txn.request.connection),
             partial(groups_of_flush, self.router),
             lambda database, key: self.router.tables[database].route_key(key).number,
+            self._ordered_groups,
         )
-        overlay.set_protocol(connection.protocol)
-        overlay.is_caught_up = txn.is_caught_up
-        txn.reply = txn.execute(overlay)
+        read_clock_ns = self.context.timeout_extension.read_clock_ns
+        room, until_ns = self.context.bounds.batch_bytes, read_clock_ns() + MAX_BATCH_NS
+        attempt.publications = []
+        for count, txn in enumerate(attempt.txns, 1):
+            connection = txn.request.connection
+            overlay.begin_request_in(txn.database, partial(self.databases.parse_index, connection))
+            overlay.set_protocol(connection.protocol)
+            overlay.is_caught_up = txn.is_caught_up
+            overlay.needs_memory |= txn.request.info.admission_class == ADDS
+            txn.reply = txn.execute(overlay)
+            txn.accessed_keys = overlay.accessed_keys()
+            attempt.publications += [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
+            room -= max(overlay.written_bytes, txn.request.size) + len(txn.reply)
+            if overlay.abort_reason or overlay.is_full or room < 0 or read_clock_ns() > until_ns:
+                self._shorten(attempt, count)
+                break
         return overlay, overlay.outcomes()
+
+    def _ordered_groups(self, database: int, key: bytes) -> Collection[int]:
+        shards = self.catalogue().shard_maps().get(self.router.tables[database].route_key(key).keyspace_name)
+        return shards.groups if shards is not None and shards.partition == RANGE else ()
 
     def _conclude(self, attempt: Attempt, overlay: DatabaseOverlay, outcomes: dict[int, Outcome]) -> None:
         """Fetch what a run has missed, or pass a complete run to the next stage."""
@@ -284,7 +448,7 @@ class FetchedKeysExecutor(Stage):
                 keys.missing_keys or keys.missing_listings for keys in fetched.values()
             )
             if attempt.fetch_rounds > MAX_FETCH_ROUNDS:
-                self.retries.fail(txn, TOO_MANY_FETCH_ROUNDS)
+                self._fail(attempt, TOO_MANY_FETCH_ROUNDS)
             elif missing := fetched.keys_to_fetch():
                 self._fetch_keys(attempt, missing)
             else:
@@ -295,31 +459,38 @@ class FetchedKeysExecutor(Stage):
             or (overlay.script_flushed_all and not txn.is_caught_up)
         ):
             txn.release()
-            self.retries.catch_up(txn, partial(self._start, txn))
+            self.retries.catch_up(txn, partial(self._enqueue, txn))
         elif overlay.abort_reason:
             self.retries.fail(txn, overlay.abort_reason)
         else:
             parts, growing = read_sets.of_fetched_keys(self.router, txn, fetched, overlay, outcomes)
             # A migration may have started since the fetch.
-            if rejection := cross_shard_rejection(self, parts.groups, growing):
-                self.retries.fail(txn, rejection)
+            if rejection := self._rejection(attempt.txns, (), parts.groups, dict.fromkeys(growing)):
+                self._fail(attempt, rejection)
             else:
-                self._commit(
-                    txn, parts, [args for args in overlay.effects if args[0].upper() in PUBLISH_COMMANDS]
-                )
+                self._commit(attempt, parts)
 
-    def _commit(self, txn: Transaction, parts: Parts, publications: list[list[bytes]]) -> None:
+    def _commit(self, attempt: Attempt, parts: Parts) -> None:
         """Commit the writes of a run, or only validate its reads if it wrote nothing."""
+        txn, publications = attempt.txn, attempt.publications
 
         def join(_: list[bytes]) -> bytes:
             self.node_commands.publish(publications)
             return txn.reply
 
-        plan = CommitPlan(txn, parts, [], join, self.context.catalogue_version)
-        plan.reexecute = partial(self._start, txn)
+        for group, part in zip(parts.groups, parts.values(), strict=True):
+            if (
+                attempt.is_optimistic
+                and isinstance(group, LogReplicaBase)
+                and group.access_tracker is not None
+            ):
+                group.access_tracker.record_local([read[0] for read in part.watches])
+        plan = CommitPlan(
+            txn, parts, [], join, self.context.catalogue_version, self._enqueue, attempt.txns[1:]
+        )
         if any(part.commands for part in parts.values()):
             self.coordinator.begin(plan)
-            txn.release()
+            for each in attempt.txns:
+                each.release()
         else:
-            txn.release()
             self.lock_free.validate_reads(plan, parts)

@@ -32,6 +32,18 @@ def merge_overlapping(index: dict[object, ConflictSet], footprint: set[object]) 
     return conflict_set
 
 
+def linked_by_keys(txns: list[Transaction]) -> list[list[Transaction]]:
+    """Divide transactions into batches that share no reserved key, each in the given order."""
+    index: dict[object, ConflictSet] = {}
+    for position, txn in enumerate(txns):
+        footprint: set[object] = {position, *txn.reserved_keys}
+        merge_overlapping(index, footprint).add(position, txn, [], footprint)
+    batches: dict[ConflictSet, list[Transaction]] = {}
+    for position, txn in enumerate(txns):
+        batches.setdefault(index[position], []).append(txn)
+    return list(batches.values())
+
+
 class SpeculationQueue(msgspec.Struct, eq=False):
     """One group's speculative requests that are waiting or in flight."""
 

@@ -50,6 +50,10 @@ class ScriptStatuses:
     """This node's statuses that are not idle, by group number."""
     _remote: dict[tuple[int, int], tuple[ScriptStatus, int]] = field(default_factory=dict)
     """The peers' statuses that are not idle, each with the end of its lease, by (group number, peer)."""
+    _script_holds: set[int] = field(default_factory=set)
+    """The groups that this node holds for their own scripts."""
+    _transaction_holds: set[int] = field(default_factory=set)
+    """The groups that this node holds for cross-shard transactions."""
     _watchers: list[Callable[[int], None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -60,13 +64,21 @@ class ScriptStatuses:
         self._watchers.append(changed)
 
     def holds_writes(self, number: int) -> bool:
-        """Return whether this node holds back the writes of a group."""
-        return self._own.get(number, IDLE).holds_writes
+        """Return whether this node holds back the writes of a group for that group's scripts."""
+        return number in self._script_holds
+
+    def hold_for_transactions(self, numbers: set[int]) -> None:
+        """Set the groups whose writes are held back for this node's cross-shard transactions."""
+        changed, self._transaction_holds = numbers ^ self._transaction_holds, numbers
+        for number in sorted(changed):
+            self.update(number)
 
     def must_wait(self, number: int) -> bool:
-        """Return whether this node's scripts must wait for a peer's hold. Of two nodes that have asked for a
+        """Return whether this node's scripts must wait for another's hold. Of two nodes that have asked for a
         hold at the same time, the one with the lower ID goes first.
         """
+        if number in self._transaction_holds and not self.holds_writes(number):
+            return True
         return any(
             group == number
             and status.holds_writes
@@ -87,6 +99,11 @@ class ScriptStatuses:
     def update(self, number: int, **changes: bool) -> None:
         """Change fields of this node's status in a group, and tell the peers."""
         before = self._own.get(number, IDLE)
+        if changes.get("holds_writes"):
+            self._script_holds.add(number)
+        elif "holds_writes" in changes:
+            self._script_holds.discard(number)
+        changes["holds_writes"] = number in self._script_holds or number in self._transaction_holds
         status = replace(before, **changes)
         if status == before:
             return

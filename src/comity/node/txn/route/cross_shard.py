@@ -7,8 +7,8 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.formats import resp
-from comity.formats.versions import WITH_ENTRY_FORMATS
-from comity.node.clients.command_info import ADDS, CommandInfo
+from comity.formats.versions import WITH_CROSS_SHARD_RECEIPTS, WITH_ENTRY_FORMATS
+from comity.node.clients.command_info import ADDS, CommandInfo, OnceInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.databases import Databases
@@ -16,25 +16,38 @@ from comity.node.dispatch.removals import transaction_only_removes
 from comity.node.dispatch.tracking import track_reads
 from comity.node.dispatch.waiters import NULL_REPLIES
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.router import CROSSSLOT_ERROR
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.txn.commit.coordinator import TxnCoordinator
 from comity.node.txn.commit.plans import CommitPlan, Part, Parts
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
-from comity.node.txn.participants import cross_shard_rejection
+from comity.node.txn.participants import cross_shard_rejection, unsupported_error
 from comity.node.txn.stage import Stage
-from comity.node.txn.transaction import Backlog, DatabaseKey, Transaction
+from comity.node.txn.transaction import Backlog, DatabaseKey, ResolvedCommands, Transaction
 from comity.node.txn.validate.lock_free import LockFreeReads
 from comity.store.command_table import keys_of
 from comity.store.commands import two_phase
 from comity.store.commands.databases import names_database
 from comity.store.commands.once_parts import encode_part
+from comity.store.commands.once_receipts import RequestId
 from comity.store.scripts.database_overlay import parse_transfer
 from comity.store.scripts.overlay import Overlay
-from comity.store.sessions.receipts import digest_of
+from comity.store.sessions.receipts import digest_of, scope_of
+from comity.store.state.context import NOT_ALLOWED_IN_ONCE
 
 ONCE_ACROSS_DATABASES = (
     b"-CROSSSLOT a command that names a database cannot be used with CLIENT ONCE: nothing was done\r\n"
 )
+
+
+def digest_of_transaction(commands: ResolvedCommands) -> bytes:
+    """Return what identifies a retry. Replies that the node knows, such as that of TIME, may differ."""
+    return digest_of([None if isinstance(args, bytes) else [args[0].upper(), *args[1:]] for args in commands])
+
+
+def _execute_command(info: CommandInfo, args: list[bytes], overlay: Overlay) -> bytes:
+    overlay.needs_memory |= info.admission_class == ADDS
+    return overlay.execute_in_transaction(args)
 
 
 @dataclass(eq=False)
@@ -51,9 +64,15 @@ class CrossShardRouter(Stage):
         """Execute a single command whose keys are in several groups or databases."""
         connection, info, args = request.connection, request.info, request.commands[0]
         txn = self.order.open(connection, info, args)
+        if isinstance(info, OnceInfo):
+            info, args = info.inner, args[4:]
+            if rejection := self._identify(txn, info, args):
+                self.order.reject(txn, rejection)
+                return
         if info.name == "mset" and len(args) % 2:
             route_key = self.router.tables[connection.database].route_key
             sets = [(route_key(args[at]), [b"SET", args[at], args[at + 1]]) for at in range(1, len(args), 2)]
+            txn.reply = resp.OK
             if rejection := self.split(txn, sets, lambda _: resp.OK, adds=True):
                 self.retries.fail(txn, rejection)
         elif isinstance(keys := self._keys_of_command(connection, info, args), bytes):
@@ -62,7 +81,7 @@ class CrossShardRouter(Stage):
             self.order.reject(txn, error)
         else:
             track_reads(connection, [args])
-            txn.execute = lambda overlay: overlay.execute_in_transaction(args)
+            txn.execute, txn.request.size = partial(_execute_command, info, args), sum(map(len, args))
             self.fetcher.begin(txn, connection.database, keys)
 
     def attempt(self, request: ClientRequest, keys: list[bytes], is_retry: bool) -> None:
@@ -82,6 +101,24 @@ class CrossShardRouter(Stage):
         track_reads(request.connection, [args])
         txn = Transaction(request, args, execute, is_attempt=True)
         self.fetcher.begin(txn, database, [(database, key) for key in keys])
+
+    def _identify(self, txn: Transaction, info: CommandInfo, args: list[bytes]) -> bytes | None:
+        """Set `txn.once` for CLIENT ONCE around `args`, or return the error if its groups cannot support it.
+        Clients take CROSSSLOT as the sign to send the command without a request ID.
+        """
+        database, keys = txn.request.connection.database, keys_of(info.command, args)
+        table = self.router.tables[database]
+        groups = table.route_keys(keys) if keys else table.groups_covered(info, args)
+        if self.context.format < WITH_CROSS_SHARD_RECEIPTS or any(
+            unsupported_error(self.router, group) for group in dict.fromkeys(groups) if not group.frozen
+        ):
+            return ONCE_ACROSS_DATABASES if names_database(args, database) else resp.error(CROSSSLOT_ERROR)
+        if info.name in ("keys", "scan"):
+            return b"-%b\r\n" % NOT_ALLOWED_IN_ONCE  # As in one shard.
+        digest = digest_of([args[0].upper(), *args[1:]])
+        request = RequestId(txn.command[2], digest, int(txn.command[3]), scope_of(keys))
+        txn.once = request, (database, keys[0] if keys else b"")
+        return None
 
     def oom_rejection(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bytes | None:
         """Return the error for a command that may add data, if all its keys are in groups at `maxmemory`. As
@@ -122,6 +159,7 @@ class CrossShardRouter(Stage):
 
         Each element of `commands` is a command with its group, or a reply that is already known. `adds` says
         whether any command adds data. A non-empty `once` is the request ID that makes retries idempotent.
+        If `txn.reply` is known already, the groups' replies are not needed.
         """
         parts, size = Parts(), 0
         replies = [each if isinstance(each, bytes) else b"" for each in commands]
@@ -129,7 +167,8 @@ class CrossShardRouter(Stage):
             if not isinstance(each, bytes):
                 part = parts.of(each[0])
                 part.commands.append(each[1])
-                part.reply_positions.append(position)
+                if not txn.reply:
+                    part.reply_positions.append(position)
                 size += sum(map(len, each[1]))
         for database, read in txn.watches:
             parts.of(self.router.tables[database].route_key(read[0])).watches.append(read)
@@ -144,11 +183,12 @@ class CrossShardRouter(Stage):
             return OVERLOADED
         if once:
             self._add_request_id(parts.values(), commands, once)
+        parts.add_receipt(self.router, txn)
         txn.request.size = size
         self._backlog.add(txn)
         self.order.accept(txn)
         plan = CommitPlan(txn, parts, replies, join, self.context.catalogue_version)
-        plan.unbatched = bool(once or txn.watches)
+        plan.unbatched = bool(once or txn.once or txn.watches)
         (self.lock_free if only_reads else self.coordinator).begin(plan)
         return None
 
@@ -161,11 +201,8 @@ class CrossShardRouter(Stage):
         """Prefix each participant's commands with the CLIENT ONCE request ID, so that a retry is
         recognized.
         """
-        # Replies that the node already knows, such as that of TIME, may differ between attempts.
-        logged = [
-            None if isinstance(each, bytes) else [each[1][0].upper(), *each[1][1:]] for each in commands
-        ]
-        digest = digest_of(logged) if self.context.format >= WITH_ENTRY_FORMATS else None
+        resolved = [each if isinstance(each, bytes) else each[1] for each in commands]
+        digest = digest_of_transaction(resolved) if self.context.format >= WITH_ENTRY_FORMATS else None
         for part in parts:
             identity = [] if digest is None else [encode_part(digest, part.reply_positions)]
             part.commands.insert(0, [two_phase.ONCE, once, *identity])

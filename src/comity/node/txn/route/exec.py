@@ -8,7 +8,12 @@ from itertools import starmap
 from typing import cast
 
 from comity.formats import resp
-from comity.formats.versions import WITH_GROUP_LOCKS, WITH_TRANSACTIONS
+from comity.formats.versions import (
+    WITH_CROSS_SHARD_RECEIPTS,
+    WITH_GROUP_LOCKS,
+    WITH_TRANSACTIONS,
+    WITH_VALIDATED_LISTINGS,
+)
 from comity.node.clients.command_info import LOCAL, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import UNCOUNTED_INPUT_BYTES
@@ -28,11 +33,12 @@ from comity.node.txn.execute.replica import ReplicaExecutor
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import group_of_queued, groups_of_keyless_commands, one_group_rejection
 from comity.node.txn.reply.node_commands import NestedNodeCommands, runs_after_commit
-from comity.node.txn.route.cross_shard import CrossShardRouter
+from comity.node.txn.route.cross_shard import CrossShardRouter, digest_of_transaction
 from comity.node.txn.stage import Stage
 from comity.node.txn.transaction import QueuedCommands, ResolvedCommands, Transaction
 from comity.node.txn.validate.read_sets import has_swapped_watches
 from comity.store.command_table import keys_of
+from comity.store.commands.once_receipts import RequestId
 from comity.store.commands.two_phase import CHANGED
 from comity.store.scripts.database_overlay import DatabaseOverlay
 from comity.store.scripts.lua import sha_of
@@ -209,9 +215,9 @@ class ExecRouter(Stage):
     ) -> bytes | None:
         """Send each command to its group. If one has no single group, run them all on fetched keys."""
         router, connection = self.router, txn.request.connection
-        watch_databases = [database for database, _ in txn.watches]
-        whole_groups = groups_of_keyless_commands(router, commands, databases, resolved, watch_databases)
-        if whole_groups is None or (whole_groups and self.context.format < WITH_GROUP_LOCKS):
+        once = b"\0".join(txn.command[2:4])
+        whole_groups = groups_of_keyless_commands(self, commands, databases, resolved)
+        if whole_groups and self.context.format < WITH_GROUP_LOCKS:
             return ALL_KEYS_UNSUPPORTED
         track_reads(connection, [args for _, args in commands])
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
@@ -222,30 +228,36 @@ class ExecRouter(Stage):
             if isinstance(command, bytes):
                 parts.append(command)
                 continue
-            if queued.all_shards:
+            if queued.is_flush or (queued.all_shards and len(whole_groups[position]) == 1):
                 repeats.update(range(len(parts) + 1, len(parts) + len(whole_groups[position])))
                 parts += [(group, command) for group in whole_groups[position]]
                 continue
             group = group_of_queued(self, database, queued, command)
-            if group is not router.multi_group_placeholder and not queued.runs_script:
+            needs_overlay = queued.runs_script or queued.all_shards or queued.is_range_command
+            if group is not router.multi_group_placeholder and not needs_overlay:
                 parts.append((group, command))
                 continue
-            if len(txn.command) > 1:
-                return ONCE_UNSUPPORTED % queued.name.encode()
-            if not all(commands[at][0].is_flush for at in whole_groups):
+            script = next((each for each, _ in commands if each.runs_script), None)
+            if once and (script or self.context.format < WITH_CROSS_SHARD_RECEIPTS):
+                return ONCE_UNSUPPORTED % (script or queued).name.encode()
+            lists_keys = not all(commands[at][0].is_flush for at in whole_groups)
+            if lists_keys and self.context.format < WITH_VALIDATED_LISTINGS:
                 return ALL_KEYS_UNSUPPORTED
             keys = [
                 (number, key)
                 for number, (each, args) in zip(databases, commands, strict=True)
                 for key in keys_of(each.command, args)
             ]
+            if once:
+                first_key = keys[0] if keys else (database, b"")
+                txn.once = RequestId(once, digest_of_transaction(resolved)), first_key
+            txn.request.size = sum([sum(map(len, args)) for _, args in commands])
             txn.execute = partial(self._run_on_overlay, connection, databases, resolved)
             self.cross_shard.fetcher.begin(txn, connection.database, keys)
             return None
         if not txn.watches and all(isinstance(part, bytes) for part in parts):
             self.order.send(txn, resp.array(cast("list[bytes]", parts)))
             return None
-        once = b"\0".join(txn.command[2:4])
         reads = not once and all(
             queued.kind == READ or isinstance(command, bytes)
             for (queued, _), command in zip(commands, resolved, strict=True)

@@ -53,6 +53,7 @@ class LockFreeReads(Stage):
             found[number] = keys[number], replies[0]
             for position, reply in zip(plan.parts[number].reply_positions, replies[1:], strict=True):
                 plan.replies[position] = reply
+            plan.parts[number].answered = True
 
         def done() -> None:
             if len(found) < len(keys):
@@ -89,7 +90,9 @@ class LockFreeReads(Stage):
 
         def done() -> None:
             if current == {number: [versions] for number, (_, versions) in found.items()}:
-                self.order.send(plan.txn, plan.combine_replies(plan.replies))
+                self.coordinator.answer([plan])
+            elif plan.reexecute is not None and (changed := _groups_with_new_versions(found, current)):
+                self.coordinator.retry(plan, CHANGED, changed[0])
             else:
                 otherwise()
 
@@ -109,8 +112,9 @@ class LockFreeReads(Stage):
 
         def on_read(errors: list[bytes]) -> None:
             if rejections := [error for error in errors if error not in TRANSIENT_ERRORS]:
-                self.retries.fail(plan.txn, rejections[0])
-            else:
+                for txn in plan.unanswered:
+                    self.retries.after_failed_read(txn, rejections[0])
+            if plan.unanswered:
                 done()
 
         reads = [
@@ -119,6 +123,17 @@ class LockFreeReads(Stage):
             if (group := self.router.serving_handle(number)) is not self.router.unknown_placeholder
         ]
         read_from_groups(reads, on_read, plan.txn.request.connection.protocol)
+
+
+def _groups_with_new_versions(found: Versions, current: dict[int, list[bytes]]) -> list[int]:
+    """Return the groups in which a key has certainly changed. A new deletion stamp may be another key's."""
+
+    def versions(reply: bytes) -> list[int]:
+        return [version for version, _ in decode_versions_reply(reply)]
+
+    return [
+        number for number, replies in current.items() if versions(replies[0]) != versions(found[number][1])
+    ]
 
 
 def _changes_to_watches(plan: CommitPlan, found: Versions) -> set[bool | None]:

@@ -5,7 +5,6 @@ only if none of them has changed.
 from __future__ import annotations
 
 from comity.formats.versions import WITH_MISSING_KEY_READS
-from comity.node.clients.command_info import ADDS
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.router import KeyRouter
 from comity.node.txn.commit.one_group import ConflictSet
@@ -61,7 +60,7 @@ def of_fetched_keys(
         for database, (key, _, _) in txn.watches
     ]
     accesses += [(database, *access) for database, outcome in outcomes.items() for access in outcome]
-    needs_memory = overlay.needs_memory or txn.request.info.admission_class == ADDS
+    needs_memory = overlay.needs_memory
     for database, key, read, commands in accesses:
         part = parts.of(router.tables[database].route_key(key))
         part.watches.append(read)
@@ -74,6 +73,7 @@ def of_fetched_keys(
                 part = parts.of(router.serving_handle(number))
                 part.watches.append(as_read(listing, result.digest))
                 part.commands.append([b"DBSIZE"])  # It locks the whole group until the commit.
+    parts.add_receipt(router, txn)
     for part in parts.values():
         if part.commands:
             part.watches = with_format_check(part.watches, overlay.format, not needs_memory)

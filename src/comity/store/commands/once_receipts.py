@@ -1,0 +1,89 @@
+"""CLIENT ONCE for a cross-shard request whose reply its coordinator has computed. Since cluster format 11.
+
+A retry runs on other values, and so may involve other groups. The whole reply is therefore kept by one group,
+the owner of the first key. It votes against a retry, and returns the first reply with that vote. The record
+is the one that a single group would keep, so a retry is recognized after a split or a merge too.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import msgspec
+
+from comity.formats.resp import OK
+from comity.formats.versions import FIRST
+from comity.store.command import command
+from comity.store.commands.migration import MALFORMED
+from comity.store.commands.once_parts import earlier_replies, encode_part, record_replies
+from comity.store.compat.arguments import integer
+from comity.store.compat.replies import translate_nulls
+from comity.store.errors import CommandError
+from comity.store.sessions.receipts import ANY_SCOPE, Receipt
+from comity.store.state.context import CommandContext
+
+RECEIPT = b"COMITY.RECEIPT"
+_WHOLE_TRANSACTION = [-1]
+"""The `OncePart.places` of the reply to EXEC itself."""
+
+
+class RequestId(NamedTuple):
+    """Identifies a request. For EXEC, `client` includes the sequence number, and `sequence` is 0."""
+
+    client: bytes
+    digest: bytes
+    sequence: int = 0
+    scope: int = ANY_SCOPE
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_id = msgspec.msgpack.Decoder(RequestId).decode
+
+
+def encode_receipt(request: RequestId, protocol: int, reply: bytes) -> list[bytes]:
+    """Return the COMITY.RECEIPT command, which must be the last of its group's part."""
+    return [RECEIPT, _encode(request), b"%d" % protocol, reply]
+
+
+def _request_of(args: list[bytes]) -> RequestId:
+    try:
+        return _decode_id(args[1])
+    except msgspec.MsgspecError:
+        raise CommandError(MALFORMED) from None
+
+
+def is_undecided(ctx: CommandContext, receipt: list[bytes]) -> bool:
+    """Return whether another attempt of a receipt's request is prepared in this group."""
+    return any(vote.effects and vote.effects[-1][:2] == receipt[:2] for vote in ctx.txns.votes.values())
+
+
+def earlier_reply(ctx: CommandContext, receipt: list[bytes]) -> bytes | None:
+    """Return the reply to a receipt's request if it was executed before, or None if it is new. Raise
+    `CommandError` if it must not be executed and its reply is not known.
+    """
+    client, digest, sequence, scope = _request_of(receipt)
+    if not sequence:
+        replies = earlier_replies(ctx, client, encode_part(digest, _WHOLE_TRANSACTION))
+        return None if replies is None else replies[0]
+    protocol, reply = ctx.clients.find_request(client, sequence, scope, digest, ctx.now_ms) or (0, None)
+    return reply if reply is None or protocol == ctx.protocol else translate_nulls(reply, ctx.protocol)
+
+
+def store_receipt(ctx: CommandContext, args: list[bytes]) -> bytes:
+    """COMITY.RECEIPT request protocol reply: store the reply to a committed request."""
+    (client, digest, sequence, scope), protocol = _request_of(args), integer(args[2])
+    if sequence:
+        ctx.clients.record(client, Receipt(sequence, scope, digest, protocol, args[3]), ctx.now_ms)
+    else:
+        record_replies(ctx, client, protocol, _encode(args[3:]), encode_part(digest, _WHOLE_TRANSACTION))
+    return OK
+
+
+# fmt: off
+COMMANDS = (
+    command(
+        "COMITY.RECEIPT request protocol reply", 4, "write internal", store_receipt, "transactions", "7.0.0",
+        "Store the reply to an exactly-once request across shards", min_format=FIRST,
+    ),
+)
+# fmt: on
