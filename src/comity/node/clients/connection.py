@@ -107,6 +107,8 @@ class Connection(msgspec.Struct, eq=False):
     """
     is_tentative: bool = False
     """Whether this internal connection runs a bundle, which gives up where a transaction would persist."""
+    may_lock: bool = True
+    """False for a bundle that gives up if it turns out to need two-phase commit."""
     proxied_group: int = NO_GROUP
     """For commands proxied from another node, the scheduling key (see `GroupHandle`) of the only local
     replica that may serve them. Otherwise `NO_GROUP`.
@@ -737,11 +739,12 @@ class Connection(msgspec.Struct, eq=False):
         )
 
     def fork_bundle(
-        self, number: int, now_ns: int, commands: list[tuple[CommandInfo, list[bytes]]]
+        self, number: int, now_ns: int, commands: list[tuple[CommandInfo, list[bytes]]], may_lock: bool
     ) -> Connection:
         """Return a tentative fork whose next command is the EXEC of a transaction with `commands`."""
         fork = self.fork(number, now_ns)
-        fork.is_tentative, fork.login, fork.options = True, self.login, self.options
+        fork.is_tentative, fork.may_lock = True, may_lock
+        fork.login, fork.options = self.login, self.options
         fork.multi.reopen(commands, {})
         fork.enqueue([[b"EXEC"]], 0)
         return fork

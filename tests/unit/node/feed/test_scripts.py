@@ -1,5 +1,6 @@
 """The events of scripts, whose writes the node rewrites before it logs them."""
 
+import pytest
 from tests.support.feed_consumer import Consumer, brief, cluster_with_feed
 
 
@@ -16,3 +17,11 @@ def test_key_that_a_script_across_groups_creates_and_deletes_gets_no_made_up_val
     script = "redis.call('SADD', KEYS[1], 'x') redis.call('DEL', KEYS[1]) redis.call('SET', KEYS[2], 'y')"
     client.pipeline(["EVAL", script, "2", "o:brief", "other"])
     assert brief(consumer.drain()) == [(b"del", b"o:brief", None)]
+
+
+@pytest.mark.parametrize("declared", [["1", "other"], ["1", "o:unused"]])
+def test_pipeline_with_scripts_across_groups_has_an_event_for_each_write(declared):
+    cluster, client = cluster_with_feed(nodes=1)
+    consumer = Consumer(cluster)
+    client.pipeline(*[["EVAL", "return redis.call('INCR', 'other')", *declared], "LPUSH o:list x"] * 6)
+    assert brief(consumer.drain()) == [(b"lpush", b"o:list", None)] * 6

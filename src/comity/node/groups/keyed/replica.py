@@ -781,7 +781,7 @@ class KeyedReplica(KeyedReplicaBase):
 
 def _throttled_keys(request: ClientRequest) -> int:
     """Return the number of keys that a request writes, or 0 for the node's own requests, such as eviction."""
-    if request.finish is not None or request.connection.is_internal:
+    if request.finish is not None or request.is_internal:
         return 0
     return sum(len(keys) for route, _, keys in request.validated if "write" in route.command.flags)
 

@@ -333,7 +333,7 @@ class ReplicaExecutor(Stage):
             # Only the coordinator of a two-phase commit is sure to learn its outcome.
             ticket.spans_groups = True
             self.retries.fail(txn, MOVED)
-        else:
+        elif txn.request.connection.may_lock or not self.retries.drops_bundle(txn):
             database = self.router.database_of(group.number)
             keys = sorted([(database, key) for key in txn.footprint if isinstance(key, bytes)])
             self.retries.start_over(txn)

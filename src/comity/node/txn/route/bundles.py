@@ -78,6 +78,8 @@ class Bundles(Commands):
 
     runner: ScriptRunner
     dispatch: Callable[[Connection], None]
+    has_feeds: Callable[[], bool]
+    """Returns whether any keyspace has a change feed."""
     _running: dict[ClientRequest, Bundle] = field(default_factory=dict)
     _running_commands: int = 0
     _paused_until_ns: int = 0
@@ -205,16 +207,21 @@ class Bundles(Commands):
     def _sends_notifications(self) -> bool:
         return bool(self.context.settings.text("notify-keyspace-events"))
 
+    def _may_lock(self) -> bool:
+        """Return whether a bundle may use two-phase commit, which can merge or rename the events of a key."""
+        return self.context.now_ns >= self._paused_until_ns and not (
+            self._sends_notifications() or self.has_feeds()
+        )
+
     def _pays(self, bundle: Bundle) -> bool:
         """Return whether a bundle is likely to be faster than its steps. Bundles that lock the same key would
-        wait for each other, and two-phase commit can change the names of keyspace events.
+        wait for each other.
         """
         if not bundle.takes_locks:
             return bundle.waits >= MIN_WAITS
         return (
             bundle.waits >= MIN_WAITS_WITH_LOCKS
-            and self.context.now_ns >= self._paused_until_ns
-            and not self._sends_notifications()
+            and self._may_lock()
             and all(bundle.keys.isdisjoint(other.keys) for other in self._running.values())
         )
 
@@ -225,7 +232,8 @@ class Bundles(Commands):
         request.begin(LOG, NO_GROUP)
         request.bar_pipelining()
         commands = [each for step in self._running[request].steps for each in step if _needs_group(each[0])]
-        fork = request.connection.fork_bundle(-self.context.next_request_id(), self.context.now_ns, commands)
+        number, now_ns = -self.context.next_request_id(), self.context.now_ns
+        fork = request.connection.fork_bundle(number, now_ns, commands, self._may_lock())
         fork.divert_output(partial(self._on_output, request, fork))
         self.dispatch(fork)
 

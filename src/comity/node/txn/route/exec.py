@@ -193,6 +193,8 @@ class ExecRouter(Stage):
         if (resolved := self._resolve(connection, commands, databases)) is None:
             return too_large_error(self.context)
         if spans_groups:
+            if not connection.may_lock and self.retries.drops_bundle(txn):
+                return None
             return self._route_across_groups(txn, commands, databases, resolved)
         if not has_scripts:
             self.committer.commit_exec(txn, group, resolved)
