@@ -341,7 +341,9 @@ class Components:
         self.cross_shard = CrossShardRouter(*stage, databases, fetcher, lock_free, self.coordinator)
         self.script_router = ScriptRouter(*stage, runner, self.speculator, fetcher)
         execs = ExecRouter(*stage, databases, nested, runner, self.speculator, committer, self.cross_shard)
-        self.bundles = Bundles(*common, runner, upcalls.dispatch, lambda: bool(control.catalogue.feeds))
+        self.bundles = Bundles(
+            *common, order, runner, upcalls.dispatch, lambda: bool(control.catalogue.feeds)
+        )
         self.multi, self.watches = MultiQueue(*common, order, execs), WatchCommands(*stage)
 
     def _build_control_and_status(self, seed: int, hooks: DriverHooks) -> None:

@@ -34,6 +34,7 @@ from comity.node.runtime.errors import (
 )
 from comity.node.txn.reply.order import ReplyOrder
 from comity.node.txn.transaction import Transaction
+from comity.store import execution
 from comity.store.commands import migration
 from comity.store.commands.two_phase import CHANGED, FORGOTTEN, LOCKED, REFUSED, REPLAY
 from comity.store.scripts.overlay import Overlay
@@ -77,6 +78,11 @@ def must_record_flushes(txn: Transaction, overlay: Overlay) -> bool:
         return False
     txn.unrecorded_flushes = overlay.script_flushes
     return bool(overlay.script_flushes)
+
+
+def may_have_committed(error: bytes) -> bool:
+    """Return whether an EXEC that got this error may have had an effect, and so must not be repeated."""
+    return error.startswith(b"-INDETERMINATE") or error == execution.INTERNAL_ERROR
 
 
 def is_starving(txn: Transaction) -> bool:

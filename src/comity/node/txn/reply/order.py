@@ -13,15 +13,17 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 
+from comity.formats import resp
 from comity.node.clients.command_info import LOCAL, LOG, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import NO_EXECUTOR, ClientRequest
 from comity.node.dispatch.local import Commands
 from comity.node.groups.base import GroupHandle
 from comity.node.runtime.errors import MOVED
-from comity.node.txn.transaction import Transaction
+from comity.node.txn.transaction import QueuedCommands, Transaction
 from comity.replica import LINEARIZABLE
 
+QUEUED = b"+QUEUED\r\n"
 _EXEC_SPELLINGS = frozenset({b"EXEC", b"exec"})
 """EXEC is left to the dispatcher without a lookup, which the dispatcher would repeat."""
 
@@ -78,6 +80,17 @@ class ReplyOrder(Commands):
             if txn.request.info.runs_script and not txn.request.done:
                 txn.request.connection.expect_plain_reply()
         self.clients.deliver([txn.request for txn in txns], replies)
+
+    def send_bundled(self, whole: ClientRequest, step: QueuedCommands, reply: bytes) -> None:
+        """Answer and count the next command or transaction of a bundle, as if it had run by itself."""
+        connection, (info, args) = whole.connection, step[-1]
+        if len(step) > 1:
+            connection.finish(len(step) - 1)
+            connection.add_replies([resp.OK, *[QUEUED] * (len(step) - 2)])
+            connection.begin_exec(step[1:-1])
+        connection.note_command(info.label)
+        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], whole.arrived_ns)
+        self.clients.deliver([request], [reply])
 
     def requeue(self, txn: Transaction) -> None:
         """Put a transaction back at the head of its connection's queue. Of several on one connection, the

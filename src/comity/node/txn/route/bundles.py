@@ -23,17 +23,17 @@ from comity.formats.reply_arrays import split_array
 from comity.formats.versions import WITH_WHOLE_REQUESTS
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, Connection
-from comity.node.clients.request import NO_EXECUTOR, ClientRequest
+from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.reply_estimate import ReplyEstimate
 from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.runtime.errors import NO_QUORUM, TIMEOUT_PREFIXES
 from comity.node.txn.lua.runner import ScriptRunner
 from comity.node.txn.participants import cross_shard_rejection
-from comity.node.txn.route.multi import QUEUED
+from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.retries import may_have_committed
 from comity.node.txn.transaction import QueuedCommands
 from comity.replica import LINEARIZABLE
-from comity.store import execution
 from comity.store.command_table import keys_of
 from comity.units import SECOND_NS
 
@@ -76,6 +76,7 @@ class Bundle(msgspec.Struct, eq=False):
 class Bundles(Commands):
     """The executor of bundles."""
 
+    order: ReplyOrder
     runner: ScriptRunner
     dispatch: Callable[[Connection], None]
     has_feeds: Callable[[], bool]
@@ -246,11 +247,11 @@ class Bundles(Commands):
         if reply[:1] == b"*":
             results = iter(split_array(reply))
             for step in bundle.steps:
-                self._answer(request, step, self._result(connection, step, results))
-        elif reply.startswith(b"-INDETERMINATE") or reply == execution.INTERNAL_ERROR:
+                self.order.send_bundled(request, step, self._result(connection, step, results))
+        elif may_have_committed(reply):
             for step in bundle.steps:
                 info = step[0][0]
-                self._answer(
+                self.order.send_bundled(
                     request, step, NO_QUORUM if info.kind == READ or info.name == "publish" else reply
                 )
         else:
@@ -270,17 +271,6 @@ class Bundles(Commands):
             for info, args in (step[1:-1] if len(step) > 1 else step)
         ]
         return resp.array(replies) if len(step) > 1 else replies[0]
-
-    def _answer(self, whole: ClientRequest, step: QueuedCommands, reply: bytes) -> None:
-        """Answer and count a step as if it had run by itself."""
-        connection, (info, args) = whole.connection, step[-1]
-        if len(step) > 1:
-            connection.finish(len(step) - 1)
-            connection.add_replies([resp.OK, *[QUEUED] * (len(step) - 2)])
-            connection.begin_exec(step[1:-1])
-        connection.note_command(info.label)
-        request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], whole.arrived_ns)
-        self.clients.deliver([request], [reply])
 
 
 def _needs_group(info: CommandInfo) -> bool:

@@ -15,13 +15,12 @@ from comity.node.dispatch.destructive import client_flush_target
 from comity.node.dispatch.local import Commands, Handler, entry_of, subcommand_error
 from comity.node.runtime.errors import OVERLOADED
 from comity.node.txn.participants import group_of_queued
-from comity.node.txn.reply.order import ReplyOrder
+from comity.node.txn.reply.order import QUEUED, ReplyOrder
 from comity.node.txn.route.exec import ExecRouter, busy_error, too_large_error
 
 ARGUMENT_OVERHEAD_BYTES = 50
 """The memory overhead of a queued argument, in addition to its length."""
 
-QUEUED = b"+QUEUED\r\n"
 NOT_ALLOWED_IN_MULTI = b"-ERR Command not allowed inside a transaction\r\n"
 SWAP_NOT_ATOMIC = b"-ERR SWAPDB changes the cluster's metadata, so it cannot be in a transaction\r\n"
 SEARCH_NOT_ATOMIC = b"-ERR %b is not supported in a transaction; send it without MULTI\r\n"
