@@ -75,6 +75,8 @@ THRESHOLDS: dict[str, tuple[int, ...]] = {
     "store.commands.migration.PART_BYTES": (40,),
     "store.scripts.fetched_keys.EXCERPTS_BEFORE_WHOLE_FETCH": (1, 2),
     "store.scripts.fetched_keys.MAX_EXCERPTS": (3,),
+    "store.scripts.fetched_keys.CHEAP_FETCH_BYTES": (1,),
+    "node.txn.execute.fetched.MAX_BORROWED_BYTES": (1, 2000),
     # Long scripts
     "short scripts.slice_work": (4000, 30_000, 30_000),
     "short scripts.reply_lines": (12,),

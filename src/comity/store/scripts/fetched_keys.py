@@ -35,8 +35,10 @@ from comity.store.values.value import KINDS, Value, new_value
 
 _decode = msgspec.msgpack.Decoder(list[Fetched]).decode
 
+EXCERPTS_BEFORE_WHOLE_FETCH = 2
+"""After this many excerpts of one value, the whole value is fetched if it is small enough."""
 CHEAP_FETCH_BYTES = 256 << 10
-"""A value of this size is fetched whole after two excerpts. Each further one multiplies the size by four."""
+"""The size that is small enough then. Each further excerpt multiplies it by four."""
 MAX_EXCERPTS = 64
 """After this many excerpts of one value, all its rows are requested, which fails if it is too large."""
 
@@ -178,7 +180,8 @@ class FetchedKeys(CommandContext):
         held = self.excerpts.get(key)
         if held is None:
             return []
-        is_cheap = held.rounds >= 2 and held.weight <= CHEAP_FETCH_BYTES << 2 * (held.rounds - 2)
+        further = held.rounds - EXCERPTS_BEFORE_WHOLE_FETCH
+        is_cheap = further >= 0 and held.weight <= CHEAP_FETCH_BYTES << 2 * further
         if held.rounds >= MAX_EXCERPTS or (is_cheap and 2 * held.weight < max_bytes):
             return None
         missing = sorted(
