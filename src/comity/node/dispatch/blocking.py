@@ -66,6 +66,8 @@ from comity.units import MILLISECOND_NS
 
 RETRY_MIN_NS = 2 * MILLISECOND_NS
 """The first delay after an attempt that a lock may have postponed. It grows to `POLL_MIN_NS`."""
+MAX_YIELD_NS = 500 * MILLISECOND_NS
+"""How long others may wait for a pop, which can outlast their deadlines."""
 
 _STREAM_ID = re.compile(rb"\d+-\d+")
 
@@ -101,6 +103,8 @@ class BlockedClients(Commands):
     _arrivals: int = 0
     _timeouts: RankedSet[Waiter] = field(default_factory=RankedSet)
     _polls: RankedSet[Waiter] = field(default_factory=RankedSet)
+    _awaited_pops: RankedSet[Waiter] = field(default_factory=RankedSet)
+    """The waiters that have an `on_attempt_answered`, ranked by the time at which it is due."""
     _wakes: deque[tuple[WaitKey, bytes, bool]] = field(default_factory=deque)
     """The arguments of the calls of `_wake` that are not completed. The first is in progress."""
     _catalogue_version: int = 0
@@ -291,7 +295,21 @@ class BlockedClients(Commands):
         """Record that a waiter's command is no longer in flight."""
         waiter.in_flight = False
         self.writes_in_flight.pop(waiter.request.connection.number, None)
+        self._release_others(waiter)
+
+    def can_wait_for(self, waiter: Waiter) -> bool:
+        """Return whether a pop in flight is recent, and nothing waits for it yet."""
+        age_ns = self.context.now_ns - waiter.request.arrived_ns
+        return waiter.on_attempt_answered is None and age_ns < MAX_YIELD_NS
+
+    def wait_for(self, waiter: Waiter, then: Callable[[], None]) -> None:
+        """Call `then` when a pop in flight is answered, or is `MAX_YIELD_NS` old."""
+        waiter.on_attempt_answered = then
+        self._schedule(self._awaited_pops, waiter, waiter.request.arrived_ns + MAX_YIELD_NS)
+
+    def _release_others(self, waiter: Waiter) -> None:
         if (answered := waiter.on_attempt_answered) is not None:
+            self._awaited_pops.discard(waiter)
             waiter.on_attempt_answered = None
             answered()
 
@@ -471,7 +489,7 @@ class BlockedClients(Commands):
             self._timeouts.discard(waiter)
             self._polls.discard(waiter)
         if not self.waiters:
-            self.timer.set(NEVER)
+            self.timer.set(self._awaited_pops.lowest_rank)
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
@@ -639,6 +657,8 @@ class BlockedClients(Commands):
         polling interval has elapsed.
         """
         now_ns = self.context.now_ns
+        for waiter in self._awaited_pops.up_to(now_ns):
+            self._release_others(waiter)
         for times in (self._timeouts, self._polls):
             for waiter in times.up_to(now_ns):
                 times.discard(waiter)
@@ -648,4 +668,6 @@ class BlockedClients(Commands):
                     self._time_out(waiter)
                 else:
                     self._retry(waiter)
-        self.timer.set(min(self._timeouts.lowest_rank, self._polls.lowest_rank))
+        self.timer.set(
+            min(self._timeouts.lowest_rank, self._polls.lowest_rank, self._awaited_pops.lowest_rank)
+        )

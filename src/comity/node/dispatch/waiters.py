@@ -82,7 +82,7 @@ class Waiter(msgspec.Struct, eq=False):
     finished: bool = False
     """Whether the client has been answered, has disconnected, or has had its command requeued."""
     on_attempt_answered: Callable[[], None] | None = None
-    """Called once, when the attempt in flight is answered."""
+    """Called once, when the attempt in flight is answered or has taken too long."""
 
     @property
     def expires_ns(self) -> int:

@@ -22,9 +22,9 @@ at_any_node = pytest.mark.parametrize("node", [MEMBER, GATEWAY], ids=["replica",
 class Queues(Cluster):
     """Four nodes, of which three store the keyspace `q`. `withholds` selects messages to keep back."""
 
-    def __init__(self, shards=1, replication="raft"):
+    def __init__(self, shards=1, replication="raft", deadline_ms=DEADLINE_MS):
         self.withholds, self.withheld = lambda *_: False, []
-        super().__init__(4, bounds=NodeLimits(request_deadline_ns=DEADLINE_MS * MILLISECOND_NS))
+        super().__init__(4, bounds=NodeLimits(request_deadline_ns=deadline_ms * MILLISECOND_NS))
         self.elect()
         self.run(100)
         self.admin = Client(self)
@@ -209,9 +209,9 @@ def test_push_that_overtakes_a_message_wakes_the_client(kind):
     assert has_job(worker.receive(within_ms=20))
 
 
-@pytest.mark.parametrize("fault", ["lost notice", "killed"])
+@pytest.mark.parametrize("fault", ["lost notice", "killed", "frozen"])
 def test_subscription_outlives_its_replica(fault):
-    cluster = Queues()
+    cluster = Queues(deadline_ms=5000)
     worker = cluster.worker(GATEWAY, "BLPOP {a} 0")
     cluster.run(10)
     source = cluster.hosts[GATEWAY].key_subscriptions.shards[cluster.group("q:a").number].source.peer
@@ -274,8 +274,8 @@ def popping_in_an_outage(node, shards=1):
     return cluster, worker
 
 
-@pytest.mark.parametrize("shards", [1])
-@pytest.mark.parametrize("node", ["leader", "follower"])
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize("node", ["leader", "follower", "no replica"])
 def test_pop_that_may_be_in_the_log_waits_for_its_outcome(node, shards):
     cluster, worker = popping_in_an_outage(node, shards)
     cluster.cut = set()
@@ -283,11 +283,23 @@ def test_pop_that_may_be_in_the_log_waits_for_its_outcome(node, shards):
     assert cluster.write("LLEN {a};LLEN {b}") == [0, 1]
 
 
-@pytest.mark.parametrize("shards", [1])
-@pytest.mark.parametrize("node", ["leader"])
+@pytest.mark.parametrize("shards", [1, 3])
+@pytest.mark.parametrize("node", ["leader", "no replica"])
 def test_pop_is_indeterminate_at_the_outage_limit(node, shards):
     _, worker = popping_in_an_outage(node, shards)
     assert worker.receive(within_ms=LIMIT_MS)[0].startswith("INDETERMINATE")
+
+
+def test_script_behind_an_overdue_pop_keeps_its_own_deadline():
+    cluster = Queues()
+    cluster.write("RPUSH {a} job")
+    cluster.run(100)
+    cluster.lose_majority()
+    worker = cluster.worker(MEMBER, "BLPOP {a} 0")
+    for _ in range(2):
+        script = cluster.worker(MEMBER, "EVAL redis.call('RPUSH',KEYS[1],1) 1 {a}")
+        assert script.receive(within_ms=2 * DEADLINE_MS)[0].startswith("CLUSTERDOWN")
+    assert worker.receive(within_ms=2) == []
 
 
 def test_pop_is_not_resent_after_its_client_has_left():
@@ -307,3 +319,20 @@ def test_waiters_with_nothing_in_the_log_get_clusterdown(shards):
     workers += [cluster.worker(node, "BRPOP {a} {b} 0") for node in cluster.hosts]
     cluster.run(2 * DEADLINE_MS)
     assert [str(worker.receive(within_ms=2))[2:13] for worker in workers] == ["CLUSTERDOWN"] * 8
+
+
+@pytest.mark.parametrize("replication", ["raft", "chain", "primary-backup"])
+def test_pop_that_commits_while_its_node_is_cut_off_is_delivered(replication):
+    cluster = Queues(1, replication)
+    cluster.write("RPUSH {a} job")
+    cluster.run(100)
+    leader = cluster.group("q:a").leader
+    node = leader % 3 + 1
+    cluster.cut = {(peer, node) for peer in cluster.hosts}
+    worker = cluster.worker(node, "BLPOP {a} 0")
+    cluster.run(5)
+    cluster.cut |= {(node, peer) for peer in cluster.hosts}
+    cluster.run(2 * DEADLINE_MS)
+    assert Client(cluster, leader)("LLEN q:a") == 0
+    cluster.cut = set()
+    assert has_job(worker.receive())

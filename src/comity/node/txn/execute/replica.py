@@ -198,9 +198,9 @@ class ReplicaExecutor(Stage):
         cell = group.machine.context.cell
         for waiter in self.blocked_clients.writes_in_flight.values():
             keys: set[object] = {key for number, key in waiter.keys if number == group.number and cell(key)}
-            if keys and waiter.on_attempt_answered is None:
+            if keys and self.blocked_clients.can_wait_for(waiter):
                 pop = ConflictSet(footprint=keys)
-                waiter.on_attempt_answered = partial(self._on_popped, group.number, queue, pop)
+                self.blocked_clients.wait_for(waiter, partial(self._on_popped, group.number, queue, pop))
                 queue.on_proposed(pop)
                 queue.has_yielded = True
 
