@@ -61,7 +61,7 @@ def test_a_failed_login_changes_nothing(cluster: AclCluster) -> None:
         b"-WRONGPASS"
     )
     held = cluster.hosts[1].clients.connections[connection]
-    assert (held.protocol, held.name) == (2, b"")
+    assert (held.protocol, held.options.name) == (2, b"")
     assert cluster.ask(1, connection, "ACL", "WHOAMI") == b"$3\r\napp\r\n"
 
 

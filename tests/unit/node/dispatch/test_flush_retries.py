@@ -64,7 +64,7 @@ def test_flushall_is_not_repeated_when_a_database_is_created_meanwhile(monkeypat
     flush = StalledFlush(monkeypatch, "FLUSHALL")
     assert Client(flush.cluster, 1, 2)("SET k v") == OK
     (request,) = flush.requests
-    request.connection.withdraw_outstanding()
+    request.connection.finish()
     flush.host.router.tables[1].default_owner.groups[1].submit(request)
     flush.host.context.dirty_groups[request.connection.group_id] = None
     assert flush.flusher.receive() == [OK]

@@ -255,7 +255,12 @@ class ExecRouter(Stage):
                 txn.once = RequestId(once, digest_of_transaction(resolved)), first_key
             txn.request.size = sum([sum(map(len, args)) for _, args in commands])
             txn.execute = partial(self._run_on_overlay, connection, databases, resolved)
-            self.cross_shard.fetcher.begin(txn, connection.database, keys)
+            begin = partial(self.cross_shard.fetcher.begin, txn, connection.database, keys)
+            if script and any(self.runner.awaits_lease(args) for _, args in commands):
+                self.order.accept(txn)
+                self.retries.catch_up(txn, begin)  # Otherwise the first attempt would be wasted.
+            else:
+                begin()
             return None
         if not txn.watches and all(isinstance(part, bytes) for part in parts):
             self.order.send(txn, resp.array(cast("list[bytes]", parts)))
