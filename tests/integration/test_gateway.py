@@ -55,3 +55,31 @@ def test_gateway_client_sees_no_error_when_leader_is_killed() -> None:
             assert set(status["groups"]) == {"default"}, "a gateway hosts no keyspace replica"
         finally:
             gateway.kill()
+
+
+def test_gateway_holds_a_stock_client_through_an_outage_but_not_comitys_own() -> None:
+    network = Loopback(range(1, 3))
+    with Cluster(1, network=network) as cluster:
+        cluster.start()
+        endpoint, data = network.endpoint(2), cluster.directory / "node-2"
+        command = [*serve_command(endpoint, cluster.endpoints, data, "rocksdb"), "--gateway"]
+        gateway = Node(endpoint, command, data.with_suffix(".log"), data, cluster.login)
+        stock = redis.Connection(host="127.0.0.1", port=endpoint.redis_port, db=1, socket_timeout=30)
+        try:
+            gateway.start()
+            until("the gateway is healthy", gateway.healthy, 20)
+            for args in (("CONFIG", "SET", "comity-outage", "wait"), ("SET", "n", 0)):
+                stock.send_command(*args)
+                assert stock.read_response() == b"OK"
+            cluster.node(1).kill()
+            stock.send_command("INCR", "n")
+            with comity.Client(nodes=[endpoint.redis_address], call_s=8, socket_timeout=8) as own:
+                with pytest.raises(redis.RedisError):
+                    own.get("n")
+                with gateway.client() as client:
+                    assert "errorstat_CLUSTERDOWN" in client.info("errorstats")
+            cluster.node(1).start()
+            assert stock.read_response() == 1
+        finally:
+            stock.disconnect()
+            gateway.kill()

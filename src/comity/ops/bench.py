@@ -18,6 +18,7 @@ import hiredis
 from comity.ops.login import Login, current
 from comity.ops.redis_connection import explain_error
 from comity.system.dialing import connect_to_any, resolve
+from comity.version import ASK_FOR_ERRORS
 
 CONNECT_TIMEOUT_S = 5.0
 REPLY_TIMEOUT_S = 30.0
@@ -106,6 +107,10 @@ class LoadGenerator:
                 if login.password:
                     await asyncio.wait_for(connection.log_in(login), REPLY_TIMEOUT_S)
                 connections.append(connection)
+                try:
+                    await asyncio.wait_for(connection.greet(ASK_FOR_ERRORS), REPLY_TIMEOUT_S)
+                except TimeoutError:
+                    raise UnreachableError(f"no response for {REPLY_TIMEOUT_S:g} s") from None
             began = time.perf_counter()
             for connection in connections:
                 connection.send()
@@ -156,8 +161,8 @@ class _Connection(asyncio.Protocol):
         self._sent_at = 0.0
         self._reader = hiredis.Reader()
         self._transport: asyncio.Transport | None = None
-        self._auth_reply: asyncio.Future[Any] | None = None
-        """The future for the reply to AUTH."""
+        self._greeting_reply: asyncio.Future[Any] | None = None
+        """The future for the reply to `greet`."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # Not isinstance: uvloop's transports are asyncio's in behaviour only.
@@ -167,13 +172,17 @@ class _Connection(asyncio.Protocol):
         if not self.done.done():
             self.done.set_exception(UnreachableError(f"connection lost: {exc or 'closed by the server'}"))
 
+    async def greet(self, args: tuple[Any, ...]) -> Any:
+        """Send a command before the first pipeline, and return its reply."""
+        assert self._transport is not None
+        reply = self._greeting_reply = asyncio.get_running_loop().create_future()
+        self._transport.write(hiredis.pack_command(args))
+        await asyncio.wait([reply, self.done], return_when=asyncio.FIRST_COMPLETED)
+        return (reply if reply.done() else self.done).result()
+
     async def log_in(self, login: Login) -> None:
         """Send AUTH before the first pipeline. Raise `UnreachableError` if the server rejects it."""
-        assert self._transport is not None
-        self._auth_reply = asyncio.get_running_loop().create_future()
-        args = ("AUTH", login.user or "default", login.password)
-        self._transport.write(hiredis.pack_command(args))  # type: ignore[arg-type]
-        reply = await self._auth_reply
+        reply = await self.greet(("AUTH", login.user or "default", login.password))
         if isinstance(reply, hiredis.ReplyError):
             raise UnreachableError(explain_error(reply))
 
@@ -189,8 +198,8 @@ class _Connection(asyncio.Protocol):
         reader = self._reader
         reader.feed(data)
         while (reply := reader.gets()) is not False:
-            if self._auth_reply is not None and not self._auth_reply.done():
-                self._auth_reply.set_result(reply)
+            if self._greeting_reply is not None and not self._greeting_reply.done():
+                self._greeting_reply.set_result(reply)
                 return
             self._pending_replies -= 1
             if isinstance(reply, hiredis.ReplyError):

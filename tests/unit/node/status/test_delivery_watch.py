@@ -179,7 +179,7 @@ def test_snapshot_disconnects_subscribers_and_serves_blocked_clients():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("change", ["REPLICAS 1", "REPLICATION chain REPLICAS 1"])
-def test_subscriber_is_disconnected_where_the_replica_is_taken_away(change):
+def test_subscriber_is_disconnected_or_served_where_the_replica_is_taken_away(change):
     cluster = cluster_with()
     subscribers = [waiting(cluster, node, "SUBSCRIBE __keyspace@0__:q:l") for node in cluster.hosts]
     assert Client(cluster)("SET q:k v") == OK
@@ -187,7 +187,11 @@ def test_subscriber_is_disconnected_where_the_replica_is_taken_away(change):
     cluster.run(2 * DEADLINE_MS)
     deaf = {each.connection for each in subscribers if not cluster.replica(each.node).observes_changes}
     assert len(deaf) == 2
-    assert cluster.closed == deaf
+    # The events of a migration's new group are relayed from its first write on.
+    assert cluster.closed == (set() if "chain" in change else deaf)
+    assert Client(cluster)("RPUSH q:l job") == 1
+    cluster.run(100)
+    assert all(b"rpush" in received(each) for each in subscribers if each.connection not in cluster.closed)
 
 
 @pytest.mark.slow
