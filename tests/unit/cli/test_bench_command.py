@@ -74,7 +74,7 @@ def test_every_request_is_sent_and_counted(server: Counting) -> None:
     done = run(server.port, "--requests", "400", "--clients", "4", "--pipeline", "5", "--json")
     assert done.exit_code == 0
     measured = {one["test"]: one for one in json.loads(done.output)}
-    assert server.commands == {b"SET": 400, b"GET": 400}
+    assert server.commands == {b"CLIENT": 8, b"SET": 400, b"GET": 400}
     assert measured["set"]["requests"] == measured["get"]["requests"] == 400
     assert server.connections == 8
     assert 0 < measured["set"]["p50_ms"] <= measured["set"]["p99_ms"] <= measured["set"]["worst_ms"]

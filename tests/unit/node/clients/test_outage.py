@@ -1,5 +1,6 @@
 """With `comity-outage wait`, clients see silence or a closed connection, and no command runs twice."""
 
+import random
 from itertools import permutations
 
 import pytest
@@ -136,3 +137,46 @@ def test_script_that_returns_an_outage_error_is_not_repeated():
     Client(cluster).send(["EVAL", "redis.call('INCR', 'n') return {err='CLUSTERDOWN mine'}", 0])
     cluster.run(1000)
     assert Client(cluster)("GET n") == b"1"
+
+
+def random_push(rng, key, number):
+    """Return commands that make `number` the last element and the length of a list, and their replies."""
+    push, script = f"RPUSH {key} {number}", "return redis.call('RPUSH', KEYS[1], ARGV[1])"
+    return rng.choice(
+        [
+            *[([push], [number])] * 3,
+            ([push, f"LLEN {key}", f"GET {key}:other"], [number, number, None]),
+            ([["EVAL", script, 1, key, number]], [number]),
+            (["MULTI", push, f"DEL {key}:other", "EXEC"], [OK, QUEUED, QUEUED, [number, 0]]),
+        ]
+    )
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_random_partitions_never_repeat_or_reorder_writes(seed):
+    rng = random.Random(seed)
+    cluster = waiting_cluster(
+        "KEYSPACE CREATE k " + ["REPLICAS 3", "SHARDS 3", "SHARDS 2 REPLICAS 1"][seed % 3]
+    )
+    expected = {Client(cluster, 1 + at % 3): [] for at in range(12)}
+    counts = dict.fromkeys(expected, 0)
+    for _ in range(30):
+        if rng.random() < 0.2:
+            cluster.cut = set(rng.sample(list(permutations(cluster.hosts, 2)), rng.choice([0, 4, 6])))
+        for client in rng.sample(list(expected), 3):
+            pipeline = []
+            for _ in range(rng.choice([1, 1, 4])):
+                counts[client] += 1
+                commands, replies = random_push(rng, f"k:{client.connection}", counts[client])
+                pipeline += commands
+                expected[client] += replies
+            client.send(*pipeline)
+        cluster.run(rng.choice([1, 100, 900]))
+    cluster.cut.clear()
+    cluster.run(6000)
+    for client, replies in expected.items():
+        found = client.receive(0)
+        assert found == (replies[: len(found)] if is_closed(client) else replies)
+        stored = list(map(int, Client(cluster)(f"LRANGE k:{client.connection} 0 -1")))
+        assert stored == (sorted(set(stored)) if is_closed(client) else list(range(1, counts[client] + 1)))
+    assert not all(map(is_closed, expected))
