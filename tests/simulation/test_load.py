@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from comity.node.control.acl_lease import AclLease
 from comity.simulator.campaign import LOAD_EVERY_SEEDS, Plan
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
@@ -88,6 +89,12 @@ def test_replica_that_falls_behind_fails_the_backlog_check() -> None:
     traffic = tuple(replace(each, node=1) for each in case.load.traffic)
     case = replace(case, duration_ms=8000, load=replace(case.load, traffic=traffic))
     assert _failed_check(case, (3,)) == "backlog"
+
+
+def test_lost_acl_lease_fails_a_seed_with_users() -> None:
+    case = next(case for case in map(load_case, range(50)) if case.load and case.load.has_users)
+    with patched_attributes(((AclLease, "_on_read_index", lambda self, outcome: None),)):
+        assert _failed_check(case) == "unavailable"
 
 
 def test_write_that_all_replicas_lose_fails_the_data_check() -> None:

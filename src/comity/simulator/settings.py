@@ -239,6 +239,8 @@ class Load(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     stored_hashes: int = 0
     maxmemory: int = 0
     policy: str = "noeviction"
+    has_users: bool = False
+    """Whether the cluster has ACL users, so that a node serves clients only while it holds its ACL lease."""
 
 
 class Case(msgspec.Struct, frozen=True, kw_only=True):

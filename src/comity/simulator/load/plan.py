@@ -32,7 +32,7 @@ CATCH_UP_FACTOR = 3
 
 def load_case(seed: int, protocol: str = "raft", theme: str = "") -> Case:
     """Return the load part of a seed. Consecutive seeds take the `THEMES` in turn, unless one is given, as
-    for a mutant. Only the former may have several shards, or a partition in place of a crash.
+    for a mutant. Only the former may have several shards, users, or a partition in place of a crash.
     """
     is_varied = not theme
     theme = theme or list(THEMES)[seed % len(THEMES)]
@@ -108,6 +108,8 @@ class _Planner:
             node = self.load.traffic[-1].node % NODES + 1  # The writer must stay with the majority.
             partitions = tuple(replace(fault, kind="isolate", nodes=(node,)) for fault in self.case.faults)
             self.case = replace(self.case, faults=partitions)
+        if not self.case.faults:  # A node that returns rejects commands until it has a new ACL lease.
+            self.load = replace(self.load, has_users=stream.chance(0.5))
 
     def require_snapshot(self) -> None:
         """Keep no backlog for an absent node, so that a crash of seconds stands for a long outage."""

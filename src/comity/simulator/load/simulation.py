@@ -121,6 +121,8 @@ class LoadSimulation(Simulation):
 
     def _setup(self) -> Iterator[Request]:
         load, commands, prefix = self._load, self._commands("setup"), self._prefix
+        if load.has_users:
+            yield Request(["ACL", "SETUSER", "app", "on"])
         if load.maxmemory:
             yield Request(["CONFIG", "SET", f"{prefix}maxmemory-policy", load.policy])
             yield Request(["CONFIG", "SET", f"{prefix}maxmemory", load.maxmemory])
