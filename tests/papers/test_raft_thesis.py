@@ -10,7 +10,7 @@ from tests.support.protocols.raft_cluster import Cluster, members_of, sent, with
 
 from comity.protocols.raft import RaftOptions
 from comity.protocols.raft.configurations import apply_change, enter_joint, leave_joint
-from comity.protocols.raft.elections import FOLLOWER, LEADER, PRE_CANDIDATE
+from comity.protocols.raft.elections import CANDIDATE, FOLLOWER, LEADER, PRE_CANDIDATE
 from comity.protocols.raft.messages import (
     Append,
     AppendReply,
@@ -154,6 +154,50 @@ def test_3_10_timeout_now_is_accepted_only_from_current_leader() -> None:
     cluster.receive(2, 3, TimeoutNow(1))
     cluster.receive(2, 1, TimeoutNow(0))
     assert cluster[2].elections.role is FOLLOWER
+    cluster.check()
+
+
+def test_3_10_target_that_catches_up_at_the_last_moment_has_time_to_win() -> None:
+    cluster = cluster_with_leader()
+    cluster.cut = {(3, 1)}
+    cluster.propose(1, b"a")
+    cluster.administer(1, TransferLeadership(3))
+    cluster.run(475 * MS)
+    cluster.cut = {(1, 3)}
+    cluster.receive(1, 3, AppendReply(1, 2))
+    cluster.run(300 * MS)
+    assert rejection_reason(cluster, 1, cluster.propose(1, b"b")) == REASON_BUSY
+    cluster.heal()
+    cluster.receive(3, 1, TimeoutNow(1))
+    cluster.settle()
+    assert (cluster.leader(), cluster[3].term) == (3, 2)
+    cluster.check()
+
+
+def test_3_10_leader_deposed_by_an_aborted_transfer_is_reelected_at_once() -> None:
+    cluster = cluster_with_leader()
+    cluster.administer(1, TransferLeadership(3))
+    cluster.network.clear()
+    cluster.cut = {(1, 3)}
+    cluster[1].peer_lost(cluster.now_ns, 3)
+    cluster.run(10 * MS)
+    cluster.propose(1, b"a")
+    cluster.settle()
+    cluster.heal()
+    cluster.receive(3, 1, TimeoutNow(1))
+    cluster.run(50 * MS)
+    assert (cluster[1].leader, cluster[1].term) == (1, 3)
+    cluster.check()
+
+
+def test_3_10_busy_candidate_reads_its_votes_before_it_campaigns_again() -> None:
+    cluster = cluster_with_leader()
+    cluster.receive(3, 1, TimeoutNow(1))
+    cluster.now_ns = cluster[3].deadline_ns + 200 * MS
+    cluster[3].wake(cluster.now_ns)
+    assert cluster[3].elections.role is CANDIDATE
+    cluster.settle()
+    assert (cluster.leader(), cluster[3].term) == (3, 2)
     cluster.check()
 
 

@@ -191,19 +191,20 @@ class Elections:
 
     def on_timer(self, now_ns: int) -> None:
         """Handle the election timer: campaign, unless the leader has been heard from in the meantime."""
+        due_ns = self.deadline_ns
         if self.role is FOLLOWER:
             extension_ns = self.context.timeout_extension_ns() if self.leader else 0
             if extension_ns and now_ns < self.leader_contact_ns + self.timeout_ns + extension_ns:
                 self.deadline_ns = now_ns + self.options.election_ns  # The extension may end sooner.
                 return
-            due_ns = max(self.deadline_ns, self.leader_contact_ns + self.adaptive_timeout_ns())
-            late = now_ns - due_ns > self.options.campaign_ns and not self.grace_given
-            if due_ns > now_ns or late:
-                # A late timer means that this process was paused. Heartbeats may be waiting in its sockets,
-                # so allow one grace period to read them.
-                self.grace_given = late
-                self.deadline_ns = now_ns + self.options.campaign_ns if late else due_ns
-                return
+            due_ns = max(due_ns, self.leader_contact_ns + self.adaptive_timeout_ns())
+        late = now_ns - due_ns > self.options.campaign_ns and not self.grace_given
+        if due_ns > now_ns or late:
+            # A late timer means that this process was paused. Heartbeats or votes may be waiting in its
+            # sockets, so allow one grace period to read them.
+            self.grace_given = late
+            self.deadline_ns = now_ns + self.options.campaign_ns if late else due_ns
+            return
         self.grace_given = False
         self.campaign(now_ns)
 
@@ -427,8 +428,12 @@ class Elections:
             return
         up_to_date = self.is_up_to_date(message.last_index, message.last_term)
         if message.term > self.term:
+            led = self.role is LEADER
             self.become_follower(now_ns, message.term, 0, vote=sender if up_to_date else 0)
             self.transferring = message.transfer
+            if led and message.transfer and message.last_index < self.log.commit:
+                # The target of an aborted transfer lacks a committed entry, so it cannot win.
+                self.deadline_ns, self.leader_contact_ns = now_ns, LONG_AGO_NS
         elif up_to_date and self.vote == 0 and self.leader == 0:
             if self.role is PRE_CANDIDATE:
                 self.become_follower(now_ns, self.term, 0)

@@ -101,7 +101,7 @@ class RaftLeader:
         if self.quiescence.proposal_round or self.quiescence.quiesced:
             self.quiescence.end(now_ns)
         if self.transfer.target:
-            self.transfer.advance()
+            self.transfer.advance(now_ns)
         self.followers.has_pending_sends = False
         self.start_read_round(now_ns)
         self.followers.replicate(now_ns, self.log.last)

@@ -27,7 +27,7 @@ class LeadershipTransfer:
     def __init__(self, followers: Replicator, timeout_ns: int) -> None:
         self.followers = followers
         self.timeout_ns = timeout_ns
-        """How long a transfer may take before it is aborted."""
+        """How long the target may take to catch up, and then to ask for votes."""
         self.target: NodeId = 0
         """The target of the transfer, or 0 if none is in progress."""
         self.request: RequestId | None = None
@@ -77,11 +77,13 @@ class LeadershipTransfer:
             self.followers.log.disk.effects.reply.append(Reply(self.request, outcome))
             self.request = None
 
-    def advance(self) -> None:
+    def advance(self, now_ns: int) -> None:
         """Send TimeoutNow once the target has the whole log."""
         peer = self.followers.progress.get(self.target)
         if peer is not None and not self.timeout_now_sent and peer.match == self.followers.log.last:
             self.timeout_now_sent, self.timeout_now_term = True, self.followers.term
+            # TimeoutNow cannot be recalled. After a new entry, the target would depose us and still lose.
+            self.deadline_ns = now_ns + self.timeout_ns
             self.send_timeout_now()
 
     def send_timeout_now(self) -> None:
