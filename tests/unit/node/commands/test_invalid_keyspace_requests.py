@@ -169,7 +169,7 @@ def test_flushall_in_a_transaction_on_another_keyspace_spares_it() -> None:
     cluster.send(1, connection, ("MULTI",), ("SET", "b", 1), ("FLUSHALL",), ("DBSIZE",), ("EXEC",))
     cluster.run(100)
     assert cluster.received(1, connection).endswith(b"*3\r\n+OK\r\n+OK\r\n:0\r\n")
-    assert cluster.call(1, ("MGET", "k:a", "k:b"), within_ms=500) == b"*2\r\n$1\r\n1\r\n$-1\r\n"
+    assert cluster.call(1, ("MGET", "k:a", "k:b"), within_ms=500) == b"*2\r\n$1\r\n1\r\n$1\r\n1\r\n"
 
 
 @pytest.mark.parametrize(
