@@ -131,7 +131,6 @@ def test_commands_that_do_nothing_leave_no_event():
         ["WATCH k", "SET k w", "MULTI", "FLUSHDB", "EXEC"],
         ["MULTI", "FLUSHALL", "NOSUCH", "EXEC"],
         ["MULTI", "FLUSHALL", "DISCARD"],
-        ["SELECT 1", "MULTI", "FLUSHDB", "EXEC", "SELECT 0"],  # It has two shards.
         [["EVAL_RO", "redis.call('flushall')", 0]],
         [script("if false then redis.call('flushall') end")],
         ["SWAPDB 0 1", "SWAPDB 1 1", "KEYSPACE DROP missing DELETE"],
@@ -140,6 +139,15 @@ def test_commands_that_do_nothing_leave_no_event():
         client.pipeline(*commands)
         assert summary(cluster) == [], commands
     assert client("EXISTS k") == 1
+
+
+@pytest.mark.parametrize(
+    "commands", ["MULTI;FLUSHDB;EXEC", "MULTI;FLUSHDB;CLIENT ONCE c 1 EXEC", "CLIENT ONCE c 1 FLUSHDB"]
+)
+def test_atomic_flush_of_two_shards_is_one_event(commands):
+    cluster, client = filled()
+    assert client.pipeline("SELECT 1", *commands.split(";"), "DBSIZE")[-1] == 0
+    assert len(summary(cluster)) == 1
 
 
 def test_event_has_user_and_time_and_survives_a_restart():

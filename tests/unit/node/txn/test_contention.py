@@ -123,6 +123,23 @@ def test_fields_of_a_large_hash_cost_no_round_trip_each(node, step):
     assert cluster.wall_ms - began_ms < 60 * (11 if node == GATEWAY else 3)
 
 
+def test_pipelines_of_scripts_on_the_same_keys_share_a_commit():
+    cluster = sharded()
+    clients = [Client(cluster) for _ in range(3)]
+    send_together(*[(client, SCRIPT * 3) for client in clients])
+    assert [reply[0] for client in clients for reply in client.receive(3)] == [*range(1, 10)]
+    assert cluster.hosts[1].coordinator.core.floor == 1
+
+
+def test_concurrent_attempts_of_one_request_take_effect_once():
+    cluster = sharded(10)
+    clients = [Client(cluster, node) for node in cluster.hosts]
+    assert clients[0]("RPUSH k:a w x y z") == 4
+    send_together(*[(client, [("CLIENT", "ONCE", "me", 1, "RPOPLPUSH", "k:a", "k:b")]) for client in clients])
+    assert [client.receive() for client in clients] == [[b"z"]] * 4
+    assert clients[0].pipeline("LLEN k:a", "LLEN k:b") == [3, 1]
+
+
 def test_lagging_replica_gives_no_stale_result():
     cluster = sharded()
     leader = cluster.hosts[1].router.tables[0].route_key(b"k:a").leader

@@ -142,6 +142,14 @@ def test_request_id_is_recognized_across_a_reshard():
     assert client.pipeline(first, second, "LLEN k:la") == [b"c", b"b", 1]
 
 
+def test_transaction_with_a_flush_is_not_repeated_after_a_reshard():
+    client, transaction = Client(started(1)), ("MULTI", "FLUSHDB", "CLIENT ONCE me 1 EXEC")
+    reshard(client, "SHARDS 2")
+    assert client.pipeline(*transaction, "SET k v")[-2:] == [[OK], OK]
+    reshard(client, "SHARDS 3")
+    assert client.pipeline(*transaction, "GET k")[-2:] == [[OK], b"v"]
+
+
 def test_range_in_a_transaction_covers_all_shards():
     client = Client(started(1))
     assert client("KEYSPACE CREATE k REPLICATION raft PARTITION range") == OK

@@ -64,7 +64,7 @@ BYTES_PER_ARGUMENT = 64
 """This much fetched data is expected to cost as much time as one argument of a request."""
 MAX_BORROWED_BYTES = 8 << 20
 """How much of each database an optimistic run may read from local replicas."""
-MAX_BATCH_NS = 50 * MILLISECOND_NS
+MAX_BATCH_NS = 150 * MILLISECOND_NS
 """The time after which no further transaction joins a run."""
 MAX_YIELD_NS = 50 * MILLISECOND_NS
 """The longest that an attempt waits for blocking commands."""

@@ -63,6 +63,7 @@ class Bundle(msgspec.Struct, eq=False):
     keys: set[tuple[int, bytes]] = set()
     """The declared keys, with their database."""
     has_scripts: bool = False
+    cross_shard_scripts: int = 0
     has_publications: bool = False
 
     @property
@@ -190,6 +191,7 @@ class Bundles(Commands):
                 groups.update(dict.fromkeys(owners))
                 bundle.keys.update([(connection.database, key) for key in keys])
                 bundle.has_scripts |= info.runs_script
+                bundle.cross_shard_scripts += info.runs_script and len(set(owners)) > 1
         if not all(group in bundle.groups or self._accepts(connection, group) for group in groups):
             return None
         bundle.steps.append(step)
@@ -220,6 +222,8 @@ class Bundles(Commands):
         """
         if not bundle.takes_locks:
             return bundle.waits >= MIN_WAITS
+        if bundle.cross_shard_scripts > 1:  # They would lock anyway, and bundles of them share a commit.
+            return bundle.waits > 1 and self._may_lock()
         return (
             bundle.waits >= MIN_WAITS_WITH_LOCKS
             and self._may_lock()

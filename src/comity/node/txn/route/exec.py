@@ -224,13 +224,16 @@ class ExecRouter(Stage):
         track_reads(connection, [args for _, args in commands])
         parts: list[tuple[GroupHandle, list[bytes]] | bytes] = []
         repeats: set[int] = set()  # The positions in `parts` at which a flush is repeated for another group.
+        # Repeats enter the digest of CLIENT ONCE, so a retry after a reshard would not be recognized. Older
+        # formats have no other way to flush several databases.
+        may_repeat = not once or (self.context.format < WITH_CROSS_SHARD_RECEIPTS and len(router.tables) > 1)
         for position, ((queued, _), database, command) in enumerate(
             zip(commands, databases, resolved, strict=True)
         ):
             if isinstance(command, bytes):
                 parts.append(command)
                 continue
-            if queued.is_flush or (queued.all_shards and len(whole_groups[position]) == 1):
+            if queued.all_shards and (len(whole_groups[position]) <= 1 or (queued.is_flush and may_repeat)):
                 repeats.update(range(len(parts) + 1, len(parts) + len(whole_groups[position])))
                 parts += [(group, command) for group in whole_groups[position]]
                 continue
