@@ -13,7 +13,7 @@ from comity.formats import resp
 from comity.formats.versions import WITH_PARTIAL_RELAYS, WITH_RELAY_PROGRESS
 from comity.node.auth.acl import NO_PERMISSIONS
 from comity.node.clients.client_state import Input, Login, Tracing
-from comity.node.clients.command_info import LOG, READ
+from comity.node.clients.command_info import LOG, READ, without_once
 from comity.node.clients.connection import UNUSED_PARSER, Connection
 from comity.node.clients.probe_traffic import accesses_probe_key
 from comity.node.clients.request import ClientRequest
@@ -23,12 +23,14 @@ from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
+from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import are_valid_group_commands, submit
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED, REPLICA_BEHIND, TIMEOUT_PREFIXES
 from comity.node.runtime.spans import parse_traceparent
 from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
+from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import REFUSED
 from comity.store.sessions.tickets import FENCED
 
@@ -125,6 +127,8 @@ class ProxyServer(Commands):
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             self.dispatch(connection)
             return
+        elif first == b"EXEC" and not self._owns_transaction(group, relay.commands[0]):
+            rejection = MOVED
         else:
             removes = bool(self.admission.disk.problems) and only_removes(relay.commands[0])
             error = self.admission.rejection(group, first == b"EXEC", removes) if group.has_log else MOVED
@@ -146,6 +150,21 @@ class ProxyServer(Commands):
         connection.queue.clear()
         for _ in relay.commands:
             self.clients.answer(connection, rejection)
+
+    def _owns_transaction(self, group: GroupHandle, command: list[bytes]) -> bool:
+        """Return whether a group has all keys of an encoded EXEC. The log cannot tell, because the batch will
+        carry this node's catalogue version, which may be newer than the sender's.
+        """
+        table = self.router.tables[self.router.database_of(group.number)]
+        if table.sole_owner is group:
+            return True
+        watched, commands = decode_exec(command)
+        owners = set(map(table.route_key, watched))
+        for args in map(without_once, filter(None, commands)):
+            info = self.admission.command_index.find(args[0])
+            if info is not None and info.min_args <= len(args) <= info.max_args:
+                owners.add(table.route_in_transaction(info, args))
+        return owners <= {group}
 
     def _create_connection(self, relayed: ProxiedRequest) -> Connection:
         number, relay = relayed.group_id, relayed.relay

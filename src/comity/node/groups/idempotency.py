@@ -22,8 +22,8 @@ from comity.store.sessions.client_sessions import UNKNOWN_CLIENT
 UNKNOWN_CLIENT_REPLY = b"-" + UNKNOWN_CLIENT + b"\r\n"
 IDEMPOTENT_COMMANDS = frozenset({SETTLE, *(command.name for command in two_phase.COMMANDS)})
 """The names of the internal commands that are safe to send repeatedly."""
-COMMITS = frozenset({b"EXEC", b"COMITY.EFFECTS"})
-"""The internal writes that get a ticket, because a client waits for them."""
+COMMIT = b"COMITY.EFFECTS"
+"""The internal write that gets a ticket, because a client waits for it."""
 UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
 NODE_CLIENT_PREFIX = b"node:"
@@ -119,7 +119,7 @@ class ProxyRequestIds:
         if (
             logged
             and self.context.format >= WITH_TICKETS
-            and (not request.is_internal or (request.count == 1 and request.commands[0][0] in COMMITS))
+            and (not request.is_internal or (request.count == 1 and request.commands[0][0] == COMMIT))
         ):
             return InflightRequest(request, target, request.commands, ticket=self.next_ticket())
         kinds = [

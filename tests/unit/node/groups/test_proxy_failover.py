@@ -163,3 +163,16 @@ def test_evicted_channel_is_replaced_and_never_repeats_a_write(command: Command)
     cluster.run(3000)
     assert cluster.received(GATEWAY, client).startswith(b"-INDETERMINATE")
     assert cluster.ask(*command) == b":3\r\n"
+
+
+def test_requests_that_arrive_after_a_cutover_run_in_the_new_shards() -> None:
+    cluster = Shard()
+    clients = cluster.begin(messages.KIND_RELAY)
+    cluster.send(2, cluster.connect(2), ("KEYSPACE", "ALTER", "o", "SHARDS", 4))
+    cluster.run(300)
+    router = cluster.hosts[LEADER].router
+    assert len(router.tables[0].owners[b"o"].groups) == 4
+    assert cluster.held[0][0] in router.replicas
+    cluster.release()
+    cluster.run(1000)
+    cluster.check_executed_once(clients)
