@@ -70,15 +70,18 @@ class InflightRequest(msgspec.Struct, eq=False):
     def checked_replies(self, replies: list[bytes]) -> list[bytes]:
         """Return the replies, with rejected writes changed to indeterminate if the request was retried.
 
-        A rejection covers only the last attempt. An earlier attempt may have been executed.
+        A rejection covers only the last attempt. An earlier attempt may have been executed. A request ID
+        follows keys that have moved, but a vote does not.
         """
         if not self.retried or len(replies) != len(self.client_request.validated):
             return replies
         return [
             INDETERMINATE
-            if route.kind != READ and reply.startswith(NOT_EXECUTED_PREFIXES) and reply != MOVED
+            if route.kind != READ
+            and reply.startswith(NOT_EXECUTED_PREFIXES)
+            and (reply != MOVED or args[0] == two_phase.PREPARE)
             else reply
-            for (route, _, _), reply in zip(self.client_request.validated, replies, strict=True)
+            for (route, args, _), reply in zip(self.client_request.validated, replies, strict=True)
         ]
 
 

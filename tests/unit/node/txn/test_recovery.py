@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 from tests.support.memory_client import Client, started
 
+from comity.node.groups.idempotency import InflightRequest
+from comity.node.groups.internal_requests import COMMAND_INFO_BY_NAME
 from comity.node.groups.log.replica import LogReplica
+from comity.node.runtime import errors
 from comity.node.runtime.errors import INDETERMINATE
 from comity.node.txn.commit import coordinator as coordinator_module
 from comity.protocols.two_phase import Step
+from comity.store.commands.two_phase import PREPARE
 
 
 def delay(coordinator, is_delayed):
@@ -145,3 +151,11 @@ def test_migrated_shard_without_a_worker_keeps_an_outcome_that_another_shard_nee
         resume()
     assert is_deleted_within(cluster, source, 8)
     assert admin("MGET a:x b:x") == [b"1", b"1"]
+
+
+@pytest.mark.parametrize(("retried", "reply"), [(False, errors.MOVED), (True, errors.INDETERMINATE)])
+def test_resent_prepare_may_have_voted_in_a_group_that_is_gone(retried, reply):
+    request = SimpleNamespace(validated=[(COMMAND_INFO_BY_NAME[PREPARE], [PREPARE], [])])
+    assert InflightRequest(request, 1, [[PREPARE]], retried=retried).checked_replies([errors.MOVED]) == [
+        reply
+    ]
