@@ -21,11 +21,10 @@ PAGE = Path(__file__).resolve().parents[2] / "docs" / "concepts" / "guarantees.m
 CAUSES = {
     allowed.FAULTS: "a node, link or disk fails",
     allowed.MIGRATION: "keys migrate",
-    allowed.SHARDS: "a database has several shards or keyspaces",
-    allowed.DATABASES: "several databases are in use",
+    allowed.UPGRADE: "an upgrade is not finalized",
     allowed.KILLS: "a script is killed",
     allowed.LONG_SCRIPTS: "a script runs long",
-    allowed.RESTARTS: "the node has restarted or missed messages",
+    allowed.RESTARTS: "no reachable node has the script",
     allowed.CONTENTION: "conflicts outlast the request deadline",
 }
 

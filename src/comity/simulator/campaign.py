@@ -19,6 +19,7 @@ from comity.simulator.load.plan import load_case
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
+from comity.simulator.rounds.deployments import with_deployment
 from comity.simulator.rounds.plan import PROTOCOLS, generated_case, with_slow_hardware, with_suitable_faults
 from comity.simulator.scenario import Choice
 from comity.simulator.settings import Case
@@ -117,7 +118,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
         mixed = self.mixed if may_upgrade else None
         case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
-        return with_suitable_faults(self.choice.applied(with_slow_hardware(case)))
+        return with_suitable_faults(self.choice.applied(with_slow_hardware(with_deployment(case))))
 
     def load_case(self, seed: int) -> Case:
         """Return the load part of `seed`. The user's choice can remove its faults, but adds none."""

@@ -70,6 +70,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     """Number of clients whose CLIENT ONCE requests are remembered for deduplication; 0 for the default."""
     earlier: tuple[int, ...] = ()
     """Nodes that run the previous release until an "upgrade" fault."""
+    gateways: tuple[int, ...] = ()
+    """In the generated workload, the nodes that join as gateways before the first round."""
     latencies_us: tuple[tuple[int, ...], ...] = ()
     """If not empty, the one-way latency of each link, indexed by source and target."""
     zones: tuple[str, ...] = ()

@@ -19,7 +19,7 @@ Sent = tuple[str, bytes | None, int, int]
 """A command, its reply, and the times of both."""
 
 
-def fits(clients: list[list[Sent]], after: dict[str, str], *causes: str) -> bool:
+def fits(clients: list[list[Sent]], after: dict[str, str], *causes: str, **patience: int) -> bool:
     connections = [
         ConnectionHistory(
             number,
@@ -33,6 +33,7 @@ def fits(clients: list[list[Sent]], after: dict[str, str], *causes: str) -> bool
     history = RoundHistory(
         0, connections, {}, data, rules, lambda key: key if allowed.SHARDS in causes else 0
     )
+    history.patience = allowed.Patience(**patience)
     return find_fault(Model(), history) is None
 
 
@@ -51,6 +52,34 @@ def test_refused_command_needs_a_cause_and_has_no_effect() -> None:
     assert fits(clients, {}, allowed.FAULTS)
     assert not fits(clients, {"a": "1"}, allowed.FAULTS)
     assert not fits(clients, {})
+
+
+@pytest.mark.parametrize(("text", "deadline_ns"), [("SET a 1", 100), ("BRPOP a 0", 1000)])
+def test_outcome_may_be_unknown_only_after_the_deadline(text: str, deadline_ns: int) -> None:
+    def fits_at(end_ns: int) -> bool:
+        return fits([[(text, UNKNOWN, 0, end_ns)]], {}, allowed.FAULTS, deadline_ns=100, pop_deadline_ns=1000)
+
+    assert fits_at(deadline_ns)
+    assert not fits_at(deadline_ns * 9 // 10)
+
+
+@pytest.mark.parametrize("reply", [UNKNOWN, REFUSED, None])
+def test_hidden_outage_may_only_close_the_connection(reply: bytes | None) -> None:
+    assert fits([[("SET a 1", reply, 0, 5)]], {}, allowed.FAULTS, hides_outages=True) == (reply is None)
+
+
+def test_shards_cause_crossslot_only_during_an_upgrade() -> None:
+    clients = [[("BRPOP a b 1", b"-CROSSSLOT Keys in request\r\n", 0, 5)]]
+    assert not fits(clients, {}, allowed.SHARDS, allowed.FAULTS)
+    assert fits(clients, {}, allowed.SHARDS, allowed.UPGRADE)
+
+
+def test_pipelined_read_overtakes_a_command_of_another_shard_but_no_transaction() -> None:
+    other = [("SET b 1", OK, 1, 2), ("GET a", NULL, 3, 4)]
+    read, after = ("GET b", NULL, 0, 9), {"a": "1", "b": "1"}
+    multi = [("MULTI", OK, 0, 9), ("SET a 1", QUEUED, 0, 9), ("EXEC", resp.array([OK]), 0, 9)]
+    assert fits([[("SET a 1", OK, 0, 9), read], other], after, allowed.SHARDS)
+    assert not fits([[*multi, read], other], after, allowed.SHARDS)
 
 
 def test_transaction_with_unknown_outcome_happens_later_or_never_but_whole() -> None:

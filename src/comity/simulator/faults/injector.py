@@ -572,10 +572,13 @@ class Nemesis:
 
     # -- members
 
+    def add_learner(self, node: int) -> None:
+        """Request that a node be added as a learner."""
+        self._administer(AddMember(next(member for member in self.cluster.members if member.node == node)))
+
     def restore_member(self, node: int) -> None:
         """Request that a node be added back as a learner, and promoted to a voter a little later."""
-        member = next(member for member in self.cluster.members if member.node == node)
-        self._administer(AddMember(member))
+        self.add_learner(node)
         self.world.after(900 * MILLISECOND_NS, self._administer, PromoteMember(node))
 
     def _administer(self, operation: Operation) -> None:

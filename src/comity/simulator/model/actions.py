@@ -181,6 +181,7 @@ class _Session:
     def actions(self) -> list[Action]:
         for exchange in self._connection.exchanges:
             self._exchange = exchange
+            self._check_patience(exchange)
             self._follow(exchange.words, exchange.reply)
         used = {watch for action in self._actions for watch in action.watches}
         return [
@@ -188,6 +189,14 @@ class _Session:
             for action in self._actions
             if (action in used if action.kind is Kind.WATCH else action.reply is not None or action.may_write)
         ]
+
+    def _check_patience(self, exchange: Exchange) -> None:
+        words, reply = exchange.words, exchange.reply
+        if reply is None or reply[:1] != b"-" or allowed.UPGRADE in self._history.causes:
+            return
+        waited_ns, may_block = exchange.replied_ns - exchange.sent_ns, Request([words]).may_block
+        if found := self._history.patience.objection(words, reply, waited_ns, may_block):
+            raise WrongReply(f"client {self._connection.client}: {words[0]!r} gets {reply!r} {found}")
 
     def _follow(self, words: Words, reply: bytes | None) -> None:
         state, rules, causes = self._state, self._history.rules, self._history.causes

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from comity.simulator.generated.steps import Words, without_once
 from comity.simulator.model.data import Data
 
 EXPIRY_LAG_MS = 100
@@ -36,7 +37,7 @@ DATABASES = "databases"
 KILLS = "kills"
 """An operator kills long scripts, or has lowered `busy-reply-threshold`."""
 RESTARTS = "restarts"
-"""A node has restarted or missed messages at some time, and may lack a script."""
+"""A node may lack a script: it cannot get it from its peers now, or all nodes have restarted."""
 UPGRADE = "upgrade"
 """The cluster has started in the previous format, in which some commands behave as they used to."""
 CONTENTION = "contention"
@@ -44,6 +45,11 @@ CONTENTION = "contention"
 LONG_SCRIPTS = "long scripts"
 """The round has lasted longer than the default `busy-reply-threshold`."""
 BUSY_THRESHOLD_NS = 5_000_000_000
+FASTEST_CLOCK = 1.02
+"""The rate of a node's clock under the worst "drift" fault."""
+
+_NOT_STORED = b"is no longer stored"
+_LOST_INDEX = b"failed with: ERR Unknown index name"
 
 
 class Refusal(NamedTuple):
@@ -59,7 +65,7 @@ REFUSALS = (
     Refusal(b"CLUSTERDOWN ", (FAULTS,)),
     Refusal(b"LOADING ", (FAULTS,)),
     Refusal(b"MISCONF ", (FAULTS,)),
-    Refusal(b"TRYAGAIN this node is ", (FAULTS,)),
+    Refusal(b"TRYAGAIN this node is catching up", (FAULTS,)),
     Refusal(b"TRYAGAIN the command could not be recorded", (FAULTS,)),
     Refusal(b"TRYAGAIN timed out waiting for keys", (FAULTS, MIGRATION)),
     Refusal(b"TRYAGAIN the keys are migrating", (FAULTS, MIGRATION)),
@@ -71,9 +77,9 @@ REFUSALS = (
     Refusal(b"BUSY comity is busy", (KILLS, LONG_SCRIPTS)),
     Refusal(b"Script killed by user", (KILLS,)),
     Refusal(b"NOSCRIPT ", (RESTARTS,)),
-    Refusal(b"CROSSSLOT a command on all keys can be in no", (SHARDS, DATABASES)),
-    Refusal(b"CROSSSLOT Keys in request", (SHARDS,)),
-    Refusal(b"cannot be in a transaction with CLIENT ONCE", (SHARDS,)),
+    Refusal(b"CROSSSLOT a command on all keys can be in no", (UPGRADE,)),
+    Refusal(b"CROSSSLOT Keys in request", (UPGRADE,)),
+    Refusal(b"cannot be in a transaction with CLIENT ONCE", (UPGRADE,)),
     Refusal(b"CLIENT ONCE cannot store a reply that can differ", ()),
 )
 
@@ -89,9 +95,29 @@ def is_unknown(reply: bytes | None, causes: frozenset[str]) -> bool:
     """Return whether a request may or may not have been executed."""
     if reply is None or not reply.startswith(b"-INDETERMINATE "):
         return reply is None
-    is_too_large_for_once = b"is no longer stored" in reply
-    has_lost_index = b"failed with: ERR Unknown index name" in reply
+    is_too_large_for_once = _NOT_STORED in reply
+    has_lost_index = _LOST_INDEX in reply
     return is_too_large_for_once or has_lost_index or not causes.isdisjoint({FAULTS, MIGRATION, SWAPS})
+
+
+class Patience(NamedTuple):
+    """How long a node must try to learn the outcome of a request."""
+
+    deadline_ns: int = 0
+    pop_deadline_ns: int = 0
+    hides_outages: bool = False
+    """Whether `comity-outage` is `wait`."""
+
+    def objection(self, words: Words, reply: bytes, waited_ns: int, may_block: bool) -> str | None:
+        """Return why a node must not have given up on a command with this reply, if it must not."""
+        if self.hides_outages and reply.startswith((b"-CLUSTERDOWN", b"-INDETERMINATE no answer")):
+            return "although comity-outage is wait"
+        if not reply.startswith(b"-INDETERMINATE ") or _LOST_INDEX in reply:
+            return None
+        if _NOT_STORED in reply and without_once(words) is not words:
+            return None
+        deadline_ns = self.pop_deadline_ns if may_block else self.deadline_ns
+        return "before its deadline" if waited_ns * FASTEST_CLOCK < deadline_ns else None
 
 
 def earliest_ms(clock_ms: int, data: Data) -> int:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 
 from comity.simulator.generated.queries import CreateIndex, Search
 from comity.simulator.generated.steps import Words
+from comity.simulator.model.allowed import Patience
 from comity.simulator.model.data import Data, Key
 from comity.simulator.model.events import FeedEvents
 from comity.simulator.model.server import Rules
@@ -60,6 +61,7 @@ class RoundHistory:
     feeds: list[FeedEvents] = field(default_factory=list)
     """The change feeds that were read without a gap."""
     searches: SearchHistory = field(default_factory=SearchHistory)
+    patience: Patience = field(default_factory=Patience)
 
     @property
     def causes(self) -> frozenset[str]:

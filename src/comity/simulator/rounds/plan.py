@@ -121,7 +121,9 @@ def with_slow_hardware(case: Case) -> Case:
     stream, settings = SeededRng(case.seed, "generated hardware"), case.settings
     if not stream.chance(SLOW_HARDWARE_SHARE):
         return case
-    links = tuple(tuple(stream.pick((200_000, 2_000_000)) for _ in range(NODES)) for _ in range(NODES))
+    links = tuple(
+        tuple(stream.pick((200_000, 2_000_000)) for _ in range(case.nodes)) for _ in range(case.nodes)
+    )
     hardware = Hardware(link_bytes_per_s=links, read_us=stream.pick((300, 1000)))
     small = {name: stream.pick(values) for name, values in SLOW_HARDWARE_THRESHOLDS.items()}
     thresholds = settings.thresholds | small

@@ -46,6 +46,7 @@ WAKE_UP_NS = 2_500 * MILLISECOND_NS
 """The time within which a blocked client must get data that it can take. A node may poll once a second."""
 RECLAIM_NS = 500 * MILLISECOND_NS
 """The time within which an idle group deletes its expired keys."""
+HIDE_OUTAGES = command("CONFIG", "SET", "comity-outage", "wait")
 
 
 class RoundsSimulation(Simulation):
@@ -62,12 +63,17 @@ class RoundsSimulation(Simulation):
         self._feed_counts: Counter[str] = Counter()
         self._search_steps = SearchSteps(case)
         self._deadline_ns = 0
+        self._hides_outages = HIDE_OUTAGES in case.rounds[0].setup
         self._is_lossy = bool(case.settings.loss or case.settings.reorder)
 
     def _start(self) -> None:
         for process in self.cluster.processes.values():
             process.boot()
         self._extend_deadline()
+        for node in self.case.settings.gateways:
+            while node not in self._observer.hosts[0].metadata_group.members.everyone():
+                self.nemesis.add_learner(node)
+                self._wait(f"gateway {node} has not joined", 10 * POLL_NS)
         self._rest(POLL_NS)
         self.began_ns = self.world.now_ns
         ends = [*(each.at_ms for each in self.case.rounds[1:]), self.case.duration_ms + 1]
@@ -149,7 +155,8 @@ class RoundsSimulation(Simulation):
         causes |= self._layout_causes() | self._causes_in(plan)
         if faults or self._is_lossy or self.cluster.oracle.election_count != elections:
             causes.add(allowed.FAULTS)
-        if self.nemesis.injected_counts or self._is_lossy:
+        has_survivor = any(process.generation == 1 for process in self.cluster.processes.values())
+        if allowed.FAULTS in causes or allowed.UPGRADE in causes or not has_survivor:
             causes.add(allowed.RESTARTS)
         if self.world.now_ns - start_ns > observer.hosts[0].context.bounds.request_deadline_ns:
             causes.add(allowed.CONTENTION)
@@ -168,6 +175,7 @@ class RoundsSimulation(Simulation):
         rules = self._rules(earliest_ms, latest_ms)._replace(causes=frozenset(causes))
         shard_of = _either(routing, observer.routing())
         history = RoundHistory(plan.at_ms, connections, before, self._data, rules, shard_of)
+        history.patience = self._patience()
         history.feeds = self._read_feeds(before)
         history.searches = self._search_steps.history(catalogue, observer.hosts[0].metadata_group.catalogue)
         self.histories.append(history)
@@ -287,6 +295,14 @@ class RoundsSimulation(Simulation):
             or self._observer.hosts[0].context.settings.number("busy-reply-threshold") < 1000,
         }
         return {cause for cause, is_true in holds.items() if is_true}
+
+    def _patience(self) -> allowed.Patience:
+        host = self._observer.hosts[0]
+        return allowed.Patience(
+            host.context.bounds.request_deadline_ns,
+            host.config.outage_limit_ns,
+            hides_outages=self._hides_outages,
+        )
 
     def _rules(self, earliest_ms: int, latest_ms: int) -> Rules:
         host, script = self._observer.hosts[0], programs.SCRIPT.encode()

@@ -172,8 +172,8 @@ class _Themes:
         """Return two keys that are in different groups, if the database has several."""
         prefixes = self._features.prefixes
         return [
-            _key_in(f"{prefixes[0]}_{kind}", range(SLOTS // 4)),
-            _key_in(f"{prefixes[-1]}_{kind}", range(SLOTS - SLOTS // 4, SLOTS)),
+            key_in(f"{prefixes[0]}_{kind}", range(SLOTS // 4)),
+            key_in(f"{prefixes[-1]}_{kind}", range(SLOTS - SLOTS // 4, SLOTS)),
         ]
 
     def _together(self, commands: Sequence[Command], keys: tuple[str, ...]) -> Step:
@@ -201,5 +201,6 @@ class _Themes:
         return command(*text.split())
 
 
-def _key_in(stem: str, slots: range) -> str:
+def key_in(stem: str, slots: range) -> str:
+    """Return a key that starts with `stem` and hashes to one of the slots."""
     return next(key for number in count() if slot_of((key := f"{stem}{number}").encode()) in slots)

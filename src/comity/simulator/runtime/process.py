@@ -126,7 +126,7 @@ class Process:
         to the WAL.
         """
         self.restart_when_stopped = False
-        self.joining = False
+        self.joining = number in settings.gateways
         self.byzantine_only = False
         """Whether the node hit a fatal error and restarted to serve only its Byzantine keyspace."""
         self.faulty_node: FaultyNode | None = None
@@ -196,7 +196,12 @@ class Process:
         bounds = {**SMALL_NODE_LIMITS, **case.settings.bounds, **case.settings.thresholds_of(NodeLimits)}
         config = HostConfig(
             node=self.number,
-            members=self.environment.members,
+            members=tuple(
+                member
+                for member in self.environment.members
+                if member.node == self.number or member.node not in case.settings.gateways
+            ),
+            joining=self.joining,
             keyspaces=tuple(
                 KeyspaceConfig(name=name, replication=first, options=options) for name in keyspaces
             ),
