@@ -6,7 +6,7 @@ hands the request to `ClientManager` with its replies, or to be requeued.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from operator import attrgetter
 from typing import Protocol
 
@@ -25,13 +25,14 @@ __all__ = [
     "begin_reads",
     "begin_writes",
     "protocol_and_kind",
-    "record_writes",
     "seal_reads",
+    "written_of",
 ]
 
 protocol_and_kind = attrgetter("connection.protocol", "info.kind")
 """Returns what requests must share to be read together."""
-_written = attrgetter("connection.session.written")
+written_of = attrgetter("connection.session.written")
+"""Returns `Session.written` of a request's sender."""
 
 
 class Executor(Protocol):
@@ -204,12 +205,6 @@ class ClientRequest(msgspec.Struct, eq=False):
         """If the sender caches replies, invalidate this one if its keys have changed since the read."""
         if (tracking := self.connection.subscriber.tracking) is not None:
             tracking.has_stale_reply = is_stale()
-
-
-def record_writes(requests: Iterable[ClientRequest], scope: tuple[int, str, int], index: int) -> None:
-    """Record in their sessions that a log entry has writes of these requests; see `Written`."""
-    for written in map(_written, requests):
-        written[scope] = index
 
 
 class _NoExecutor:

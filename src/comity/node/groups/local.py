@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Literal
 
 from comity.keyspaces.options import AnyProtocol
-from comity.node.clients.request import ClientRequest, record_writes
+from comity.node.clients.request import ClientRequest, written_of
 from comity.node.groups.base import ActiveGroup
 from comity.node.runtime.context import NodeContext
 from comity.protocols.byzantine import ByzantineCore
@@ -225,7 +225,8 @@ class LogReplicaBase(LocalReplica):
     def record_write(self, requests: Iterable[ClientRequest]) -> None:
         """Record that the entry being applied has writes of these requests; see `Session.written`."""
         scope, index = (self.number, self.keyspace_name, self.machine.applied_term), self.machine.applied
-        record_writes(requests, scope, index)
+        for written in map(written_of, requests):
+            written[scope] = index
 
     @property
     def observes_changes(self) -> bool:

@@ -124,13 +124,13 @@ class BatchQueue:
     def submit_all(self, requests: list[ClientRequest]) -> None:
         """Add commands to the open batch, as described at `GroupHandle.submit_all`."""
         builder = self.builders[requests[0].protocol]
-        bounds, group_id = self.bounds, self.replica.number
+        bounds = self.bounds
         size, waiting = builder.size + sum(map(_size, requests)), self.waiting_commands + len(requests)
         if size >= bounds.batch_bytes or waiting >= bounds.batch_commands:
             for request in requests:
                 self.submit(request)
             return
-        begin_writes(requests, group_id)
+        begin_writes(requests, self.replica.number)
         builder.commands += chain.from_iterable(map(_commands, requests))
         builder.requests += requests
         builder.size = size
