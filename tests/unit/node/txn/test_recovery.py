@@ -85,10 +85,10 @@ def test_outcome_of_a_dead_coordinator_is_collected_after_the_deadline(monkeypat
     assert not any(table.has_pending for table in tables(cluster))
 
 
-def with_movable_keyspaces():
+def with_movable_keyspaces(mode="raft"):
     cluster = started()
     admin = Client(cluster, cluster.elect())
-    assert admin("KEYSPACE CREATE a") == admin("KEYSPACE CREATE b") == b"OK"
+    assert admin(f"KEYSPACE CREATE a REPLICATION {mode}") == admin("KEYSPACE CREATE b") == b"OK"
     cluster.run(1000)
     return cluster, admin, cluster.hosts[1].router.by_name[b"a"].number
 
@@ -159,3 +159,30 @@ def test_resent_prepare_may_have_voted_in_a_group_that_is_gone(retried, reply):
     assert InflightRequest(request, 1, [[PREPARE]], retried=retried).checked_replies([errors.MOVED]) == [
         reply
     ]
+
+
+@pytest.mark.parametrize("mode", ["raft", "chain"])
+def test_lagging_new_leader_of_a_migrated_shard_keeps_an_outcome(monkeypatch, mode):
+    cluster, _, source = with_movable_keyspaces(mode)
+    leader = cluster.hosts[1].router.replicas[source].leader
+    resumes = {
+        node: delay(host.coordinator, lambda each: each.participant != source and each.step is Step.DECIDE)
+        for node, host in cluster.hosts.items()
+    }
+    apply_entries = LogReplica.apply_entries
+
+    def lag(group, limit):
+        return (group.number != source or group.context.node == leader) and apply_entries(group, limit)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(LogReplica, "apply_entries", lag)
+        assert transfer(cluster, leader, "x").receive() == [[1, 1]]
+        assert Client(cluster, leader)("KEYSPACE ALTER a SHARDS 2") == b"OK"
+        cluster.run(1000)
+        cluster.kill(leader)
+        assert not is_deleted_within(cluster, source, 10)
+    for node, host in cluster.hosts.items():
+        resumes[node]()
+        host.context.dirty_groups[source] = None
+    assert is_deleted_within(cluster, source, 40)
+    assert Client(cluster, min(cluster.hosts))("MGET a:x b:x") == [b"1", b"1"]

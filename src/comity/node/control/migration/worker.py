@@ -35,7 +35,7 @@ from comity.node.control.migration.targets import UnusedTargets
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.external.replica import ExternalGroup
-from comity.node.groups.internal_requests import new_session, size_of, submit
+from comity.node.groups.internal_requests import new_session, size_of, submit, submit_empty_read
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
@@ -43,7 +43,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import MigrationProgress
 from comity.protocols.engine.contract import EngineError, Rejected, Space
-from comity.replica import NEVER, KeyedProtocol
+from comity.replica import LINEARIZABLE, NEVER, KeyedProtocol
 from comity.store.commands.migration import DELETE_MIGRATED, EXPORT_KEY, as_element_commands
 from comity.store.errors import CommandError
 from comity.units import MILLISECOND_NS
@@ -145,6 +145,15 @@ class MigrationWorker:
         """The IDs of the target groups that reject DEL, because their protocol accepts only blind writes
         (writes that do not read the old value).
         """
+        self.may_lag = (
+            migration.stage == CLEARING
+            and source.group.has_log
+            and LINEARIZABLE in source.group.guarantees.levels
+        )
+        """Whether the source replica may lack keys and transaction records. A worker that starts after the
+        cutover has not seen the freeze applied, so it first waits for a linearizable read.
+        """
+        self._is_catching_up = False
         self.stopped = False
         self.last_reported_state = (0, False, "")
         """The state last reported to the controller: the stage's version, whether it is done, and
@@ -225,7 +234,9 @@ class MigrationWorker:
             return
         if stage == COPYING and not self.indexes.confirm(self.migration.targets, self.schedule):
             return  # Otherwise searches might have to wait after the cutover, while the copies are indexed.
-        if stage == CLEARING:
+        if self.may_lag:
+            self._catch_up()
+        elif stage == CLEARING:
             self._clean_up()
         elif not self.migration.targets:  # The keyspace is being dropped, so there is nothing to copy.
             self.stage_done = stage == COPYING or self.source.frozen
@@ -419,6 +430,18 @@ class MigrationWorker:
                 self._send_sessions(number, command)
 
         self._send(number, [command], on_done=response)
+
+    def _catch_up(self) -> None:
+        """Clear `may_lag` once the source replica has applied everything committed so far."""
+
+        def finish(replies: list[bytes]) -> None:
+            self._is_catching_up, self.may_lag = False, replies[0][:1] == b"-"
+            if not (self.may_lag or self.stopped):
+                self._reopen_source()
+
+        if not self._is_catching_up:
+            self._is_catching_up = True
+            submit_empty_read(self.source.group, finish)
 
     def _clean_up(self) -> None:
         """Delete the migrated keys from a source group that stays in use. If the source group will be removed
@@ -631,12 +654,13 @@ class MigrationWorkers:
     def progress(self, catalogue: Catalogue) -> dict[int, MigrationProgress]:
         """Return the migration progress to report to the controller, by source group ID.
 
-        A source that has no worker on this node gets an empty entry if this node could run one.
+        A source that has no worker on this node gets an empty entry if this node could run one. A worker
+        that loses its leadership before it has caught up is left out, because it may never have a quorum.
         """
         found = {
             source: worker.progress()
             for source, worker in self.workers.items()
-            if worker.source.group.is_replicating
+            if worker.source.group.is_replicating and (not worker.may_lag or worker.source.group.can_migrate)
         }
         for migration in catalogue.migrations.values():
             for source in migration.sources:
