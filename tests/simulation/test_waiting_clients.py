@@ -52,7 +52,7 @@ def test_snapshot_that_skips_notifications_silently_is_caught(monkeypatch):
 @pytest.mark.slow
 def test_subscriber_is_disconnected_if_its_node_adopts_a_cutover_late(monkeypatch):
     case = without_server_switches(case_of(19, nodes=3, protocol="chain", per_second=15))
-    case = replace(case, seed=21)  # With this timing, another node writes before this one adopts the cutover.
+    case = replace(case, seed=27)  # With this timing, another node writes before this one adopts the cutover.
     case = replace(case, settings=replace(case.settings, waiters=True, waiting_clients=True, listeners=False))
     assert run_case(case).violation is None
     ignore(monkeypatch, Interruption.SKIPPED)
