@@ -113,8 +113,9 @@ def outcome(client, words, pipeline):
     ],
 )
 def test_command_works_across_shards(mode, way):
-    whole, sharded = Client(started(1)), Client(started(1 if mode == "raft" else 3))
-    reshard(sharded, f"SHARDS 8 REPLICATION {mode}")
+    whole, sharded = Client(started(1), database=1), Client(started(1 if mode == "raft" else 3), database=1)
+    assert sharded(f"KEYSPACE CREATE :db1 SHARDS 8 REPLICATION {mode}") == OK
+    sharded.cluster.run(1000)
     host = sharded.cluster.hosts[1]
     for client in (whole, sharded):
         sha, _ = client.pipeline(["SCRIPT", "LOAD", SCRIPT], ["FUNCTION", "LOAD", LIBRARY])
@@ -122,7 +123,7 @@ def test_command_works_across_shards(mode, way):
     for name, example in EXAMPLES.items():
         words = example.format(script=SCRIPT, sha=sha.decode()).split()
         args = [word.encode() for word in words]
-        group = host.router.tables[0].route_command(CommandInfo(TABLE[args[0]]), args)
+        group = host.router.tables[1].route_command(CommandInfo(TABLE[args[0]]), args)
         assert group is host.router.multi_group_placeholder, example
         if pipeline := requests(words, way):
             expected, found = (repr(outcome(client, words, pipeline)) for client in (whole, sharded))
