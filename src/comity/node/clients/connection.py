@@ -655,6 +655,14 @@ class Connection(msgspec.Struct, eq=False):
             sent.append((self.number, data))
         return self.closing and not self.outstanding
 
+    def flush_first(self, count: int, sent: list[tuple[int, bytes]]) -> None:
+        """Add the first `count` items of diverted output to `sent`."""
+        data = b"".join(self.output[:count])
+        del self.output[:count]
+        if data and not self.closed:
+            self.sent_bytes += len(data)
+            sent.append((self.number, data))
+
     def take_output(self) -> list[bytes]:
         """Remove and return the replies of an internal connection."""
         output, self.output = self.output, []

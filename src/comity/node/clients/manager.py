@@ -16,6 +16,7 @@ from comity.node.clients.command_info import LOCAL, LOG, READ, CommandIndex, Com
 from comity.node.clients.command_stats import NULL_REPLIES, CommandStats, has_error
 from comity.node.clients.connection import IDLE, NO_GROUP, Connection, answer_at_once
 from comity.node.clients.failures import FailureLog
+from comity.node.clients.held_output import MAX_HELD_BYTES, HeldOutput
 from comity.node.clients.idle import IdleReaper
 from comity.node.clients.monitor import Monitor
 from comity.node.clients.outage import Outage
@@ -93,6 +94,7 @@ class ClientManager:
         """The connections that may be able to dispatch more commands, or to resume reading."""
         self._deferred: dict[int, Connection] = {}
         """The connections whose dispatch is suspended until the next turn."""
+        self._held_output: dict[Connection, HeldOutput] = {}
         self.read_bytes = 0
         """The size of the replies produced synchronously in this turn. An expensive command adds
         `READ_BYTES_PER_TURN` to it, to yield to other clients.
@@ -250,16 +252,44 @@ class ClientManager:
 
         Replies and pushes keep their order, and pipelined commands share the wait.
         """
-
-        def suspend() -> None:
-            """Keep the output buffered, and stop dispatch without resuming it in the next turn."""
-            connection.suspend()
-            self._deferred.pop(connection.number, None)
-
-        connection.divert_output(suspend)
+        self._hold_of(connection).is_total = True
 
     def release_output(self, connection: Connection) -> None:
         """End `hold_output`."""
+        self._hold_of(connection).is_total = False
+        self._send_released(connection)
+
+    def hold_later_output(self, connection: Connection) -> None:
+        """Keep back a client's output from here on, until `release_oldest_hold`. Its commands still run."""
+        held = self._hold_of(connection)
+        held.starts.append(held.sent + len(connection.output))
+
+    def release_oldest_hold(self, connection: Connection) -> None:
+        """End a client's oldest `hold_later_output`."""
+        self._held_output[connection].starts.popleft()
+        self._send_released(connection)
+
+    def _hold_of(self, connection: Connection) -> HeldOutput:
+        held = self._held_output.setdefault(connection, HeldOutput())
+
+        def on_output() -> None:
+            """Keep the output buffered. If dispatch must stop, do not resume it in the next turn."""
+            if held.is_total or connection.deferred or sum(map(len, connection.output)) > MAX_HELD_BYTES:
+                connection.suspend()
+                self._deferred.pop(connection.number, None)
+
+        connection.divert_output(on_output)
+        return held
+
+    def _send_released(self, connection: Connection) -> None:
+        held = self._held_output[connection]
+        if held.is_total:
+            return
+        if held.starts:
+            connection.flush_first(held.starts[0] - held.sent, self.plain_replies)
+            held.sent = held.starts[0]
+            return
+        del self._held_output[connection]
         connection.divert_output(None)
         if not connection.closed:
             connection.resume()

@@ -8,7 +8,7 @@ node that never had a subscriber sends nothing.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import deque
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -66,8 +66,8 @@ class SubscriptionFeed:
     subscribers: Mapping[str, Mapping[bytes, Collection[int]]]
     """This node's subscribers, by kind and name."""
     _streams: dict[int, PeerStream] = field(default_factory=dict)
-    _held: OrderedDict[int, HeldConfirmation] = field(default_factory=OrderedDict)
-    """The connections whose output is held back, by connection number, oldest first."""
+    _held: deque[HeldConfirmation] = field(default_factory=deque)
+    """The confirmations that are held back, oldest first."""
     _refresh_ns: int = NEVER
     """The time of the next periodic empty update, or `NEVER`."""
 
@@ -84,9 +84,9 @@ class SubscriptionFeed:
             if not stream.is_late and peer not in self.peers.silent:
                 awaited[peer] = stream.sent
         if awaited and not connection.closed:
-            self._held.pop(connection.number, None)
-            self._held[connection.number] = HeldConfirmation(connection, awaited, now_ns + ACK_TIMEOUT_NS)
-            self.clients.hold_output(connection)
+            self._held.append(HeldConfirmation(connection, awaited, now_ns + ACK_TIMEOUT_NS))
+            # A client may subscribe again without waiting, and must not miss that channel's messages.
+            self.clients.hold_later_output(connection)
             self._timer.advance(now_ns + ACK_TIMEOUT_NS)
         self._refresh_ns = min(self._refresh_ns, now_ns + REFRESH_INTERVAL_NS)
         self._timer.advance(self._refresh_ns)
@@ -121,7 +121,7 @@ class SubscriptionFeed:
             self._release_confirmations()
         elif ack.sequence > stream.last_replacement:
             self._send(peer, (), replaces=True)
-            for held in self._held.values():
+            for held in self._held:
                 if peer in held.awaited:
                     held.awaited[peer] = stream.sent
 
@@ -136,9 +136,9 @@ class SubscriptionFeed:
         self._release_confirmations()
 
     def _release_confirmations(self) -> None:
-        """Release the oldest held connections, up to the first that still has to wait."""
+        """Release the oldest confirmations, up to the first that still has to wait."""
         while self._held:
-            held = next(iter(self._held.values()))
+            held = self._held[0]
             for peer, sequence in held.awaited.items():
                 stream = self._streams[peer]
                 if stream.acknowledged < sequence and not stream.is_late and peer in self.peers.up:
@@ -146,8 +146,8 @@ class SubscriptionFeed:
                         self._timer.advance(held.deadline_ns)
                         return
                     stream.is_late = True
-            del self._held[held.connection.number]
-            self.clients.release_output(held.connection)
+            self._held.popleft()
+            self.clients.release_oldest_hold(held.connection)
 
     def _on_timer(self) -> None:
         if self.context.now_ns >= self._refresh_ns:

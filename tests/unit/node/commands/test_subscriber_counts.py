@@ -92,9 +92,46 @@ def test_confirmation_waits_for_every_peer_and_precedes_messages(cluster):
     cluster.cut.clear()
     other = subscriber(cluster, 1)  # Its update reveals the gap.
     confirmations = [["subscribe", "news", 1], ["subscribe", "more", 2]]
-    assert client.replies() == [*confirmations, ["message", "news", "m"], ["pong", ""]]
+    assert client.replies() == [*confirmations, ["pong", ""], ["message", "news", "m"]]
     assert (numsub(cluster, 3), numsub(cluster, 3, "more")) == (2, 1)
     assert other.replies() == []
+
+
+def test_subscription_takes_effect_while_an_earlier_confirmation_waits(cluster):
+    """Celery subscribes to each task's result, and does not wait for the confirmation."""
+    client = subscriber(cluster, 1)
+    cluster.cut |= {(1, 3), (3, 1)}
+    client.send("UNSUBSCRIBE news")
+    cluster.run(300)
+    client.send("SUBSCRIBE result")
+    assert MemoryClient(cluster, 2).call("PUBLISH result m") == 1
+    assert client.replies() == []
+    cluster.run(201)
+    assert [reply[0] for reply in client.replies()] == ["unsubscribe", "subscribe", "message"]
+
+
+def test_later_subscription_does_not_delay_an_earlier_confirmation(cluster):
+    client = subscriber(cluster, 1)
+    cluster.cut.add((1, 3))
+    client.send("SUBSCRIBE first")
+    cluster.run(300)
+    cluster.cut.add((1, 2))
+    client.send("SUBSCRIBE second")
+    cluster.run(201)
+    assert client.replies() == [["subscribe", "first", 2]]
+    cluster.run(300)
+    assert client.replies() == [["subscribe", "second", 3]]
+
+
+def test_client_with_much_held_output_starts_no_command(cluster, monkeypatch):
+    monkeypatch.setattr("comity.node.clients.manager.MAX_HELD_BYTES", 10)
+    client = subscriber(cluster, 1)
+    cluster.cut.add((1, 3))
+    client.send("SUBSCRIBE first")
+    client.send("SUBSCRIBE second")
+    assert numsub(cluster, 1, "second") == 0
+    cluster.run(501)
+    assert numsub(cluster, 1, "second") == 1
 
 
 def test_hung_node_delays_one_confirmation_and_its_subscribers_expire(cluster):
