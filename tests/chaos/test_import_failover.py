@@ -6,7 +6,7 @@ import pytest
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
-from comity.ops.importer.destination import open_target
+from comity.ops.transfer.destination import open_target
 
 KEYS = [b"key%d" % number for number in range(300)]
 

@@ -19,8 +19,8 @@ from tests.support.waiting import until
 
 from comity.ops.follow import choice
 from comity.ops.follow.cutover_record import CutoverRecord
-from comity.ops.importer.servers import source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.servers import source_options
+from comity.ops.transfer.target import Target
 
 REDIS = server_program()
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed")]

@@ -13,7 +13,7 @@ from tests.support.waiting import until
 from comity.ops.follow import redis_block
 from comity.ops.follow.psync.source import PsyncForbiddenError, PsyncSource
 from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
-from comity.ops.importer.servers import SourceServers, source_options
+from comity.ops.transfer.servers import SourceServers, source_options
 from comity.store.types.json.stored import text_of
 
 REDIS, VALKEY = shutil.which("redis-server"), shutil.which("valkey-server")

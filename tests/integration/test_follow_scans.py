@@ -11,10 +11,10 @@ from tests.support.waiting import until
 from comity.ops.follow import scans
 from comity.ops.follow.scans import ScanSource
 from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
-from comity.ops.importer.connection import BulkConnection
 from comity.ops.importer.key_copier import KeyCopier
-from comity.ops.importer.servers import SourceServers, source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import BulkConnection
+from comity.ops.transfer.servers import SourceServers, source_options
+from comity.ops.transfer.target import Target
 
 REDIS = server_program()
 pytestmark = [pytest.mark.skipif(REDIS is None, reason="redis-server 7 is not installed"), pytest.mark.slow]

@@ -17,8 +17,8 @@ from comity.ops.follow.follower import Duties, Follower
 from comity.ops.follow.markers import Claim, Marker, Side, running
 from comity.ops.follow.requests import Ending
 from comity.ops.follow.source import Changes
-from comity.ops.importer.servers import source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.servers import source_options
+from comity.ops.transfer.target import Target
 
 
 @pytest.fixture

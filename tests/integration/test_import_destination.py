@@ -21,8 +21,8 @@ from tests.support.reference_server import server_program
 from tests.support.waiting import until
 
 import comity
-from comity.ops.importer import target_links
-from comity.ops.importer.destination import open_target
+from comity.ops.transfer import target_links
+from comity.ops.transfer.destination import open_target
 
 REDIS = server_program()
 VALKEY = shutil.which("valkey-server")

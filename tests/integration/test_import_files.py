@@ -23,8 +23,8 @@ import comity
 from comity.formats.errors import FormatError
 from comity.ops.importer.aof import scratch
 from comity.ops.importer.file_source import import_file
-from comity.ops.importer.servers import source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.servers import source_options
+from comity.ops.transfer.target import Target
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.writing import length, string
 

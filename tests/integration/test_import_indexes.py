@@ -14,12 +14,12 @@ from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
-from comity.ops.importer.connection import BulkConnection
 from comity.ops.importer.index_info import create_arguments
 from comity.ops.importer.indexes import IndexCopier, _read, meaning
 from comity.ops.importer.live_source import LiveImport
-from comity.ops.importer.servers import SourceServers, source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import BulkConnection
+from comity.ops.transfer.servers import SourceServers, source_options
+from comity.ops.transfer.target import Target
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import SEARCH_INDEXES, RdbFile
 from comity.store.rdb.skipping import _MODULE_NAME_ALPHABET

@@ -19,7 +19,7 @@ from tests.support.waiting import until
 import comity
 from comity.chaos.ports import free_ports
 from comity.ops.importer.change_tracker import ChangeTracker
-from comity.ops.importer.connection import BulkConnection
+from comity.ops.transfer.connection import BulkConnection
 from comity.security import users
 from comity.security.names import ALL_ACL_NAMES, DROPPED_FROM_RULES
 from comity.store.introspection.categories import CATEGORIES

@@ -12,8 +12,8 @@ from tests.support.reference_server import server_program
 
 import comity
 from comity.ops.importer.live_source import LiveImport
-from comity.ops.importer.servers import SourceServers, source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.servers import SourceServers, source_options
+from comity.ops.transfer.target import Target
 from comity.store.state.probe_keys import make_probe_key
 
 REDIS = server_program()

@@ -23,8 +23,8 @@ import comity
 from comity.ops.follow.psync.source import PsyncSource
 from comity.ops.importer.file_source import import_file
 from comity.ops.importer.rdb_values import file_of_pieces, write_entries
-from comity.ops.importer.servers import source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.servers import source_options
+from comity.ops.transfer.target import Target
 from comity.replica import SeededRng
 from comity.simulator.generated.generator import Features, Generator, setup
 from comity.simulator.generated.steps import wire, without_once

@@ -111,7 +111,7 @@ def _force_promotion(url: str, as_json: bool) -> None:
     import redis
 
     from comity.ops.follow import standby
-    from comity.ops.importer.destination import open_target
+    from comity.ops.transfer.destination import open_target
 
     try:
         with closing(open_target(url)) as target:
@@ -177,7 +177,7 @@ def _lift(url: str, master: str, as_json: bool) -> None:
     import redis
 
     from comity.ops.follow import choice
-    from comity.ops.importer.servers import SourceServers, reachable_options
+    from comity.ops.transfer.servers import SourceServers, reachable_options
     from comity.security.redaction import redact_url
 
     try:

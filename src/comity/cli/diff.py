@@ -53,7 +53,7 @@ def diff(
 
     from comity.ops.diff.comparison import UNKNOWN, Comparison
     from comity.ops.diff.side import Side
-    from comity.ops.importer.servers import SourceServers, source_options
+    from comity.ops.transfer.servers import SourceServers, source_options
 
     counts: Counter[str] = Counter()
     listed: list[dict[str, object]] = []

@@ -32,11 +32,11 @@ from comity.ops.follow.markers import Claim, Marker, Side
 from comity.ops.follow.requests import Status
 from comity.ops.follow.source import SourceLostKeysError
 from comity.ops.follow.standby import StandbyError
-from comity.ops.importer.destination import open_target
 from comity.ops.importer.identity import require_other_data
-from comity.ops.importer.report import ImportReport
-from comity.ops.importer.servers import SourceServers, options_by_address, parse_address
-from comity.ops.importer.target import Target
+from comity.ops.transfer.destination import open_target
+from comity.ops.transfer.report import ImportReport
+from comity.ops.transfer.servers import SourceServers, options_by_address, parse_address
+from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
 from comity.server.errors import StartError
 from comity.store.errors import StoreError

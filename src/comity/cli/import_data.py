@@ -21,13 +21,13 @@ from comity.cli.progress import pluralize
 from comity.cli.signals import exit_on_termination
 from comity.formats.errors import FormatError
 from comity.ops.errors import CommandError
-from comity.ops.importer.report import ImportReport
 from comity.ops.redis_connection import database_in
+from comity.ops.transfer.report import ImportReport
 from comity.security.redaction import redact_url
 
 if TYPE_CHECKING:
-    from comity.ops.importer.servers import SourceServers
-    from comity.ops.importer.target import Target
+    from comity.ops.transfer.servers import SourceServers
+    from comity.ops.transfer.target import Target
 
 BACKUP_SCHEMES = ("file://", "s3://", "gs://", "az://")
 
@@ -84,8 +84,8 @@ def import_(
     """
     import redis
 
-    from comity.ops.importer.destination import open_target
-    from comity.ops.importer.servers import SourceServers, reachable_options
+    from comity.ops.transfer.destination import open_target
+    from comity.ops.transfer.servers import SourceServers, reachable_options
 
     began, servers = time.monotonic(), None
     is_backup = source.startswith(BACKUP_SCHEMES)

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from comity.ops.importer.report import NO_DATABASE, ImportReport
+from comity.ops.transfer.report import NO_DATABASE, ImportReport
 
 MAX_JSON_REJECTIONS = 1000
 """The number of rejections that the JSON result lists. Standard error lists all of them."""

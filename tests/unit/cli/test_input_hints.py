@@ -9,9 +9,9 @@ from comity.cli.main import main
 from comity.client.topology import parse_address
 from comity.client.urls import keywords_from_url
 from comity.ops import admin_http
-from comity.ops.importer.servers import source_options
 from comity.ops.login import parse_url_option
 from comity.ops.redis_connection import resolve_url
+from comity.ops.transfer.servers import source_options
 from comity.server.config import load
 from comity.server.errors import SettingsError
 from comity.server.listener import split_address

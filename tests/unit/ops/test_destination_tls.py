@@ -12,8 +12,8 @@ import pytest
 import redis
 
 from comity.ops import login
-from comity.ops.importer import destination
-from comity.ops.importer.connection import connection_pool
+from comity.ops.transfer import destination
+from comity.ops.transfer.connection import connection_pool
 from comity.server import certificates
 
 

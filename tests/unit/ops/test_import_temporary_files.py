@@ -4,9 +4,9 @@ from contextlib import closing
 from pathlib import Path
 from tempfile import TemporaryFile
 
-from comity.ops.importer import payloads, spool
-from comity.ops.importer.ledger import Copied, CopyLedger
-from comity.ops.importer.report import ImportReport
+from comity.ops.transfer import payloads, spool
+from comity.ops.transfer.ledger import Copied, CopyLedger
+from comity.ops.transfer.report import ImportReport
 
 
 def test_spooled_value_comes_back_whole_and_is_not_readable_on_disk(monkeypatch):

@@ -15,7 +15,7 @@ from comity.backup.bootstrap import BATCH_BYTES, BATCH_COMMANDS
 from comity.backup.image import Image
 from comity.client.errors import reply_code
 from comity.formats.errors import FormatError
-from comity.ops.importer.payloads import canonical_value
+from comity.ops.transfer.payloads import canonical_value
 from comity.store.commands.dumps import FLAVOR
 from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError

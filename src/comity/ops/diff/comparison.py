@@ -16,9 +16,9 @@ from typing import NamedTuple
 from xxhash import xxh3_128_digest
 
 from comity.ops.diff.side import Reading, Side
-from comity.ops.importer.connection import Command
 from comity.ops.importer.indexes import UNLISTED, index_label, meaning, source_indexes
 from comity.ops.importer.scanner import BATCH_KEYS
+from comity.ops.transfer.connection import Command
 
 RECHECK_PAUSE_S = 1.0
 MAX_RECHECKS = 3

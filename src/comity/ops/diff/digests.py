@@ -15,7 +15,7 @@ from itertools import count
 from msgspec.msgpack import encode
 from xxhash import xxh3_128_digest, xxh3_128_intdigest
 
-from comity.ops.importer.connection import Command
+from comity.ops.transfer.connection import Command
 from comity.store.errors import CommandError
 from comity.store.types.json.transfer import sorted_text
 from comity.store.types.strings.hyperloglogs import checked_registers

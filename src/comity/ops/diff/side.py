@@ -13,12 +13,12 @@ from xxhash import xxh3_128
 
 from comity.ops.diff.digests import StringDigest, digests
 from comity.ops.importer import comity_source
-from comity.ops.importer.connection import Command, is_error, is_unknown_command
 from comity.ops.importer.key_copier import KeyCopier, SourceFeatures
-from comity.ops.importer.ledger import CopyLedger
 from comity.ops.importer.scanner import SourceScanner
-from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.sizes import FLIGHT_BYTES
+from comity.ops.transfer.connection import Command, is_error, is_unknown_command
+from comity.ops.transfer.ledger import CopyLedger
+from comity.ops.transfer.servers import Address, SourceServers
 from comity.store.compat.glob import matcher
 from comity.store.state.probe_keys import is_probe_key
 

@@ -13,7 +13,7 @@ from comity.ops.follow.mirror import OWN_USER_STAYS, mirror_keyspaces
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.standby import Standby
 from comity.ops.importer.indexes import IndexCopier, Indexes
-from comity.ops.importer.target import Target
+from comity.ops.transfer.target import Target
 
 KEYSPACES_EVERY_S = 5.0
 """How often the destination's keyspaces are read again. A change of mode completes in the background."""

@@ -16,8 +16,8 @@ from comity.ops.follow.segments.opening import from_backup, from_cluster
 from comity.ops.follow.source import Source
 from comity.ops.importer.comity_source import create_keyspaces
 from comity.ops.importer.indexes import IndexCopier
-from comity.ops.importer.servers import SourceServers, reachable_options, source_options
-from comity.ops.importer.target import Target
+from comity.ops.transfer.servers import SourceServers, reachable_options, source_options
+from comity.ops.transfer.target import Target
 from comity.security.redaction import redact_url
 
 Tell = Callable[[str], None]

@@ -9,7 +9,7 @@ import msgspec
 
 from comity.keyspaces.catalogue import WriteState
 from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
-from comity.ops.importer.connection import is_error
+from comity.ops.transfer.connection import is_error
 
 Call = Callable[..., Any]
 """Sends a command, given as bytes, to any node. It returns the reply, which may be an error."""

@@ -12,9 +12,9 @@ import redis
 
 from comity.ops.errors import CommandError
 from comity.ops.follow.comity_block import write_state
-from comity.ops.importer.connection import is_error
 from comity.ops.importer.identity import first_selected_database, selected_prefix
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.target import Target
 from comity.store.state.probe_keys import make_probe_key
 
 TTL_S = b"%d" % (100 * 365 * 86_400)

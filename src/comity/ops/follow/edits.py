@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from comity.ops.follow.source import Stored
-from comity.ops.importer.connection import Command, is_error
+from comity.ops.transfer.connection import Command, is_error
 from comity.store.commands.patches import is_large
 from comity.store.types.data_type import CannotEditError, Edited
 from comity.store.types.registry import type_of

@@ -22,8 +22,8 @@ from comity.ops.follow.source import (
     Source,
     WritesNotBlockedError,
 )
-from comity.ops.importer.report import NO_DATABASE
-from comity.ops.importer.target import Target
+from comity.ops.transfer.report import NO_DATABASE
+from comity.ops.transfer.target import Target
 
 IDLE_WAIT_S, DRAIN_WAIT_S = 0.05, 0.005
 MAX_LAG_S = 1.0

@@ -15,7 +15,7 @@ from comity.keyspaces.catalogue import DEFAULT, ENGINE, Catalogue, DesiredState
 from comity.keyspaces.migrations import current_spec
 from comity.node.runtime.dynamic_config import SETTINGS, resolve_aliases
 from comity.ops.follow.comity_block import Call
-from comity.ops.importer.connection import is_error
+from comity.ops.transfer.connection import is_error
 from comity.placement import RANGE, WHOLE
 from comity.security import users
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 from comity.ops.follow.sender import Sender, is_alive, small_payload
 from comity.ops.follow.source import Source, Stored, place_of
-from comity.ops.importer.target import Target
+from comity.ops.transfer.target import Target
 from comity.store.errors import CommandError
 
 STEP_KEYS = 3000

@@ -15,8 +15,8 @@ from contextlib import closing
 import redis
 
 from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
-from comity.ops.importer.connection import BulkConnection, is_error
-from comity.ops.importer.servers import Address, SourceServers
+from comity.ops.transfer.connection import BulkConnection, is_error
+from comity.ops.transfer.servers import Address, SourceServers
 
 REPLICAS, MAX_LAG = b"min-replicas-to-write", b"min-replicas-max-lag"
 BLOCKING = 2_000_000_000

@@ -18,13 +18,13 @@ import redis
 from comity.ops.follow import redis_block
 from comity.ops.follow.source import Changes, Position, SourceLostKeysError, Stored, WritesNotBlockedError
 from comity.ops.importer.aof.scratch import ScratchStore
-from comity.ops.importer.connection import BulkConnection, Command
 from comity.ops.importer.identity import first_selected_database
 from comity.ops.importer.live_source import RECONNECT_PAUSE_S, selected_scans
-from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.scanner import SourceScanner
-from comity.ops.importer.servers import Address, SourceServers
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import BulkConnection, Command
+from comity.ops.transfer.report import NO_DATABASE
+from comity.ops.transfer.servers import Address, SourceServers
+from comity.ops.transfer.target import Target
 from comity.store.command_table import TABLE
 
 MIN_REST_S = 1.0

@@ -8,7 +8,7 @@ import redis
 
 from comity.ops.follow.follower import Duties
 from comity.ops.importer.indexes import UNLISTED, IndexCopier, Indexes, source_indexes
-from comity.ops.importer.servers import SourceServers
+from comity.ops.transfer.servers import SourceServers
 
 READ_EVERY_S = 5.0
 

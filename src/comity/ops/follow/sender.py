@@ -9,11 +9,11 @@ from typing import Any
 
 from comity.ops.follow.edits import EditTracker
 from comity.ops.follow.source import Stored
-from comity.ops.importer.connection import Command
-from comity.ops.importer.payloads import spool, string_payload
 from comity.ops.importer.rdb_values import file_of_pieces
-from comity.ops.importer.report import NO_DATABASE
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import Command
+from comity.ops.transfer.payloads import spool, string_payload
+from comity.ops.transfer.report import NO_DATABASE
+from comity.ops.transfer.target import Target
 from comity.store.errors import CommandError
 from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
 from comity.store.rdb.flavors import Flavor

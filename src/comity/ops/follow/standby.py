@@ -16,7 +16,7 @@ from comity.keyspaces.write_state import has_source, state_of
 from comity.ops.follow.comity_block import WRITES, Call, block, write_state
 from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_keyspaces, mirror_settings, mirror_users
 from comity.ops.follow.source import WritesNotBlockedError
-from comity.ops.importer.connection import is_error
+from comity.ops.transfer.connection import is_error
 
 REPORT_INTERVAL_S = 0.5
 RECHECK_S, RETRY_S = 60.0, 5.0

@@ -12,7 +12,7 @@ from typing import Any
 import redis
 
 from comity.client.errors import reply_code
-from comity.ops.importer.connection import BulkConnection, connection_pool, is_error
+from comity.ops.transfer.connection import BulkConnection, connection_pool, is_error
 
 SETTING = b"notify-keyspace-events"
 """The server setting that enables keyspace notifications."""

@@ -7,9 +7,9 @@ import re
 from collections.abc import Callable
 from typing import Any
 
-from comity.ops.importer.connection import BulkConnection, is_error
-from comity.ops.importer.servers import Address, parse_address
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import BulkConnection, is_error
+from comity.ops.transfer.servers import Address, parse_address
+from comity.ops.transfer.target import Target
 from comity.store.leaderless.scan import keyspace_of_pattern
 
 LEADERLESS_MODES = (b"paxos", b"quorum", b"gossip")

@@ -18,7 +18,7 @@ from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import REPLAY_CLOCK_MS, ScratchStore
 from comity.ops.importer.file_set import files_of, read_chunks
 from comity.ops.importer.rdb_values import write_entries
-from comity.ops.importer.target import Target
+from comity.ops.transfer.target import Target
 from comity.store.errors import StoreError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import RdbFile, ReportLoss, starts_rdb

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 
-from comity.ops.importer.connection import Command
+from comity.ops.transfer.connection import Command
 from comity.store.types.element_transfer import chunks
 from comity.store.types.elements import member_key
 

@@ -17,9 +17,9 @@ from itertools import count
 from typing import Any
 
 from comity.ops.importer.comity_source import DATABASE_PREFIX
-from comity.ops.importer.connection import is_error
-from comity.ops.importer.servers import SourceServers
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.servers import SourceServers
+from comity.ops.transfer.target import Target
 from comity.store.state.probe_keys import make_probe_key
 
 Call = Callable[..., Any]

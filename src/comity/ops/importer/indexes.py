@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.importer.comity_source import existing_databases
-from comity.ops.importer.connection import is_error, is_unknown_command
 from comity.ops.importer.index_info import create_arguments
-from comity.ops.importer.report import NO_DATABASE
-from comity.ops.importer.servers import SourceServers
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import is_error, is_unknown_command
+from comity.ops.transfer.report import NO_DATABASE
+from comity.ops.transfer.servers import SourceServers
+from comity.ops.transfer.target import Target
 from comity.store.errors import CommandError
 from comity.store.search.create_syntax import parse_definition
 

@@ -12,12 +12,12 @@ from typing import Any, Protocol
 import redis
 from xxhash import xxh3_128, xxh3_128_digest
 
-from comity.ops.importer.connection import Command, is_error, is_unknown_command
 from comity.ops.importer.hash_order import in_hash_order
-from comity.ops.importer.ledger import Copied, CopyLedger
-from comity.ops.importer.servers import Address, SourceServers
 from comity.ops.importer.sizes import MAX_REPLY_BYTES, ValueSizes
-from comity.ops.importer.target import MAX_RESTORE_BYTES
+from comity.ops.transfer.connection import Command, is_error, is_unknown_command
+from comity.ops.transfer.ledger import Copied, CopyLedger
+from comity.ops.transfer.servers import Address, SourceServers
+from comity.ops.transfer.target import MAX_RESTORE_BYTES
 from comity.store.types.data_type import PAGE_ELEMENTS, DataType, SourceReader
 from comity.store.types.registry import TYPE_BY_NAME
 

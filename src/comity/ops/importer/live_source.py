@@ -16,10 +16,10 @@ import redis
 from comity.ops.importer import comity_source
 from comity.ops.importer.identity import first_selected_database, require_other_data
 from comity.ops.importer.indexes import IndexCopier, source_indexes
-from comity.ops.importer.report import NO_DATABASE
 from comity.ops.importer.scanner import SourceScanner
-from comity.ops.importer.servers import Address, SourceServers
-from comity.ops.importer.target import Target
+from comity.ops.transfer.report import NO_DATABASE
+from comity.ops.transfer.servers import Address, SourceServers
+from comity.ops.transfer.target import Target
 
 NOTIFICATION_DELAY_S = 0.1
 """How long the import waits for the notifications of writes that have already happened."""

@@ -11,9 +11,9 @@ from itertools import chain
 from typing import Protocol
 
 from comity.formats.errors import FormatError
-from comity.ops.importer.connection import Command
 from comity.ops.importer.hash_order import in_hash_order
-from comity.ops.importer.payloads import spool
+from comity.ops.transfer.connection import Command
+from comity.ops.transfer.payloads import spool
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, Entry, RdbFile
 from comity.store.rdb.payloads import FOOTER_BYTES

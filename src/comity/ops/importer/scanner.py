@@ -11,10 +11,10 @@ from itertools import islice
 
 from comity.formats.resp import as_mapping
 from comity.ops.importer.change_tracker import ChangeTracker
-from comity.ops.importer.connection import is_error, is_unknown_command
 from comity.ops.importer.key_copier import KeyCopier, KeySink, SourceFeatures
-from comity.ops.importer.ledger import CopyLedger
-from comity.ops.importer.servers import Address, SourceServers
+from comity.ops.transfer.connection import is_error, is_unknown_command
+from comity.ops.transfer.ledger import CopyLedger
+from comity.ops.transfer.servers import Address, SourceServers
 
 BATCH_KEYS = 500
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
-from comity.ops.importer.connection import Command
+from comity.ops.transfer.connection import Command
 from comity.store.types.data_type import PAGE_ELEMENTS
 from comity.store.types.registry import TYPES
 

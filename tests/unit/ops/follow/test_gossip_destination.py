@@ -12,8 +12,8 @@ from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster
 
 from comity.ops.follow.follower import Follower
-from comity.ops.importer import connection
-from comity.ops.importer.target import Target
+from comity.ops.transfer import connection
+from comity.ops.transfer.target import Target
 from comity.replica import Member
 
 pytestmark = pytest.mark.slow

@@ -21,7 +21,7 @@ from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.source import Changes, SourceLostKeysError, WritesNotBlockedError
-from comity.ops.importer.report import NO_DATABASE
+from comity.ops.transfer.report import NO_DATABASE
 from comity.store.state.probe_keys import make_probe_key
 
 

@@ -10,8 +10,8 @@ import redis
 from comity.cli.follow import _marker
 from comity.ops import login
 from comity.ops.follow.choice import FollowOptions
-from comity.ops.importer.connection import BulkConnection
-from comity.ops.importer.servers import reachable_options
+from comity.ops.transfer.connection import BulkConnection
+from comity.ops.transfer.servers import reachable_options
 
 OLD, NEW = "redis://127.0.0.1:1,127.0.0.1:2", "redis://127.0.0.1:3,127.0.0.1:4"
 

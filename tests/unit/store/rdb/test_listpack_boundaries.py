@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from tests.support.state_machines import Log, Replica, words
 
-from comity.ops.importer.payloads import is_portable, payload_commands
+from comity.ops.transfer.payloads import is_portable, payload_commands
 from comity.store.rdb.listpack import encode_listpack, listpack
 from comity.store.rdb.payloads import with_footer
 from comity.store.rdb.writing import length, string

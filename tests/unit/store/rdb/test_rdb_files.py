@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from comity.formats.errors import FormatError
-from comity.ops.importer.payloads import payload_commands
+from comity.ops.transfer.payloads import payload_commands
 from comity.store.rdb.crc64 import crc64
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import LOST_METADATA, NO_CHECKSUM, PARTIAL_SLOTS, VERSION, Entry, RdbFile

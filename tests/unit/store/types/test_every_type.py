@@ -11,8 +11,8 @@ from tests.support.paged_strings import shrink_pages
 from comity.backup.restore_online import restore_commands
 from comity.ops.export.rdb_file import RdbFile as ExportedFile
 from comity.ops.export.snapshot import take_snapshot
-from comity.ops.importer.payloads import canonical_value
 from comity.ops.importer.rdb_values import write_entries
+from comity.ops.transfer.payloads import canonical_value
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import RdbFile
 from comity.store.rdb.flavors import Flavor

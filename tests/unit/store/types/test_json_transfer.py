@@ -6,7 +6,7 @@ import pytest
 from tests.support.state_machines import Log, Replica
 
 from comity.formats.errors import FormatError
-from comity.ops.importer.payloads import canonical_value, payload_commands
+from comity.ops.transfer.payloads import canonical_value, payload_commands
 from comity.store.rdb.payloads import with_footer
 from comity.store.rdb.writing import string
 from comity.store.types.json import documents

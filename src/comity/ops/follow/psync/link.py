@@ -17,8 +17,8 @@ from typing import Any
 import redis
 
 from comity.client.adapter import socket_of
-from comity.ops.importer.connection import connection_pool
-from comity.ops.importer.spool import Spool, SpoolError
+from comity.ops.transfer.connection import connection_pool
+from comity.ops.transfer.spool import Spool, SpoolError
 
 CHUNK_BYTES = 256 << 10
 POLL_S = 0.1

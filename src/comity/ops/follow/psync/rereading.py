@@ -11,7 +11,7 @@ import redis
 from comity.ops.follow.scans import ScratchSink
 from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.scanner import SourceScanner
-from comity.ops.importer.servers import SourceServers
+from comity.ops.transfer.servers import SourceServers
 
 Wants = Callable[[int, bytes], bool]
 """Returns whether a key of a database is selected."""

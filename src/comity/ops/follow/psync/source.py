@@ -24,9 +24,9 @@ from comity.ops.follow.psync.rereading import Wants, reread_doubtful_keys
 from comity.ops.follow.psync.shard import Probe, Shard
 from comity.ops.follow.source import Changes, Position, Stored, WritesNotBlockedError, in_order
 from comity.ops.importer.aof.scratch import ScratchStore
-from comity.ops.importer.report import NO_DATABASE
-from comity.ops.importer.servers import Address, SourceServers
-from comity.ops.importer.spool import SpoolError
+from comity.ops.transfer.report import NO_DATABASE
+from comity.ops.transfer.servers import Address, SourceServers
+from comity.ops.transfer.spool import SpoolError
 from comity.store.errors import StoreError
 from comity.store.rdb.files import SEARCH_INDEXES
 

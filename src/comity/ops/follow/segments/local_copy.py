@@ -14,7 +14,7 @@ from comity.backup.image import Image, apply_commands
 from comity.backup.replay import Replay
 from comity.keyspaces import databases
 from comity.ops.follow.source import Changes, Stored, in_order
-from comity.ops.importer.report import NO_DATABASE
+from comity.ops.transfer.report import NO_DATABASE
 from comity.placement import Shards
 from comity.store.commands.migration import DELETE_MIGRATED
 from comity.store.engines import Engine

@@ -20,9 +20,9 @@ from comity.ops.follow.segments.from_nodes import NodesOrigin
 from comity.ops.follow.segments.from_target import TargetOrigin
 from comity.ops.follow.segments.source import SegmentSource
 from comity.ops.follow.source import WritesNotBlockedError
-from comity.ops.importer.connection import BulkConnection, connection_pool, is_error
-from comity.ops.importer.servers import parse_address
-from comity.ops.importer.target import Target
+from comity.ops.transfer.connection import BulkConnection, connection_pool, is_error
+from comity.ops.transfer.servers import parse_address
+from comity.ops.transfer.target import Target
 
 Options = Mapping[str, Any]
 """redis-py's connection options, from `source_options`."""

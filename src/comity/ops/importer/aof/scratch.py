@@ -13,9 +13,9 @@ from typing import Any
 import hiredis
 
 from comity.formats.errors import FormatError
-from comity.ops.importer.connection import Command
 from comity.ops.importer.rdb_values import Sink, file_of_pieces, write_entries
-from comity.ops.importer.spool import temporary_cipher
+from comity.ops.transfer.connection import Command
+from comity.ops.transfer.spool import temporary_cipher
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.engines import Engine
 from comity.store.engines.encrypted import EncryptedEngine

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from itertools import starmap
 from typing import NamedTuple
 
-from comity.ops.importer.spool import temporary_cipher
+from comity.ops.transfer.spool import temporary_cipher
 
 NO_DATABASE = -1
 """Stands for the database of something that is not a key, such as a function library."""

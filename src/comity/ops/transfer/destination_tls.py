@@ -11,7 +11,7 @@ import ssl
 from collections.abc import Iterable
 from typing import Any
 
-from comity.ops.importer.servers import Address
+from comity.ops.transfer.servers import Address
 from comity.server.certificates import NODE, identity_in
 
 HANDSHAKE_TIMEOUT_S = 5.0

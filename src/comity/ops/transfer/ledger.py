@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from comity.ops.importer.spool import temporary_cipher
+from comity.ops.transfer.spool import temporary_cipher
 
 PAGE_KEYS = 500
 """The number of entries that `missed_by` reads per query."""

@@ -7,9 +7,9 @@ from typing import Any
 
 from comity.formats.keyspace_names import number_in_name
 from comity.formats.resp import as_mapping
-from comity.ops.importer.connection import Command, is_error, is_unknown_command
-from comity.ops.importer.older_streams import older_stream
-from comity.ops.importer.target_links import TargetLinks
+from comity.ops.transfer.connection import Command, is_error, is_unknown_command
+from comity.ops.transfer.older_streams import older_stream
+from comity.ops.transfer.target_links import TargetLinks
 from comity.store.command_table import TABLE
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.types.bloom_filters.scalable import MAX_LEADERLESS_BYTES

@@ -14,22 +14,22 @@ import redis
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import as_mapping
-from comity.ops.importer.connection import Command, is_error
-from comity.ops.importer.evictions import CLOCK_MARGIN_MS, EvictionCheck
-from comity.ops.importer.gossip_replicas import SCAN_KEYS, GossipReplicas
-from comity.ops.importer.payloads import (
+from comity.ops.transfer.connection import Command, is_error
+from comity.ops.transfer.evictions import CLOCK_MARGIN_MS, EvictionCheck
+from comity.ops.transfer.gossip_replicas import SCAN_KEYS, GossipReplicas
+from comity.ops.transfer.payloads import (
     canonical_value,
     is_portable,
     needs_restore,
     payload_commands,
     string_payload,
 )
-from comity.ops.importer.report import NO_DATABASE, ImportReport
-from comity.ops.importer.sample import WrittenSample
-from comity.ops.importer.servers import SourceServers
-from comity.ops.importer.target_limits import TargetLimits
-from comity.ops.importer.target_links import TargetLinks, is_unknown
-from comity.ops.importer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
+from comity.ops.transfer.report import NO_DATABASE, ImportReport
+from comity.ops.transfer.sample import WrittenSample
+from comity.ops.transfer.servers import SourceServers
+from comity.ops.transfer.target_limits import TargetLimits
+from comity.ops.transfer.target_links import TargetLinks, is_unknown
+from comity.ops.transfer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.compat.glob import matcher
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.types.data_type import replacing

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing, suppress
 
 from comity.formats.errors import FormatError
-from comity.ops.importer.spool import Spool, SpoolError
+from comity.ops.transfer.spool import Spool, SpoolError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import NO_CHECKSUM, VERSION
 from comity.store.rdb.flavors import Flavor

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from itertools import groupby, islice
 
-from comity.ops.importer.ledger import PAGE_KEYS, Copied, CopyLedger
-from comity.ops.importer.target_limits import TargetLimits
-from comity.ops.importer.target_links import TargetLinks
+from comity.ops.transfer.ledger import PAGE_KEYS, Copied, CopyLedger
+from comity.ops.transfer.target_limits import TargetLimits
+from comity.ops.transfer.target_links import TargetLinks
 
 CLOCK_MARGIN_MS = 5000
 """A key that expires this soon is not read back, because the destination's clock may be ahead."""

@@ -7,9 +7,9 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
-from comity.ops.importer.connection import Command, is_error
-from comity.ops.importer.target_limits import TargetLimits
-from comity.ops.importer.target_links import Flight, TargetLinks, is_unknown
+from comity.ops.transfer.connection import Command, is_error
+from comity.ops.transfer.target_limits import TargetLimits
+from comity.ops.transfer.target_links import Flight, TargetLinks, is_unknown
 
 BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20

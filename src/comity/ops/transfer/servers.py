@@ -18,7 +18,7 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from comity.client.errors import reply_code
 from comity.formats.resp import as_mapping
-from comity.ops.importer.connection import BulkConnection, Command, is_error
+from comity.ops.transfer.connection import BulkConnection, Command, is_error
 from comity.parsing.urls import OPTION_PARSERS, parse_database, parse_query, reject_bare_number
 
 Address = tuple[str, int]

@@ -13,11 +13,11 @@ from typing import Any
 
 import redis
 
-from comity.ops.importer.connection import BulkConnection, Command, is_error
-from comity.ops.importer.report import NO_DATABASE, ImportReport
-from comity.ops.importer.servers import parse_address
-from comity.ops.importer.target_limits import TargetLimits
-from comity.ops.importer.target_links import TargetLinks
+from comity.ops.transfer.connection import BulkConnection, Command, is_error
+from comity.ops.transfer.report import NO_DATABASE, ImportReport
+from comity.ops.transfer.servers import parse_address
+from comity.ops.transfer.target_limits import TargetLimits
+from comity.ops.transfer.target_links import TargetLinks
 
 SCAN_KEYS = 1000
 TIMEOUTS = {"socket_connect_timeout": 2.0, "socket_timeout": 10.0}

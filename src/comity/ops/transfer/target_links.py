@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 import redis
 
 from comity.client.errors import INDETERMINATE, reply_code
-from comity.ops.importer.connection import BulkConnection, Command, info_fields, is_error
-from comity.ops.importer.servers import Address, SourceServers, parse_address
+from comity.ops.transfer.connection import BulkConnection, Command, info_fields, is_error
+from comity.ops.transfer.servers import Address, SourceServers, parse_address
 
 RETRY_S = 30.0
 """How long an import that does not follow waits before the destination counts as unreachable."""

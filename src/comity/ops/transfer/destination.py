@@ -7,10 +7,10 @@ from typing import Any
 
 import redis
 
-from comity.ops.importer.destination_tls import has_node_certificate
-from comity.ops.importer.target import Target
 from comity.ops.login import current
 from comity.ops.redis_connection import resolve_url
+from comity.ops.transfer.destination_tls import has_node_certificate
+from comity.ops.transfer.target import Target
 
 FOLLOWER_REPLY_TIMEOUT_S = 20.0
 """How long a follower waits for a silent server before it looks for another."""

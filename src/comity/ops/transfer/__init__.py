@@ -1,0 +1,1 @@
+"""Writes keys in bulk to a running server or cluster, for imports, restores and standbys."""
