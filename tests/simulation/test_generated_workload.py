@@ -26,6 +26,15 @@ def test_generated_seed_fits_the_model(protocol: str, seed: int) -> None:
     assert result.operations["ok"] > 50
 
 
+@pytest.mark.parametrize(("protocol", "seed"), [("raft", 52), ("chain", 17), ("primary-backup", 23)])
+def test_clients_of_a_gateway_fit_the_model(protocol: str, seed: int) -> None:
+    case = Plan(protocol=protocol).generated_case(seed)
+    assert any(session.node in case.settings.gateways for each in case.rounds for session in each.sessions)
+    result = run_case(case)
+    assert result.violation is None, result.violation.detail
+    assert (result.rounds, result.undecided_rounds) == (16, 0)
+
+
 def test_events_of_change_feeds_fit_the_model() -> None:
     """The tests of the feed's mutants run two seeds of Raft, also without their bugs. In this seed, a
     transaction also copies a value that it has changed without having fetched all its rows.

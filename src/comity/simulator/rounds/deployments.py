@@ -137,7 +137,8 @@ class _Applications:
         producer: list[Step] = [
             Transaction((fill(push), fill(push))) if stream.chance(0.5) else fill(push) for _ in range(4)
         ]
-        return [producer, *([fill(stream.pick(pops)) for _ in range(2)] for _ in range(3))]
+        workers: list[list[Step]] = [[fill(stream.pick(pops)) for _ in range(2)] for _ in range(3)]
+        return [producer, *workers]
 
     def _mixed_pipelines(self) -> list[list[Step]]:
         """Each write appends its own number, so every read shows which writes ran, and in which order."""
