@@ -12,7 +12,7 @@ earlier have no digest. They stay beside the receipts and are matched by sequenc
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import takewhile
 
 import msgspec
@@ -179,6 +179,18 @@ class SessionTable:
         receipts.own_receipts, receipts.reply_bytes = {(receipt.sequence, receipt.scope): receipt}, size
         receipts.inherited_receipts.clear()
         self._enforce_limits(now_ms)
+
+    def drop_replies_if(self, is_unneeded: Callable[[Receipt], bool]) -> None:
+        """Drop the replies of each client that needs none of them and has over a quarter of an equal share of
+        the table. Its receipts stay.
+        """
+        min_bytes = self.limits.clients_answer_bytes // (4 * self.limits.clients)
+        for client, row in self.rows.items():
+            receipts = row.receipts
+            if receipts is not None and receipts.reply_bytes > min_bytes and all(map(is_unneeded, receipts)):
+                self.reply_bytes -= receipts.reply_bytes
+                receipts.drop_replies(0)
+                self.changed_clients[client] = None
 
     def _touch_and_get_receipts(self, client: bytes) -> Receipts:
         row = self._touch_session(client)

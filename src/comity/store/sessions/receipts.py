@@ -147,7 +147,7 @@ class Receipts:
         if len(own) > window:
             self._evict(own.pop(next(iter(own))))
         if self.reply_bytes > max_bytes:
-            self._drop_replies(max_bytes)
+            self.drop_replies(max_bytes)
 
     def inherit(self, other: StoredReceipts, window: int, max_bytes: int) -> None:
         """Merge in the client's receipts from a group whose keys have migrated here. The same receipts may
@@ -162,7 +162,7 @@ class Receipts:
         if (excess := len(self.inherited_receipts) - INHERITED_WINDOWS * window) > 0:
             self._evict_inherited(excess)
         if self.reply_bytes > max_bytes:
-            self._drop_replies(max_bytes)
+            self.drop_replies(max_bytes)
 
     def _evict_inherited(self, count: int) -> None:
         """Evict `count` receipts that came from other groups, each time the lowest sequence number of the
@@ -187,7 +187,7 @@ class Receipts:
             lowest = min((each for each in floors if each != ANY_SCOPE), key=floors.__getitem__)
             floors[ANY_SCOPE] = max(floors.pop(lowest), floors.get(ANY_SCOPE, 0))
 
-    def _drop_replies(self, max_bytes: int) -> None:
+    def drop_replies(self, max_bytes: int) -> None:
         """Drop the oldest replies, but keep their receipts."""
         self._drop_replies_of(self.inherited_receipts, max_bytes)
         self._drop_replies_of(self.own_receipts, max_bytes)

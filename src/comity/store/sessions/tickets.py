@@ -10,6 +10,7 @@ A channel is stored as a client session with one receipt, so snapshots and migra
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import msgspec
 
@@ -22,8 +23,14 @@ UNKNOWN_REPLY = b""
 """Stands for a reply that was not kept."""
 MAX_RECORDED_BYTES = 1 << 20
 """The most bytes of replies that are kept for a ticket. While the session table is over half full, the limit
-is that of any session, so that tickets do not displace clients. Part of cluster format 11.
+is that of any session. Part of cluster format 11.
 """
+MIN_KEPT_MINUTES = 5
+"""After this time nobody waits for a ticket's replies, so they make room for others. Part of format 11."""
+_TICKET_PROTOCOL = 0
+"""The `Receipt.protocol` that tells a ticket from a client's request."""
+_MINUTE_MS = 60_000
+_PROGRESS_BYTES = 3
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -51,7 +58,7 @@ def recorded_attempt(table: SessionTable, channel: bytes, sequence: int) -> Atte
     if newest.sequence > sequence or newest.reply is None:
         return None
     try:
-        return Attempt(_decode(newest.reply), is_fenced=bool(newest.digest[-1] & 1))
+        return Attempt(_decode(newest.reply), is_fenced=bool(newest.digest[_PROGRESS_BYTES - 1] & 1))
     except msgspec.DecodeError:  # A client has used the channel's name with CLIENT ONCE.
         return None
 
@@ -66,12 +73,28 @@ def find_attempt(table: SessionTable, channel: bytes, sequence: int, now_ms: int
 
 def store_attempt(table: SessionTable, channel: bytes, sequence: int, attempt: Attempt, now_ms: int) -> None:
     """Make a ticket the current one of its channel, which fences the earlier ones."""
-    limits, replies = table.limits, attempt.replies
-    has_room = 2 * (table.reply_bytes + MAX_RECORDED_BYTES) <= limits.clients_answer_bytes
-    replies = within(replies, MAX_RECORDED_BYTES if has_room else limits.client_answer_bytes)
-    # In place of a digest, the receipt has a number that grows with each change.
-    progress = (2 * len(replies) + attempt.is_fenced).to_bytes(DIGEST_BYTES, "big")
-    table.replace_receipts(channel, Receipt(sequence, ANY_SCOPE, progress, 2, _encode(replies)), now_ms)
+    minute, replies = now_ms // _MINUTE_MS, attempt.replies
+    if sum(map(len, replies)) > (max_bytes := table.limits.client_answer_bytes):
+        if not _has_room(table, channel):
+            table.drop_replies_if(partial(_is_ticket_before, minute - MIN_KEPT_MINUTES))
+        replies = within(replies, MAX_RECORDED_BYTES if _has_room(table, channel) else max_bytes)
+    # In place of a digest, the receipt has a number that grows with each change, and then the time.
+    progress = (2 * len(replies) + attempt.is_fenced).to_bytes(_PROGRESS_BYTES, "big")
+    stamp = minute.to_bytes(DIGEST_BYTES - _PROGRESS_BYTES, "big")
+    receipt = Receipt(sequence, ANY_SCOPE, progress + stamp, _TICKET_PROTOCOL, _encode(replies))
+    table.replace_receipts(channel, receipt, now_ms)
+
+
+def _has_room(table: SessionTable, channel: bytes) -> bool:
+    """Return whether the table would be at most half full if a channel had `MAX_RECORDED_BYTES`."""
+    replaced = table.receipts(channel)
+    other_bytes = table.reply_bytes - (0 if replaced is None else replaced.reply_bytes)
+    return 2 * (other_bytes + MAX_RECORDED_BYTES) <= table.limits.clients_answer_bytes
+
+
+def _is_ticket_before(minute: int, receipt: Receipt) -> bool:
+    stored_minute = int.from_bytes(receipt.digest[_PROGRESS_BYTES:], "big")
+    return receipt.protocol == _TICKET_PROTOCOL and stored_minute < minute
 
 
 def within(replies: list[bytes], max_bytes: int) -> list[bytes]:

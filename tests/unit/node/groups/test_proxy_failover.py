@@ -176,3 +176,34 @@ def test_requests_that_arrive_after_a_cutover_run_in_the_new_shards() -> None:
     cluster.release()
     cluster.run(1000)
     cluster.check_executed_once(clients)
+
+
+def test_replies_in_unused_channels_make_room_for_a_large_job() -> None:
+    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=3 << 20)))
+    job = "x" * 600_000
+    cluster.ask("RPUSH", "o:large", job, job)
+    first_reply = cluster.ask("RPOP", "o:large")
+    cluster.kill(GATEWAY)
+    cluster.wall_ms += 3600_000
+    cluster.start(GATEWAY)
+    cluster.run(3000)
+    check_pop_survives_failover(cluster, first_reply)
+
+
+def test_large_reply_does_not_take_the_room_of_the_next_in_its_channel() -> None:
+    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=3 << 20)))
+    job = "x" * 600_000
+    cluster.ask("RPUSH", "o:large", job, job)
+    check_pop_survives_failover(cluster, cluster.ask("RPOP", "o:large"))
+
+
+def check_pop_survives_failover(cluster: Shard, expected: bytes) -> None:
+    cluster.cut.add((LEADER, GATEWAY))
+    worker = cluster.connect(GATEWAY)
+    cluster.send(GATEWAY, worker, ("RPOP", "o:large"))
+    cluster.run(50)
+    assert cluster.call(LEADER, ("LLEN", "o:large")) == b":0\r\n"
+    cluster.kill(LEADER)
+    cluster.run(3000)
+    reply = cluster.received(GATEWAY, worker)
+    assert (reply[:50], len(reply)) == (expected[:50], len(expected))
