@@ -4,7 +4,7 @@ group.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import chain
@@ -23,6 +23,7 @@ from comity.store.machine.byzantine_machine import ByzantineStateMachine
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_batch, encode_proposal
 from comity.store.state.probe_keys import without_probe_keys
+from comity.store.state.txn_table import TxnId
 
 NO_ORIGIN = (0, 0)
 """The (node ID, incarnation) given to the state machines of a restore. It matches no node that proposed a log
@@ -126,8 +127,10 @@ class Image:
         """Return how to call a keyspace in text for people."""
         return label_of(keyspace, databases.database_of(self.catalogue, keyspace))
 
-    def resolve_transactions(self) -> None:
-        """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort."""
+    def resolve_transactions(self, decided: Mapping[TxnId, bool] | None = None) -> None:
+        """Resolve in-doubt transactions: commit if all participants prepared or one committed, else abort.
+        The outcomes in `decided` take precedence.
+        """
         txn_tables = {number: machine.context.txns for number, machine in self.machines.items()}
         votes = {
             name: vote.participants for ledger in txn_tables.values() for name, vote in ledger.votes.items()
@@ -138,6 +141,7 @@ class Image:
             voted = [number for number in known if name in txn_tables[number].votes]
             outcomes = [txn_tables[number].outcomes.get(name) for number in known]
             committed = len(voted) == len(participants) or any(each and each.committed for each in outcomes)
+            committed = (decided or {}).get(name, committed)
             for number in voted:
                 apply_commands(self.machines[number], [encode_decide(name, participants, committed, 0)])
 

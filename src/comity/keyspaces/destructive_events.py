@@ -34,6 +34,16 @@ def affected_text(event: DestructiveEvent) -> str:
     return ", ".join(label_of(name, database) for name, database in ordered)
 
 
+def token_with_index(token: str, index: int) -> str:
+    """Return the token of an FT.DROPINDEX DD. It names the index, in a way that older nodes preserve."""
+    return f"{index:x}/{token}"[: len(token)]
+
+
+def index_of(event: DestructiveEvent) -> int:
+    """Return the number of the index that an event has dropped, or 0 if it does not say."""
+    return int(event.token.rpartition("/")[0] or "0", 16)
+
+
 def find(catalogue: Catalogue, token: str) -> DestructiveEvent | None:
     """Return the event with this token, or None."""
     return next((event for event in log_of(catalogue).events if event.token == token), None)

@@ -2,13 +2,19 @@
 
 from __future__ import annotations
 
+import random
+
 import pytest
 from tests.support.backed_up_events import KEYS, backed_up, before, contents, fill
 from tests.support.backup_cluster import BackupHarness
 from tests.support.memory_client import OK, Client
 from tests.support.recording_cluster import started
+from tests.support.replies import parse_replies
 
 from comity.backup.before_event import replay_before
+from comity.backup.errors import BackupError
+from comity.node import Host
+from comity.node.dispatch.destructive import _Recording
 from comity.node.runtime.backup_messages import ResumeWrites
 from comity.store.engines.memory import MemoryEngine
 
@@ -58,6 +64,75 @@ def test_replay_has_the_writes_that_were_acknowledged_while_the_flush_was_being_
     while counts[-1] > counts[-2]:
         counts.append(writer("INCR n"))
     assert contents(before(backup), ":db1") == {"n": str(counts[-2])}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skew_ms", [0, 40])
+def test_replay_under_load_ends_at_one_instant_in_all_shards(skew_ms, monkeypatch):
+    backup, client = backed_up("KEYSPACE CREATE :db1 SHARDS 4 REPLICAS 1", nodes=3)
+    cluster, draw, set_time = backup.cluster, random.Random(skew_ms), Host.set_time
+    monkeypatch.setattr(
+        Host, "set_time", lambda host, ns, ms: set_time(host, ns, ms + skew_ms * host.context.node)
+    )
+    counter, *movers = (Client(cluster, 1 + number % 3, 1) for number in range(4))
+    for flush in [["FLUSHDB"]] * 2 + [["MULTI", "INCR k0", "FLUSHDB", "EXEC"]]:
+        assert client.pipeline("SELECT 1", "FLUSHDB") == [OK, OK]
+        fill(client, 100, 1)
+        owed, counted = dict.fromkeys([client, counter, *movers], 0), 0
+        for step in range(5000):
+            idle = [each for each in owed if not owed[each]] if step < 32 else []
+            for each in idle:
+                if each is client:
+                    commands = flush if step == 12 else []
+                elif each is counter:
+                    commands, counted = [f"SET n{counted} 0"], counted + 1
+                else:
+                    first, second = draw.sample(KEYS, 2)
+                    commands = ["MULTI", f"DECRBY {first} {step}", f"INCRBY {second} {step}", "EXEC"]
+                each.send(*commands)
+                owed[each] = len(commands)
+            if step == 12:
+                acknowledged = counted - 1
+            if not any(owed.values()):
+                break
+            cluster.run(1)
+            for each in owed:
+                owed[each] -= len(parse_replies(cluster.received(each.node, each.connection)))
+        found = before(backup)
+        restored = contents(found, ":db1")
+        assert (sum(map(int, restored.values())), found.incomplete_groups) == (600, set())
+        count = acknowledged if skew_ms else max(acknowledged, len(restored) - len(KEYS))
+        assert restored.keys() >= {f"n{number}" for number in range(count)}
+
+
+def test_replay_leaves_out_what_a_flushing_transaction_wrote_to_another_database():
+    backup, client = backed_up("SET k old", "SELECT 1", "SET k old")
+    assert client.pipeline("MULTI", "FLUSHDB", "SELECT 0", "SET k half", "EXEC")[-1] == [OK] * 3
+    found = before(backup)
+    assert contents(found, "default") == contents(found, ":db1") == {"k": "old"}
+
+
+def test_replay_of_a_command_that_never_ran_has_no_later_writes(monkeypatch):
+    backup, client = backed_up("SELECT 1", "SET k old")
+    monkeypatch.setattr(_Recording, "_run_command", lambda _: None)
+    Client(backup.cluster, 1, 1).send("FLUSHDB")
+    assert [event.is_done for event in backup.cluster.events()] == [False]
+    assert client("SET k later") == OK
+    assert contents(before(backup), ":db1") == {"k": "old"}
+
+
+def test_replay_rejects_a_flush_that_a_swap_has_sent_to_other_keys(monkeypatch):
+    backup, client = backed_up("SELECT 2", "SET k 2", "SELECT 1", "SET k 1")
+    recorded = []
+    with monkeypatch.context() as patch:
+        patch.setattr(_Recording, "_run_command", lambda each: recorded.append(each) or None)
+        client.send("FLUSHDB")
+        assert backup.cluster.events()
+    assert Client(backup.cluster)("SWAPDB 1 2") == OK
+    recorded[0]._run_command()
+    assert client.receive() == [OK]
+    with pytest.raises(BackupError, match="SWAPDB 1 2 overtook event 1"):
+        before(backup, 0)
 
 
 def test_replay_stops_at_a_swap_and_restores_other_databases_to_its_time():

@@ -506,6 +506,7 @@ ERROR_TEXTS = (
     "INDETERMINATE no answer from node …: the command may or may not take effect there; it affected … clients on the other nodes",
     "INDETERMINATE no answer within the deadline; the command may have been or may yet be carried out",
     "INDETERMINATE some documents may have been deleted, and the index may remain; repeat the command. It failed with: …",
+    "INDETERMINATE some documents may have been deleted, and then the index was dropped or its database swapped; do not repeat the command until FT.INFO shows that the name still means this index",
     "INDETERMINATE the command was carried out once, but its answer is no longer kept",
     "INDETERMINATE the command was carried out, and its answer is too large to be brought from the node that holds the keyspace: ask that node, see KEYSPACE INFO",
     "INDETERMINATE the command was executed on some keys; on the others it failed or is still pending",

@@ -128,7 +128,7 @@ class DestructiveRecorder(Commands):
         """Return whether a destructive command of this connection has yet to be recorded."""
         return self.context.records_destructive and connection.recording is None
 
-    def record_and_retry(self, request: ClientRequest, targets: Iterable[Target]) -> None:
+    def record_and_retry(self, request: ClientRequest, targets: Iterable[Target], index: int = 0) -> None:
         """Record a command that has left its connection's queue, and then dispatch it again."""
         connection, args = request.connection, request.commands[0]
         once = args[2:] if args[0].upper() == b"CLIENT" else ()
@@ -137,13 +137,16 @@ class DestructiveRecorder(Commands):
             connection.multi.on_caught_up()
             self.clients.requeue([request])
 
-        self.databases.catch_up(request, retry, partial(self.record, connection, targets, (), once=once))
+        record = partial(self.record, connection, targets, (), once=once, index=index)
+        self.databases.catch_up(request, retry, record)
 
-    def record_node_command(self, connection: Connection, args: list[bytes], *targets: Target) -> None:
+    def record_node_command(
+        self, connection: Connection, args: list[bytes], *targets: Target, index: int = 0
+    ) -> None:
         """Call `record_and_retry` for a command that the node answers itself."""
         info = self.admission.command_index.by_name[args[0].upper()]
         request = ClientRequest(connection, NO_EXECUTOR, info, LOG, "", [args], self.context.now_ns)
-        self.record_and_retry(request, targets)
+        self.record_and_retry(request, targets, index)
 
     def record(
         self,
@@ -152,12 +155,13 @@ class DestructiveRecorder(Commands):
         script_targets: Iterable[Target],
         done: OnCaughtUp,
         once: Sequence[bytes] = (),
+        index: int = 0,
     ) -> None:
         """Catch up with the metadata group, and record the connection's current command. Unlike `targets`,
         the `script_targets` come from a trial run, and the final run may leave them alone. `once` has the
-        arguments of CLIENT ONCE.
+        arguments of CLIENT ONCE, and `index` is the number of the index that the command drops.
         """
-        recording = _Recording(self, connection, set(targets), set(script_targets), done, once)
+        recording = _Recording(self, connection, set(targets), set(script_targets), done, once, index)
         if isinstance(earlier := connection.recording, _Recording):  # A script has turned out to flush more.
             recording.targets |= earlier.targets
             recording.script_targets |= earlier.script_targets
@@ -265,6 +269,7 @@ class _Recording:
         script_targets: set[Target],
         done: OnCaughtUp,
         once: Sequence[bytes],
+        index: int,
     ) -> None:
         self.recorder, self.connection, self.done = recorder, connection, done
         self.targets, self.script_targets = targets, script_targets
@@ -273,7 +278,7 @@ class _Recording:
         self.first_databases: set[int] | None = None
         self._catalogue = recorder.metadata.catalogue
         """The catalogue just before the command. A flush spares the indexes that are created later."""
-        self._once = once
+        self._once, self._index = once, index
         self._first_indexes: set[int] | None = None
         """In CLIENT ONCE, the numbers of the indexes that the first attempt was going to drop."""
         self._at_ms = recorder.context.wall_ms
@@ -373,6 +378,8 @@ class _Recording:
         token = context.random_bytes(12).hex()
         if self._once:
             token = digest_of([self._once, self._scope]).hex()[:REQUEST_DIGITS] + token[REQUEST_DIGITS:]
+        elif self._index:
+            token = destructive_events.token_with_index(token, self._index)
         return DestructiveEvent(
             token=token,
             at_ms=self._at_ms,

@@ -12,6 +12,7 @@ from comity.formats.versions import WITH_SEARCH
 from comity.keyspaces import indexes
 from comity.keyspaces.catalogue import Catalogue, KeyspaceError
 from comity.keyspaces.creation import Edit
+from comity.keyspaces.database_swaps import held_databases
 from comity.node.clients.connection import Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.control.metadata_group import MetadataGroup
@@ -30,6 +31,10 @@ FLAGS = "noscript no_multi"
 PARTLY_DELETED = (
     b"-INDETERMINATE some documents may have been deleted, and the index may remain; repeat the command. It "
     b"failed with: %b"
+)
+INDEX_HAS_LEFT = (
+    b"-INDETERMINATE some documents may have been deleted, and then the index was dropped or its database "
+    b"swapped; do not repeat the command until FT.INFO shows that the name still means this index\r\n"
 )
 
 
@@ -108,8 +113,8 @@ class SearchCommands(Commands):
         if not deletes:
             self._remove(definition, partial(self._deliver, self.clients.reply_later(connection, args)))
         elif self.recorder.must_record(connection):
-            scope = self.scopes.find(connection, args)
-            self.recorder.record_node_command(connection, args, *self._targets(connection.database, scope))
+            targets = self._targets(connection.database, self.scopes.find(connection, args))
+            self.recorder.record_node_command(connection, args, *targets, index=definition.number)
         else:
             start = partial(_delete_documents, definition)
             self.runner.run(connection, args, start, partial(self._on_deleted, definition))
@@ -128,8 +133,12 @@ class SearchCommands(Commands):
         """Drop the index once its documents are gone. After a failure it stays, to find the rest."""
 
         def finish(reply: bytes) -> None:
-            is_partial = reply != resp.OK and run.has_written
-            self.runner.deliver(run, PARTLY_DELETED % reply[1:] if is_partial else reply)
+            if reply != resp.OK and run.has_written:
+                catalogue, database = self.metadata.catalogue, run.request.connection.database
+                is_same = indexes.find(catalogue, database, definition.name) == definition
+                stays = is_same and database not in held_databases(catalogue)
+                reply = PARTLY_DELETED % reply[1:] if stays else INDEX_HAS_LEFT
+            self.runner.deliver(run, reply)
 
         if reply == resp.OK:
             self._remove(definition, lambda reply: finish(resp.OK if reply == _UNKNOWN else reply))

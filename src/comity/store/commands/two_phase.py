@@ -122,6 +122,11 @@ def encode_decide(name: TxnId, participants: Sequence[int], committed: bool, flo
     return [DECIDE, _encode((name, participants)), b"%d" % committed, b"%d" % floor]
 
 
+def committed_by(args: list[bytes]) -> dict[TxnId, list[int]]:
+    """Return the transaction of a COMITY.DECIDE with its participants, or nothing for an abort."""
+    return dict([_decode_name(args[1])]) if args[2] == b"1" else {}
+
+
 def encode_forget(name: TxnId, *, exactly: bool) -> list[bytes]:
     """Return the COMITY.FORGET command, which garbage-collects the outcome of `name`, or, without `exactly`,
     those of a range of its coordinator's transactions.

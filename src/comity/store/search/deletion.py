@@ -51,6 +51,11 @@ def delete_command(
     return [DELETE, encode(_Request(number, first_key, tuple(skipped_prefixes), version))]
 
 
+def index_in(args: list[bytes]) -> int:
+    """Return the number of the index in a `delete_command`."""
+    return _decode_request(args[1]).number
+
+
 def decode_step(reply: bytes) -> Step:
     """Decode a reply to `delete_command` that is no error."""
     return _decode_step(payload_of(reply))
@@ -85,10 +90,14 @@ def delete_documents(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def _is_document(ctx: CommandContext, definition: Definition, key: bytes) -> bool:
     """Return whether an indexed key is a document now. An index follows a log entry only at its end."""
-    value = (ctx.cell(key) or (None,))[0]
+    return is_document(definition, key, (ctx.cell(key) or (None,))[0], ctx.now_ms)
+
+
+def is_document(definition: Definition, key: bytes, value: object, now_ms: int) -> bool:
+    """Return whether DD deletes a key that has this value."""
     if not isinstance(value, Value) or not covers(definition, key, value):
         return False
-    return values_of(definition, value, ctx.now_ms) is not None
+    return values_of(definition, value, now_ms) is not None
 
 
 # fmt: off

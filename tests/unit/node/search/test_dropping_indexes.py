@@ -73,6 +73,19 @@ def test_interrupted_dd_is_indeterminate_and_keeps_the_index_for_a_retry():
     assert client("DBSIZE") == 0
 
 
+@pytest.mark.slow
+def test_dd_that_a_swap_interrupts_warns_against_a_repeat():
+    cluster, client = cluster_with_index(nodes=1, documents=400)
+    other, watcher = Client(cluster, database=1), Client(cluster)
+    assert other.pipeline(CREATE, "HSET o:other n 1") == [OK, 1]
+    client.send("FT.DROPINDEX i DD")
+    while watcher("EXISTS o:0"):
+        pass
+    assert other("SWAPDB 0 1") == OK
+    assert "do not repeat" in client.receive()[0]
+    assert found(client) == ["o:other"]
+
+
 FLUSHES = {
     "flushdb": ["FLUSHDB"],
     "flushall": ["FLUSHALL ASYNC"],
@@ -176,7 +189,7 @@ def test_backup_has_the_documents_and_the_index_from_just_before_the_command(com
     write_documents(client, range(5))
     assert client(command) == OK
     write_documents(client, [9])
-    image, _, incomplete_groups = before(backup)
+    image, _, incomplete_groups, _ = before(backup)
     assert (sorted(key.decode() for _, key, _ in image.cells("default")), incomplete_groups) == (
         keys(range(5)),
         set(),
