@@ -46,11 +46,14 @@ def with_deployment(case: Case) -> Case:
     if not stream.chance(SHARE) or ("CONFIG", "SET", "maxmemory", "1") in {words[:4] for words in setup}:
         return case
     layout = ("REPLICAS", stream.pick((NODES - 1, NODES, NODES)), "SHARDS", stream.between(1, 3))
-    added = [command("KEYSPACE", "ALTER", ":db1", "REPLICATION", case.protocol, *layout)]
+    alter = command("KEYSPACE", "ALTER", ":db1", "REPLICATION", case.protocol)
+    # A second ALTER could remove a replica, whose lease would hold up the first round.
+    first = [*case.rounds[0].setup, *[alter] * (alter not in case.rounds[0].setup)]
+    first[first.index(alter)] = command(*alter.words, *layout)
     if stream.chance(0.35) and not case.settings.earlier:
-        added.append(HIDE_OUTAGES)
+        first.append(HIDE_OUTAGES)
     rounds, faults = list(case.rounds), list(case.faults)
-    rounds[0] = replace(rounds[0], setup=(*rounds[0].setup, *added))
+    rounds[0] = replace(rounds[0], setup=tuple(first))
     has_gateway = stream.chance(0.75)
     applications = _Applications(stream, has_keyspace=any(words[1] == "CREATE" for words in setup))
     for number, at in enumerate(stream.shuffled(list(range(1, len(rounds) - 1)))[:APPLICATION_ROUNDS]):
