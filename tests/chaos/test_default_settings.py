@@ -16,18 +16,16 @@ import sys
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
-from pathlib import Path
 
 import pytest
 import redis
+from tests.support.frameworks import INSTALLED, PROGRAMS, install_once
 from tests.support.waiting import until
 
 from comity.chaos.cluster import Cluster
 
 pytestmark = pytest.mark.soak
 
-PROGRAMS = Path(__file__).parent / "applications"
-INSTALLED = Path(__file__).parents[2] / "build" / "applications"
 NODE_PACKAGES = [
     "bullmq",
     "ioredis",
@@ -116,13 +114,6 @@ def running(*command, **options):
 
 def environment(port, **more):
     return {**os.environ, "REDIS_URL": f"redis://127.0.0.1:{port}", **more}
-
-
-def install_once(directory, *command):
-    if not (directory / "installed").exists():
-        directory.mkdir(parents=True, exist_ok=True)
-        run(*command, timeout_s=600)
-        (directory / "installed").touch()
 
 
 @pytest.fixture(scope="module")
