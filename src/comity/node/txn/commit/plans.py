@@ -174,11 +174,12 @@ class TxnBatch(msgspec.Struct, eq=False):
         """Store the command replies that came with a group's vote to commit, and the vote's position in
         `session`, in each transaction of the batch.
         """
-        replies = iter(_decode_replies(reply.partition(b"\r\n")[2][:-2]))
+        replies, start = _decode_replies(reply.partition(b"\r\n")[2][:-2]), 0
         for plan in self.plans_by_group[number]:
             part = plan.parts[number]
-            for position in part.reply_positions:
-                plan.replies[position] = next(replies)
+            for at, position in enumerate(part.reply_positions, start):
+                plan.replies[position] = replies[at]
+            start += len(part.commands)  # An MSET has commands, but needs none of their replies.
             part.answered = True
             for txn in (plan.txn, *plan.followers):
                 txn.request.connection.session.include(session.session)
