@@ -190,6 +190,8 @@ class Connection(msgspec.Struct, eq=False):
     """The commands that wait for the end of an outage. They precede all outstanding and queued commands."""
     dependents: Callable[[], Iterable[Connection]] | None = None
     """For an internal connection, returns the connections that wait for its replies."""
+    is_held_for_client: bool = False
+    """Whether this fork waits for the end of an outage itself, because its siblings may have written."""
     asks_for_errors: bool = False
     """Whether the client is comity's own, and handles the errors of an outage itself."""
 
@@ -526,7 +528,17 @@ class Connection(msgspec.Struct, eq=False):
     @property
     def needs_outage_errors(self) -> bool:
         """Whether the sender is a node, the probe, or comity's own client or tool."""
-        return self.number < 0 or self.is_uncounted or self.asks_for_errors
+        return not self.is_held_for_client and (self.number < 0 or self.is_uncounted or self.asks_for_errors)
+
+    def origins(self) -> list[Connection]:
+        """Return the connections on whose behalf this one sends commands, or else itself."""
+        if self.dependents is None:
+            return [self]
+        return [origin for each in self.dependents() for origin in each.origins()]
+
+    def hold_for(self, client: Connection) -> None:
+        """Set `is_held_for_client`, and follow the changes of the client's permissions."""
+        self.is_held_for_client, self.login = True, client.login
 
     def can_outlast_outage(self) -> bool:
         """Return whether a client still waits for the replies, and none needs a prompt error."""

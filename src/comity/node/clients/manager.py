@@ -525,7 +525,8 @@ class ClientManager:
                 self.on_tracked_reply(connection, request.commands[:start], 0)
         held = len(connection.held_commands)
         self.outage.on_failed(request, replies, start)
-        self.stats.add_calls(connection.held_commands[held:], -1)
+        if not connection.is_uncounted:
+            self.stats.add_calls(connection.held_commands[held:], -1)
         if not connection.closed:
             self._on_answered(connection)
         return True
@@ -673,6 +674,21 @@ class ClientManager:
             commands.setdefault(id(connection), []).extend(request.commands)
         for key, connection in connections.items():
             self.requeue_commands(connection, commands[key], first=first)
+
+    def take_back(self, requests: Sequence[ClientRequest]) -> None:
+        """Take back unsent requests that `Outage` covers, which must be the last ones of their senders. They
+        are held, or wait in the queue for the outcome of the earlier ones.
+        """
+        by_sender: dict[Connection, list[ClientRequest]] = {}
+        for request in requests:
+            by_sender.setdefault(request.connection, []).append(request)
+        for connection, own in by_sender.items():
+            follows_others = connection.outstanding > sum(request.count for request in own)
+            if follows_others and not self.outage.has_lost_client(own[0]):
+                connection.bar_pipelining()
+                self.requeue(own)
+            else:
+                self.deliver_error(own, NO_QUORUM)
 
     def requeue_commands(
         self, connection: Connection, commands: list[list[bytes]], first: bool = False, hold: bool = False

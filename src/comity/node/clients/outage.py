@@ -1,6 +1,6 @@
 """Keeps the errors of an outage from clients: with `comity-outage wait`, and while the node stops.
 
-Executors know nothing of this. They fail a command as usual, and `ClientManager` shows the error to `Outage`
+Executors know little of this. They fail a command as usual, and `ClientManager` shows the error to `Outage`
 before it sends it. A command that certainly had no effect is held, and later passes the dispatcher again, so
 it is authorized and routed anew. In every other case the node hangs up: it closes the connection without
 another reply, which is how a Redis client learns that an outcome is unknown.
@@ -21,6 +21,8 @@ from comity.replica import NEVER
 from comity.units import MILLISECOND_NS
 
 RETRY_NS = 100 * MILLISECOND_NS
+HALF_CLOSED_WAIT_NS = 500 * MILLISECOND_NS
+"""A client that has closed its sending side counts as gone once its request has waited this long."""
 SAME_OUTAGE_TIMEOUTS = 3
 """A blocking command that fails more than this many request timeouts after its retry has met a new outage."""
 
@@ -82,6 +84,26 @@ class Outage:
         is_on = self._waits or self.context.stopping
         return is_on and is_outage_error(reply) and not connection.needs_outage_errors
 
+    def covers(self, request: ClientRequest) -> bool:
+        """Return whether `comity-outage wait` applies to all clients of a request."""
+        return self._waits and not any(each.needs_outage_errors for each in request.connection.origins())
+
+    def has_lost_client(self, request: ClientRequest) -> bool:
+        """Return whether a request that has waited for its group must not run, because a client has left."""
+        is_old = self.context.now_ns - request.arrived_ns >= HALF_CLOSED_WAIT_NS
+        return self.covers(request) and any(
+            each.closed or (is_old and each.input.half_closed) for each in request.connection.origins()
+        )
+
+    def needs_recheck(self, request: ClientRequest) -> bool:
+        """Return whether a request that has waited for its group must pass the dispatcher again. The parts of
+        a flush do not, because the others may have run.
+        """
+        if request.is_pinned or not self.covers(request):
+            return False
+        is_restricted = any(each.login.needs_acl_check for each in request.connection.origins())
+        return is_restricted or self.has_lost_client(request)
+
     def on_rejected(self, connection: Connection, args: Sequence[bytes], error: bytes) -> None:
         """Take over a command that was not outstanding, and whose error the node `hides`."""
         command = connection.first_unanswered() or ([*args] if self._is_plain_command(args) else None)
@@ -129,7 +151,7 @@ class Outage:
 
     def _hold(self, connection: Connection, commands: list[list[bytes]], arrived_ns: int) -> None:
         context, hold = self.context, self._holds.get(connection)
-        if context.stopping or connection.closing or connection.closed or connection.input.half_closed:
+        if context.stopping or connection.closing or not connection.can_outlast_outage():
             self._hang_up(connection)
             return
         if hold is None or hold.answered_commands != connection.answered_commands:
@@ -150,7 +172,7 @@ class Outage:
             if not connection.held_commands:
                 if hold.changed_ns < forgotten_ns or hold.answered_commands != connection.answered_commands:
                     del self._holds[connection]
-            elif now_ns >= hold.limit_ns:
+            elif now_ns >= hold.limit_ns or not connection.can_outlast_outage():
                 self._hang_up(connection)
             elif not connection.outstanding and (
                 not self._waits or self.has_recovered(connection, hold.changed_ns)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from comity.node.clients.connection import Connection
@@ -16,6 +17,7 @@ APPLICATION, HANDSHAKE, TOOL = "", "handshake", "comity"
 
 HANDSHAKE_SUBCOMMANDS = frozenset({b"MAINT_NOTIFICATIONS", b"SETINFO", b"CAPA"})
 """The subcommands of CLIENT that libraries try on each new connection, and whose errors they ignore."""
+_OWN_CLIENT_ID = re.compile(rb"[0-9a-f]{16}")
 _TOOL_COMMANDS = frozenset(
     {
         b"COMITY.STATUS",
@@ -32,6 +34,12 @@ _TOOL_COMMANDS = frozenset(
 def note_own_client(connection: Connection, args: Sequence[bytes]) -> None:
     """Recognize the greeting of comity's client or tools. It grants nothing, so it needs no permission."""
     if tuple(args) in (ASK_FOR_ERRORS, (b"CLIENT", b"SETINFO", b"LIB-NAME", TOOL_LIB_NAME)):
+        connection.ask_for_errors()
+
+
+def note_request_id(connection: Connection, args: Sequence[bytes]) -> None:
+    """Recognize a `comity.Client` of a release without the greeting, by the form of its ID in CLIENT ONCE."""
+    if len(args) > 4 and args[1] == b"ONCE" and args[0] == b"CLIENT" and _OWN_CLIENT_ID.fullmatch(args[2]):
         connection.ask_for_errors()
 
 

@@ -135,6 +135,11 @@ class ClientRequest(msgspec.Struct, eq=False):
         return self.connection.outstanding > 0
 
     @property
+    def is_alone(self) -> bool:
+        """After `begin`: whether the sender has no other request outstanding."""
+        return self.connection.outstanding == self.count
+
+    @property
     def precedes_others(self) -> bool:
         """Whether later commands of the sender are queued."""
         return bool(self.connection.queue)
@@ -148,14 +153,10 @@ class ClientRequest(msgspec.Struct, eq=False):
     def awaits_outcome(self, context: NodeContext) -> bool:
         """Return whether a request that may be in a log outlasts its deadline. A blocking pop does so for up
         to `outage_limit_ns` while its client is connected, because an error would lose the element. With
-        `comity-outage wait`, so does any request that no error of a later one could overtake.
+        `comity-outage wait`, so does any request. The caller must let no error of a later one overtake it.
         """
         connection = self.connection
-        if (
-            context.settings.text("comity-outage") == "wait"
-            and connection.outstanding == self.count
-            and connection.can_outlast_outage()
-        ):
+        if context.settings.text("comity-outage") == "wait" and connection.can_outlast_outage():
             return context.now_ns - self.arrived_ns < context.outage_limit_ns
         return (
             self.info.may_block
@@ -170,6 +171,11 @@ class ClientRequest(msgspec.Struct, eq=False):
     def unsent_replies(self) -> list[bytes]:
         """The replies that the sender has been given in this turn."""
         return self.connection.output
+
+    @property
+    def order_key(self) -> object:
+        """A hashable value that the requests share which have to stay in order."""
+        return self.connection
 
     def has_same_sender(self, other: ClientRequest) -> bool:
         """Return whether two requests have to stay in order."""

@@ -13,6 +13,7 @@ from comity.node.clients.audit import AUDIT_UNAVAILABLE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, REMOVES, CommandIndex, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.own_traffic import note_request_id
 from comity.node.dispatch.additions import adds_data
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
@@ -55,6 +56,8 @@ class Admission:
                 return None
             if name == b"FLUSHDB" and self.context.records_destructive:
                 return None
+            if not connection.asks_for_errors:
+                note_request_id(connection, args)
             info = self.command_index.counted_as(info, args)
         if connection.login.needs_acl_check and self.access.denial(connection, info, args) is not None:
             return None

@@ -19,6 +19,7 @@ from comity.formats.requests import parse_single
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.connection import Connection
 from comity.node.clients.manager import READ_BYTES_PER_TURN
+from comity.node.clients.own_traffic import note_request_id
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.admission import Admission, is_client_once, request_id_error
 from comity.node.groups.base import GroupHandle
@@ -101,6 +102,8 @@ class DirectDispatch:
         for arrival in arrivals:
             connection, args, _ = arrival
             if is_client_once(args) and request_id_error(args[2], args[3]) is None:
+                if not connection.asks_for_errors:
+                    note_request_id(connection, args)
                 table = tables[connection.database]
                 sorts[table.sole_owner or table.route_key(args[5]), args[4]].append(arrival)
             else:

@@ -18,7 +18,7 @@ from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
-from comity.node.clients.own_traffic import note_own_client
+from comity.node.clients.own_traffic import note_own_client, note_request_id
 from comity.node.clients.request import ClientRequest, Executor
 from comity.node.clients.session import APPLIED
 from comity.node.dispatch.admission import Admission
@@ -107,6 +107,7 @@ class Dispatcher:
                 if connection.held_commands:
                     return None
                 connection.set_checkpoint()
+                note_request_id(connection, queue[0])
             if self.command_index.format != self.context.format and (
                 self.gate.holds(connection) or not queue
             ):

@@ -32,13 +32,13 @@ from comity.node.dispatch.proxy_server import REPLY_TOO_LARGE as TOO_LARGE
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.reply_estimate import ReplyEstimate
 from comity.node.dispatch.sub_requests import MERGE_FUNCTION_BY_TIPS, Merge, SubRequest
-from comity.node.groups.base import GroupGuarantees, GroupHandle
+from comity.node.groups.base import GroupGuarantees, GroupHandle, RemoteGroup
 from comity.node.groups.internal_requests import anonymous_session, size_of
 from comity.node.groups.keyed.replica import REPLY_DROPPED
 from comity.node.groups.keyed.requests import error_of
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import HELD, MOVED, OVERLOADED
+from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, OVERLOADED
 from comity.replica import LINEARIZABLE
 from comity.store.command_table import keys_of
 from comity.store.compat.cursors import parse_cursor, position_argument
@@ -71,6 +71,8 @@ class FanOut(msgspec.Struct, eq=False):
     """The number of parts, started or not, that still lack replies."""
     reply_bytes: int = 0
     """The total size of the buffered replies."""
+    shared_bytes: int = 0
+    """How much of that counts in `ScatterGather.buffered_bytes`."""
 
 
 class ScatterGather(GroupHandle):
@@ -142,7 +144,10 @@ class ScatterGather(GroupHandle):
         """
         fan_out = FanOut(request, merge, parts, deque(), len(parts))
         request.connection.add_outstanding(request.mode, self.number, request.count)
+        holds_parts = request.mode != READ and request.info.first_key and self.clients.outage.covers(request)
         for part in parts:
+            if holds_parts:
+                part.connection.hold_for(request.connection)
             if part.local_read is None:
                 part.connection.divert_output(partial(self._on_output, fan_out, part))
                 fan_out.unstarted_parts.append(part)
@@ -340,6 +345,8 @@ class ScatterGather(GroupHandle):
     def _on_output(self, fan_out: FanOut, part: SubRequest) -> None:
         """Gather the new replies on a sub-request's own connection."""
         output = part.connection.take_output()
+        if part.connection.closing and not part.connection.outstanding:  # `Outage` has given up on it.
+            output += [INDETERMINATE] * (part.count - len(part.replies) - len(output))
         if self._gather(fan_out, part, output):
             part.connection.close_internal()
             if part.local_read is None:
@@ -356,7 +363,8 @@ class ScatterGather(GroupHandle):
         for reply in output:
             used = fan_out.reply_bytes
             own = READ_BYTES_PER_TURN - used if retry else reply_room(used)
-            room = min(own, shared - self.buffered_bytes)
+            is_reserved = fan_out.request.output_bytes and not retry and self._is_remote_read(fan_out, part)
+            room = own if is_reserved else min(own, shared - self.buffered_bytes)
             if retry and (len(reply) > room or reply == TOO_LARGE):
                 self._abandon_reads(fan_out)
                 return False
@@ -366,14 +374,25 @@ class ScatterGather(GroupHandle):
                 else (COMBINED_REPLY_TOO_LARGE if fan_out.request.mode == READ else REPLY_DROPPED)
             )
             fan_out.reply_bytes += len(kept)
-            self.buffered_bytes += len(kept)
+            if not is_reserved:
+                fan_out.shared_bytes += len(kept)
+                self.buffered_bytes += len(kept)
             part.replies.append(kept)
         return len(part.replies) >= part.count
+
+    def _is_remote_read(self, fan_out: FanOut, part: SubRequest) -> bool:
+        """Return whether the next reply of a pipeline's part is that of a read at another node. Among writes
+        it cannot be repeated, and its size was unknown, so `ReplyEstimate` limits the number of such reads.
+        """
+        if fan_out.merge is not None or not isinstance(part.group, RemoteGroup):
+            return False
+        name = fan_out.request.commands[part.positions[len(part.replies)]][0]
+        return self.admission.command_index.by_name[name.upper()].kind == READ
 
     def _on_part_finished(self, fan_out: FanOut) -> None:
         fan_out.unfinished_parts -= 1
         if not fan_out.unfinished_parts:
-            self.buffered_bytes -= fan_out.reply_bytes
+            self.buffered_bytes -= fan_out.shared_bytes
             self._finish(fan_out)
 
     def _abandon_reads(self, fan_out: FanOut) -> None:
@@ -383,7 +402,7 @@ class ScatterGather(GroupHandle):
             part.replies += [RETRY_LATER] * (part.count - len(part.replies))
             part.connection.close_internal()
             part.connection.queue.clear()
-        self.buffered_bytes -= fan_out.reply_bytes
+        self.buffered_bytes -= fan_out.shared_bytes
         self._finish(fan_out)
 
     def _finish_pipeline(self, fan_out: FanOut) -> None:

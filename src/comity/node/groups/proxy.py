@@ -233,6 +233,8 @@ class GroupProxy(RemoteGroup):
         self._finish(request)
         if known is None:
             self.request_ids.discard_channels()
+        elif not known and self.clients.outage.needs_recheck(run):
+            known = [NO_QUORUM] * run.count
         elif not known and group is self and (not run.info.may_block or self._awaits_outcome(inflight)):
             self._resend(inflight)  # Nothing is popped for a client that has left.
             return

@@ -14,6 +14,7 @@ from comity.version import ASK_FOR_ERRORS
 
 QUEUED = b"QUEUED"
 INCR = "return redis.call('INCR', KEYS[1])"
+ADD_USER = "ACL SETUSER app on >secret ~* &* +@all -keys"
 LIMIT_MS = 15_000
 
 
@@ -22,8 +23,8 @@ class Impatient(Cluster):
         return replace(config, outage_limit_ns=LIMIT_MS * 1_000_000)
 
 
-def waiting_cluster(*commands):
-    cluster = Impatient(3, bounds=NodeLimits(request_deadline_ns=SECOND_NS))
+def waiting_cluster(*commands, deadline_s=1):
+    cluster = Impatient(3, bounds=NodeLimits(request_deadline_ns=deadline_s * SECOND_NS))
     cluster.elect()
     cluster.run(100)
     for command in ("CONFIG SET comity-outage wait", *commands):
@@ -132,6 +133,89 @@ def test_connection_is_closed_at_the_limit_but_own_clients_get_errors():
     assert Client(cluster)("MGET held logged") in ([None, None], [None, b"1"])
 
 
+@pytest.mark.parametrize("layout", ["REPLICAS 3", "SHARDS 3", "REPLICAS 1"])
+@pytest.mark.parametrize("delay_ms", [0, 3000])
+def test_client_that_keeps_sending_stays_connected(layout, delay_ms):
+    cluster = waiting_cluster(f"KEYSPACE CREATE k {layout}")
+    clients = [Client(cluster, node) for node in cluster.hosts]
+    isolate_all(cluster, delay_ms)
+    for number in range(8):
+        for client in clients:
+            client.send(["RPUSH", f"k:{client.node}", "x" * (600_000 if number < 3 else 1)])
+        cluster.run(number * 100)
+    cluster.cut.clear()
+    cluster.run(4000)
+    assert [(each.receive(0), is_closed(each)) for each in clients] == [([*range(1, 9)], False)] * 3
+
+
+@pytest.mark.parametrize("ending", ["recovery", "departure", "limit"])
+def test_pipeline_waits_for_its_only_unavailable_shard(ending):
+    cluster = waiting_cluster("CONFIG SET comity-balance no", "KEYSPACE CREATE k REPLICAS 1")
+    (node,) = cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].nodes
+    client = Client(cluster, node)
+    isolate_all(cluster, 3000)
+    client.send("INCR a", "INCR k:a", "GET a", "INCR a", "INCR k:a")
+    cluster.run(LIMIT_MS + 500 if ending == "limit" else 3000)
+    if ending == "departure":
+        cluster.hosts[node].client_input.on_half_close(client.connection, False)
+    cluster.cut.clear()
+    cluster.run(4000)
+    found = client.receive(0), is_closed(client), Client(cluster)("MGET a k:a")
+    served = [1, 1, b"1", 2, 2], False, [b"2", b"2"]
+    assert found == (served if ending == "recovery" else ([], True, [None, b"2"]))
+
+
+@pytest.mark.parametrize("layout", ["SHARDS 3", "REPLICAS 1"])
+@pytest.mark.parametrize("change", ["nothing", "revocation", "departure"])
+def test_unsent_write_is_checked_again_before_its_first_deadline(layout, change):
+    cluster = waiting_cluster(f"KEYSPACE CREATE k {layout}", ADD_USER, deadline_s=12)
+    holders = cluster.hosts[1].metadata_group.catalogue.keyspaces["k"].nodes
+    admin, node = Client(cluster, holders[0]), holders[0] % 3 + 1
+    writes = [
+        ["INCR k:a"],
+        [f"INCR k:{number}" for number in range(6)],
+        ["MULTI", "INCR k:b", "EXEC"],
+        ["MULTI", "INCR k:c", "EXEC"] * 3,
+        [["EVAL", INCR, 1, "k:d"]] * 2,
+        ["GET k:e"],
+    ]
+    clients = [Client(cluster, node) for _ in writes]
+    assert all(client("AUTH app secret") == OK for client in clients)
+    cluster.cut = {link for link in permutations(cluster.hosts, 2) if node in link}
+    cluster.run(1500)
+    for client, commands in zip(clients, writes, strict=True):
+        client.send(*commands)
+    cluster.run(1000)
+    if change == "revocation":
+        assert admin("ACL SETUSER app -incr -get", within_ms=12_000) == OK
+    for client in clients if change == "departure" else ():
+        cluster.hosts[node].client_input.on_half_close(client.connection, False)
+    cluster.cut.clear()
+    cluster.run(4000 if node in holders else 13_000)
+    stored = [int(value or 0) for value in admin("MGET k:a k:0 k:5 k:b k:c k:d")]
+    assert stored == ([1, 1, 1, 1, 3, 2] if change == "nothing" else [0] * 6)
+    if change != "departure":
+        replies = [client.receive(0) for client in clients]
+        assert list(map(len, replies)) == list(map(len, writes))
+        assert all(("no permissions" in str(each)) == (change == "revocation") for each in replies), replies
+
+
+def test_released_client_is_recognized_by_its_request_ids():
+    cluster, once = waiting_cluster(), "CLIENT ONCE 0123456789abcdef"
+    reader, writer, pipelined, multi, other = (Client(cluster) for _ in range(5))
+    assert reader(f"{once} 1 INCR a") == 1
+    isolate_all(cluster, 3000)
+    reader.send("GET a")
+    writer.send(f"{once} 2 INCR a")
+    pipelined.send("GET a", f"{once} 3 INCR a")
+    multi.send("MULTI", "INCR a", f"{once} 4 EXEC")
+    other.send("CLIENT ONCE mine 1 INCR a")
+    cluster.run(3000)
+    errors = [client.receive(0)[-1].split()[0] for client in (reader, writer, pipelined, multi)]
+    assert set(errors) <= {"CLUSTERDOWN", "INDETERMINATE"}
+    assert other.receive(0) == []
+
+
 def test_script_that_returns_an_outage_error_is_not_repeated():
     cluster = waiting_cluster()
     Client(cluster).send(["EVAL", "redis.call('INCR', 'n') return {err='CLUSTERDOWN mine'}", 0])
@@ -156,9 +240,10 @@ def random_push(rng, key, number):
 def test_random_partitions_never_repeat_or_reorder_writes(seed):
     rng = random.Random(seed)
     cluster = waiting_cluster(
-        "KEYSPACE CREATE k " + ["REPLICAS 3", "SHARDS 3", "SHARDS 2 REPLICAS 1"][seed % 3]
+        "KEYSPACE CREATE k " + ["REPLICAS 3", "SHARDS 3", "SHARDS 2 REPLICAS 1"][seed % 3], ADD_USER
     )
     expected = {Client(cluster, 1 + at % 3): [] for at in range(12)}
+    assert all(client("AUTH app secret") == OK for client in list(expected)[:6])
     counts = dict.fromkeys(expected, 0)
     for _ in range(30):
         if rng.random() < 0.2:
@@ -175,8 +260,16 @@ def test_random_partitions_never_repeat_or_reorder_writes(seed):
     cluster.cut.clear()
     cluster.run(6000)
     for client, replies in expected.items():
-        found = client.receive(0)
-        assert found == (replies[: len(found)] if is_closed(client) else replies)
+        assert (client.receive(0), is_closed(client)) == (replies, False)
         stored = list(map(int, Client(cluster)(f"LRANGE k:{client.connection} 0 -1")))
-        assert stored == (sorted(set(stored)) if is_closed(client) else list(range(1, counts[client] + 1)))
-    assert not all(map(is_closed, expected))
+        assert stored == list(range(1, counts[client] + 1))
+
+
+def test_exec_waits_until_its_permissions_can_be_checked():
+    cluster = waiting_cluster(ADD_USER)
+    client = Client(cluster)
+    assert client.pipeline("AUTH app secret", "MULTI", "INCR a") == [OK, OK, QUEUED]
+    isolate_all(cluster, 4000)
+    client.send("EXEC")
+    cluster.cut.clear()
+    assert client.receive() == [[1]]

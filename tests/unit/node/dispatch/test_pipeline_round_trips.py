@@ -8,8 +8,11 @@ from hashlib import sha1
 
 import pytest
 from tests.support.delayed_cluster import DelayedCluster
-from tests.support.memory_client import OK, Client
+from tests.support.memory_client import OK, Client, started
+from tests.support.memory_cluster import encode
 
+from comity.node.dispatch import reply_estimate
+from comity.node.runtime.config import NodeLimits
 from comity.replica import TransferLeadership
 from comity.units import MILLISECOND_NS
 
@@ -189,3 +192,27 @@ def test_denied_command_fails_alone():
         8,
     ]
     assert Client(client.cluster)("GET q") is None
+
+
+def test_transaction_that_shares_a_commit_with_mset_gets_its_own_replies():
+    leader = new_client(4)
+    setter, counter = Client(leader.cluster, leader.node), Client(leader.cluster, leader.node)
+    counter.pipeline("MULTI", *repeated("INCR {#}a"))
+    mset = encode(("MSET", *repeated("{#}b;1")))
+    leader.cluster.hosts[leader.node].client_input.on_data(setter.connection, mset)
+    assert counter("EXEC") == [1] * 12
+
+
+def test_large_remote_reads_between_writes_keep_their_replies(monkeypatch):
+    monkeypatch.setattr(reply_estimate, "UNKNOWN_KEY_BYTES", 512)  # In proportion to the limits.
+    cluster = started(bounds=NodeLimits(waiting_bytes=4 << 20, connection_output_bytes=1 << 20))
+    admin, value = Client(cluster), b"x" * (32 << 10)
+    assert admin.pipeline("CONFIG SET comity-balance no", "KEYSPACE CREATE k SHARDS 2 REPLICAS 1") == [OK, OK]
+    cluster.run(1000)
+    for key in repeated("k:#", 64):
+        assert admin(["SET", key, value]) == OK
+    node = max(cluster.hosts, key=lambda node: len(cluster.hosts[node].router.proxies))
+    clients = [Client(cluster, node) for _ in range(8)]
+    for client in clients:
+        client.send(*repeated("GET k:#;EXPIRE k:# 999", 64))
+    assert [client.receive(128) == [value, 1] * 64 for client in clients] == [True] * 8

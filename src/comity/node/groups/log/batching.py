@@ -180,10 +180,13 @@ class BatchQueue:
         self.closed_batches = deque([builder for builder in self.closed_batches if builder.commands])
         return removed
 
+    def requests(self) -> list[ClientRequest]:
+        """Return all requests."""
+        return [run for each in (*self.closed_batches, *self.builders.values()) for run in each.requests]
+
     def drain(self) -> list[ClientRequest]:
         """Remove and return all requests."""
-        builders = (*self.closed_batches, *self.builders.values())
-        runs = [run for builder in builders for run in builder.requests]
+        runs = self.requests()
         self.closed_batches.clear()
         self.builders = {protocol: BatchBuilder(protocol) for protocol in self.builders}
         self.waiting_commands = 0

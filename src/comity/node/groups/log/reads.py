@@ -375,6 +375,16 @@ class ReadPipeline:
         self.awaiting_round, self.awaiting_apply = [], []
         self.clients.requeue(runs)
 
+    def leader_changed(self) -> None:
+        """Allow a new round at once, without the reads that must pass the dispatcher again."""
+        self.next_round_ns, outage = 0, self.clients.outage
+        if outage.is_active and self.replica.leader:
+            if self.round is not None and any(map(outage.needs_recheck, self.round.reads)):
+                self.awaiting_round = self._abandon_round() + self.awaiting_round
+            stale = dict.fromkeys(filter(outage.needs_recheck, self.awaiting_round))
+            self.awaiting_round = [run for run in self.awaiting_round if run not in stale]
+            self.clients.take_back(list(stale))
+
     def on_history_replaced(self) -> None:
         """Move the reads that wait for an index back to the next ReadIndex round, because a snapshot has
         replaced the log's history.

@@ -314,7 +314,7 @@ class LogReplica(LogReplicaBase):
         self.leader = leader
         self.eviction.restart()
         self.writes.leader_changed()
-        self.reads.next_round_ns = 0
+        self.reads.leader_changed()
         self.reads.execute_ready_reads()
 
     # -- apply

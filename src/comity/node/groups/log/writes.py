@@ -5,7 +5,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from operator import attrgetter, countOf, itemgetter
 
 import msgspec
@@ -143,6 +143,14 @@ class WritePipeline:
         self.resend_wait_ns = self.bounds.resend_ns
         self.resend_ns = NEVER
         self.resend_all()
+        if self.replica.leader:
+            self._give_back(self.clients.outage.needs_recheck)
+
+    def _give_back(self, is_chosen: Callable[[ClientRequest], bool]) -> None:
+        """Give up the chosen queued requests, and their senders' others, which must not overtake them."""
+        if self.clients.outage.is_active:
+            senders = {run.order_key for run in self.queue.requests() if is_chosen(run)}
+            self.clients.take_back(self.queue.remove(lambda run: run.order_key in senders))
 
     def resend_all(self) -> None:
         """Mark all batches in flight as unsent, because earlier messages may have been lost."""
@@ -490,6 +498,9 @@ class WritePipeline:
         def is_late(run: ClientRequest) -> bool:
             return run.arrived_ns <= limit
 
+        def stays_in_order(run: ClientRequest) -> bool:
+            return not (is_final or run.is_alone) and run.awaits_outcome(self.context)
+
         abandoned = []
         reduced = False
         self.overdue, self._overdue_check_ns = set(), self.context.now_ns + RECHECK_NS
@@ -501,8 +512,9 @@ class WritePipeline:
                     self.overdue.update(run for run in late if run.awaits_outcome(self.context))
                 self.clients.deliver_error([run for run in late if run not in self.overdue], INDETERMINATE)
             else:
+                self.overdue.update(filter(stays_in_order, filter(is_late, builder.requests)))
                 # A command that is reported as rejected must not be executed with the rest of its batch.
-                late = builder.remove(is_late)
+                late = builder.remove(lambda run: is_late(run) and run not in self.overdue)
                 self.clients.deliver_error(late, NO_QUORUM)
                 reduced |= bool(late)
             if all(run.done for run in builder.requests):
@@ -516,6 +528,7 @@ class WritePipeline:
             self.resend_ns = min(self.resend_ns, self.context.now_ns + self.resend_wait_ns)
         if abandoned or reduced:
             self._relink_batches()
+        self._give_back(lambda run: is_late(run) and self.clients.outage.covers(run))
         self.clients.deliver_error(self.queue.remove(is_late), NO_QUORUM)
 
     def _relink_batches(self) -> None:

@@ -258,6 +258,8 @@ class Bundles(Commands):
                 self.order.send_bundled(
                     request, step, NO_QUORUM if info.kind == READ or info.name == "publish" else reply
                 )
+        elif self.clients.outage.has_lost_client(request):
+            self.clients.take_back([request])
         else:
             if bundle.takes_locks:
                 self._paused_until_ns = self.context.now_ns + PAUSE_NS
