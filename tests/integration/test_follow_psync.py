@@ -13,6 +13,7 @@ from tests.support.waiting import until
 from comity.ops.follow import redis_block
 from comity.ops.follow.psync.source import PsyncForbiddenError, PsyncSource
 from comity.ops.follow.source import SourceLostKeysError, WritesNotBlockedError
+from comity.ops.transfer.connection import BulkConnection
 from comity.ops.transfer.servers import SourceServers, source_options
 from comity.store.types.json.stored import text_of
 
@@ -251,6 +252,30 @@ def test_block_that_one_node_forbids_is_undone():
         assert client(replica).config_get("min-replicas-to-write")[1] == b"0"
 
 
+@pytest.mark.parametrize(
+    ("version", "scripts", "refusal"),
+    [
+        ("7.0.0", "pass the block", "lets scripts write"),
+        ("6.2.6", "are denied", "may let scripts write"),
+        ("6.2.7", "are denied", ""),
+        ("6.2.6", "are blocked", ""),
+    ],
+)
+def test_block_must_be_known_to_stop_scripts(monkeypatch, version, scripts, refusal):
+    info = BulkConnection.info
+    monkeypatch.setattr(BulkConnection, "info", lambda *args: info(*args) | {"redis_version": version})
+    if scripts == "pass the block":
+        monkeypatch.setattr(redis_block, "PROBE_SCRIPT", b"return false")  # What Redis 6.2.6 replies.
+    lines = ["user default on nopass ~* +@all -eval"] * (scripts == "are denied")
+    with (
+        source_server(REDIS, *lines) as port,
+        closing(SourceServers(source_options(url_of(port)))) as servers,
+    ):
+        with pytest.raises(WritesNotBlockedError, match=refusal) if refusal else ExitStack():
+            redis_block.block(servers)
+        assert (bool(lift(port)), client(port).dbsize()) == (not refusal, 0)
+
+
 def test_sentinel_promotes_the_real_replica_and_the_import_continues():
     with ExitStack() as stack:
         master, replica = stack.enter_context(replicated(REDIS))
@@ -275,15 +300,21 @@ def test_keys_survive_the_move_of_their_slot(program):
             run("CONFIG", "SET", *AT_ONCE.split())
         slot = key_slot(b"b")
         nodes[0]("MSET", "{b}1", 1, "{b}2", 2)
-        nodes[2]("SET", "a", 3)
+        nodes[2]("MSET", "a", 3, "{a}deleted", 4)
         with following(url_of(ports[1])) as mirror:
             mirror.assert_equals(*ports)
             nodes[1]("CLUSTER", "SETSLOT", slot, "IMPORTING", ids[0])
             nodes[0]("CLUSTER", "SETSLOT", slot, "MIGRATING", ids[1])
             nodes[0]("MIGRATE", "127.0.0.1", ports[1], "{b}1", 0, 5000)
+            moved_ms = time.time() * 1000
+            mirror.run_until(lambda: len(mirror.data) < 4 or mirror.source.position().as_of_ms > moved_ms)
+            assert len(mirror.data) == 4
+            nodes[2]("DEL", "{a}deleted")
+            mirror.source.block_writes()
             mirror.source.mark_end()
             mirror.run_until(mirror.source.is_at_end)
             assert len(mirror.data) == 3
+            lift(ports[0])
             nodes[0]("MIGRATE", "127.0.0.1", ports[1], "{b}2", 0, 5000)
             for index in (1, 0, 2):
                 nodes[index]("CLUSTER", "SETSLOT", slot, "NODE", ids[1])

@@ -135,3 +135,11 @@ def test_small_payload_with_very_many_elements_is_copied():
         client.rpush("compressed", *[7] * 400_000)
         drain(source)
         assert not source.find(0, b"compressed").rejection
+
+
+def test_block_that_is_lost_during_the_final_scan_fails_the_end():
+    with following() as (client, source):
+        source.block_writes()
+        client.config_set("min-replicas-to-write", 0)
+        with pytest.raises(WritesNotBlockedError, match="lost its block"):
+            drain(source)

@@ -43,6 +43,9 @@ class LocalSource:
         cell = found and found.cell(key)
         return cell and Stored(found.machine.context, cell, self.store.rejection(cell))
 
+    def may_be_moving(self, database, key):
+        return False
+
     def libraries(self):
         return dict(self.store.libraries)
 

@@ -78,7 +78,7 @@ class Follower:
         """`max_lag_s` is the lag at which a cutover starts, unless its request names another."""
         self._source, self._target, self._max_lag_s = source, target, max_lag_s
         self._duties = duties or Duties()
-        self._sender = Sender(target, self._duties.is_followed, owns_libraries=owns_libraries)
+        self._sender = Sender(target, self._is_followed, owns_libraries=owns_libraries)
         self._position = Position()
         self._sent_as_of_ms = 0
         """The destination has every write that was acknowledged before this time."""
@@ -145,7 +145,7 @@ class Follower:
                 if finished := self._finish(ending, objection):
                     return ending, finished
             except WritesNotBlockedError as error:
-                ending.error = str(error)
+                ending.error, ending.is_blocked = str(error), False  # The block may be lost.
 
     def turn(self, wait_s: float) -> None:
         """Advance the local copy once, and wait until the destination has its changes."""
@@ -171,6 +171,9 @@ class Follower:
         if self._is_complete:
             self._sent_as_of_ms = max(self._sent_as_of_ms, position.as_of_ms)
         self._duties.report(self._sent_as_of_ms)
+
+    def _is_followed(self, database: int, key: bytes) -> bool:
+        return self._duties.is_followed(database, key) and not self._source.may_be_moving(database, key)
 
     def _lag_s(self) -> float:
         return max(0, now_ms() - self._sent_as_of_ms) / 1000

@@ -66,6 +66,7 @@ class Reconciliation:
         has_keys = False
         for keys in self._target.keys(self._database):
             others = [key for key in keys if self._source.find(self._database, key) is None]
+            others = [key for key in others if not self._source.may_be_moving(self._database, key)]
             has_keys |= len(others) < len(keys)
             self._target.delete_from_replicas(self._database, others)
             for key in others:

@@ -4,16 +4,21 @@ Writers get NOREPLICAS, so they know that nothing was done. CLIENT PAUSE would i
 execute them when it ends, after the cutover. It would also hold Sentinel's messages, and cause a failover.
 
 The blocking value encodes the settings that it replaces, so that any process can lift the block.
+
+Some servers accept the setting without enforcing it. So each master must reject a write that changes nothing,
+both as a command and in a script.
 """
 
 from __future__ import annotations
 
 import re
+import secrets
 from collections.abc import Iterable
 from contextlib import closing
 
 import redis
 
+from comity.client.errors import reply_code
 from comity.ops.follow.source import PartlyBlockedError, WritesNotBlockedError
 from comity.ops.transfer.connection import BulkConnection, is_error
 from comity.ops.transfer.servers import Address, SourceServers
@@ -24,6 +29,7 @@ BLOCKING = 2_000_000_000
 HAD_NO_LAG = 1_000_000
 """What it also adds if it had to change `min-replicas-max-lag` from 0, which turns the demand off."""
 MAX_CHAIN = 8
+PROBE_SCRIPT = b"return redis.pcall('SET', KEYS[1], '', 'XX')"
 _FAILURES = (OSError, ValueError, redis.RedisError)
 
 
@@ -43,6 +49,8 @@ def block(servers: SourceServers) -> None:
                     _set(connection, REPLICAS, BLOCKING + HAD_NO_LAG * has_no_lag + replicas)
                 if has_no_lag:  # An interrupted block or lift may have left only the other setting.
                     _set(connection, MAX_LAG, 1)
+                if reason := _leak(servers, address, connection):
+                    raise ValueError(reason)
     except _FAILURES as error:
         _, failures = _lift_each(servers, changed)
         remains = f"; the block may remain on {failures}" if failures else ""
@@ -74,6 +82,48 @@ def require_block(servers: SourceServers, addresses: Iterable[Address]) -> None:
         with closing(_connect(servers, master)) as connection:
             if not is_blocked(connection):
                 raise WritesNotBlockedError(f"{_name(master)} has lost its block, as after a restart")
+            if reason := _leak(servers, master, connection):
+                raise WritesNotBlockedError(f"the block does not hold on {_name(master)}: {reason}")
+
+
+def has_kept_block(servers: SourceServers, addresses: Iterable[Address]) -> bool:
+    """Call `require_block`, and return False if a master cannot be asked."""
+    try:
+        require_block(servers, addresses)
+    except _FAILURES:
+        servers.close()
+        return False
+    return True
+
+
+def _leak(servers: SourceServers, address: Address, connection: BulkConnection) -> str:
+    """Return how clients can write to a server that has the blocking settings, or "".
+
+    The version decides if the test fails for another reason, as on a replica or for a user who may not write.
+    """
+    key = _unused_key(servers, address)
+    plain, scripted = connection.pipeline([(b"SET", key, b"", b"XX"), (b"EVAL", PROBE_SCRIPT, b"1", key)])
+    if is_error(plain) and is_error(scripted) and reply_code(scripted) == "NOREPLICAS":
+        return ""
+    if "master_host" not in connection.info(b"replication"):  # A writable replica keeps its writes to itself.
+        if not is_error(plain):
+            return f"it accepts writes despite {REPLICAS.decode()}"
+        if not is_error(scripted):
+            return f"it lets scripts write despite {REPLICAS.decode()}, as Redis does up to 6.2.6"
+    text = connection.info(b"server").get("redis_version") or connection.hello().get(b"version", b"").decode()
+    version = tuple(map(int, re.findall(r"\d+", text)))
+    if version >= (6, 2, 7) or (6, 0, 20) <= version < (6, 1):
+        return ""
+    return f"its version ({text or 'unknown'}) may let scripts write despite {REPLICAS.decode()}"
+
+
+def _unused_key(servers: SourceServers, address: Address) -> bytes:
+    """Return a key that does not exist. It is in a slot of the server, if that has any."""
+    has_slots = address in servers.owners
+    while True:
+        key = b"comity-cutover-test:" + secrets.token_hex(16).encode()
+        if not has_slots or servers.owner(key) == address:
+            return key
 
 
 def find_master(servers: SourceServers, address: Address) -> tuple[Address, dict[str, str]]:

@@ -62,6 +62,7 @@ class ScanSource:
         self._position = Position()
         self._changes = Changes()
         self._end: End = "unmarked"
+        self._has_blocked = self._is_blocked = False
         self._runs: dict[Address, tuple[str, int]] = {}
         """The `run_id` of each master that tells it, and its number of keys, when the last scan began."""
 
@@ -108,6 +109,10 @@ class ScanSource:
             return None
         return Stored(found.machine.context, cell, self._store.rejection(cell))
 
+    def may_be_moving(self, database: int, key: bytes) -> bool:
+        """Return False, because a key is deleted only after a read that has followed the redirections."""
+        return False
+
     def libraries(self) -> dict[bytes, bytes]:
         """Return the code of each function library, by name."""
         return dict(self._store.libraries)
@@ -115,16 +120,19 @@ class ScanSource:
     def block_writes(self) -> None:
         """Make every node reject writes until the operator lifts the block."""
         redis_block.block(self._servers)
+        self._has_blocked = True
 
     def mark_end(self) -> None:
         """Abandon the current scan, and start the final one."""
         self._end, self._scan, self._scan_at_s = "scanning", None, 0.0
+        self._is_blocked, self._has_blocked = self._has_blocked, False  # An earlier block may be lifted.
 
     def is_at_end(self) -> bool:
         """Return whether the final scan is complete. Raise `WritesNotBlockedError` if clients still write."""
         if self._end == "passed":
             raise WritesNotBlockedError("the source's keys changed after its writers should have stopped")
-        return self._end == "reached"
+        blocked = self._servers.masters if self._is_blocked else ()
+        return self._end == "reached" and redis_block.has_kept_block(self._servers, blocked)
 
     def close(self) -> None:
         """Restore the source's settings, disconnect, and delete the copy."""
@@ -208,13 +216,14 @@ class ScanSource:
         return store.libraries != before
 
     def _writes(self) -> list[object]:
-        return [_writes_so_far(self._servers.connection(master)) for master in self._servers.masters]
+        return [
+            "blocked" if self._is_blocked and redis_block.is_blocked(each) else _writes_so_far(each)
+            for each in map(self._servers.connection, self._servers.masters)
+        ]
 
 
 def _writes_so_far(connection: BulkConnection) -> object:
     """Return a value that changes with every write to a server, or None if there is no such value."""
-    if redis_block.is_blocked(connection):
-        return "blocked"
     calls = {}
     for field, statistics in (found := connection.info(b"commandstats")).items():
         name = field.removeprefix("cmdstat_").partition("|")[0].upper().encode()

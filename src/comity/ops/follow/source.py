@@ -115,6 +115,9 @@ class Source(Protocol):
     def find(self, database: int, key: bytes) -> Stored | None:
         """Return a key's value, which may have expired, or None."""
 
+    def may_be_moving(self, database: int, key: bytes) -> bool:
+        """Return whether a key that `find` lacks may be between two servers. `advance` reports it later."""
+
     def libraries(self) -> dict[bytes, bytes]:
         """Return the code of each function library, by name."""
 

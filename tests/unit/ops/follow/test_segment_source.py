@@ -255,6 +255,7 @@ def test_end_needs_a_point_after_the_mark_and_without_a_block_one_more_without_w
     source = mirror.source
     mirror.catch_up()
     for blocks in (True, False):
+        mirror.backup.do("COMITY.WRITES", "BLOCK" if blocks else "LIFT")
         if blocks:
             source.block_writes()
         source.mark_end()
@@ -267,6 +268,16 @@ def test_end_needs_a_point_after_the_mark_and_without_a_block_one_more_without_w
     mirror.catch_up()
     with pytest.raises(WritesNotBlockedError, match="still writing"):
         source.is_at_end()
+
+
+def test_block_that_is_lifted_before_the_last_point_fails_the_end(mirror):
+    mirror.backup.do("COMITY.WRITES", "BLOCK")
+    mirror.source.block_writes()
+    mirror.source.mark_end()
+    mirror.backup.do("COMITY.WRITES", "LIFT")
+    mirror.catch_up()
+    with pytest.raises(WritesNotBlockedError, match="lost its block"):
+        mirror.source.is_at_end()
 
 
 def test_external_keyspace_is_a_loss_under_any_selection_and_its_keys_are_unknown(mirror):

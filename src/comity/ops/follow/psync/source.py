@@ -1,7 +1,8 @@
 """The `Source` for a Redis or Valkey server, Sentinel deployment or cluster that permits PSYNC.
 
 Each master has a copy of its own, and a key is read from the copy of the master that owns its slot. Thus the
-deletion with which a key leaves its old master cannot overtake its arrival on the new one.
+deletion with which a key leaves its old master cannot overtake its arrival on the new one. `deletions` covers
+the time in which neither copy has the key.
 """
 
 from __future__ import annotations
@@ -18,6 +19,7 @@ import redis
 from redis.crc import key_slot
 
 from comity.ops.follow import redis_block
+from comity.ops.follow.psync.deletions import HeldDeletions
 from comity.ops.follow.psync.link import Link, PsyncForbiddenError
 from comity.ops.follow.psync.replica import now_ms
 from comity.ops.follow.psync.rereading import Wants, reread_doubtful_keys
@@ -37,6 +39,8 @@ SLICE_S = 0.5
 backlog needs long ones.
 """
 PROBE_INTERVAL_S, DISCOVERY_INTERVAL_S = 0.1, 1.0
+SURVEY_INTERVAL_S = 0.2
+"""The interval between discoveries while deletions wait for one."""
 END_WAIT_S = 0.5
 TIMEOUTS = {"socket_connect_timeout": 3.0, "socket_timeout": 10.0}
 """These are short, because a server that has failed holds up the search for its successor."""
@@ -67,10 +71,17 @@ class PsyncSource:
         """The holders of each slot, as last reported. A source that is no cluster has one slot."""
         self._discovered: list[Holders] = []
         """The holders of each slot at the last discovery."""
+        self._discovered_ms = 0
+        """When they last changed."""
+        self._is_agreed = True
+        """Whether no master claimed another's slot at the last discovery."""
+        self._deletions = HeldDeletions()
+        self._last_survey: int | None = None
+        """The survey that confirms the last deletions before the end. Later ones are expiries or moves."""
         self._changes = Changes()
         self._losses: dict[tuple[int, bytes, str], None] = {}
         self._problem = ""
-        self._probe_at = self._discover_at = 0.0
+        self._probe_at = self._discovered_at = float("-inf")
         self._end: dict[Shard, Probe] | None = None
         """Where each stream ended at the mark. None until the servers have replied."""
         self._has_blocked = self._is_blocked = self._has_reread = False
@@ -87,11 +98,14 @@ class PsyncSource:
     def advance(self, wait_s: float) -> Changes:
         """Apply a bounded amount of what has arrived, waiting up to `wait_s` if nothing has."""
         if time.monotonic() >= self._probe_at:
-            self._observe(discovers=time.monotonic() >= self._discover_at)
+            interval_s = SURVEY_INTERVAL_S if self._deletions else DISCOVERY_INTERVAL_S
+            self._observe(discovers=time.monotonic() >= self._discovered_at + interval_s)
         self._work(wait_s)
         if not self._is_complete():
             return Changes()
         changes, self._changes = self._changes, Changes()
+        if self._servers.owners:
+            changes = self._deletions.filter(changes, self._as_of_ms(), self.find)
         changes.losses, self._losses = list(self._losses), {}
         return changes
 
@@ -103,7 +117,7 @@ class PsyncSource:
         ]
         replicas = [] if self._is_complete() else [shard.loading or shard.replica for shard in shards]
         return Position(
-            as_of_ms=min(shard.as_of_ms for shard in shards),
+            as_of_ms=self._deletions.limit_ms(self._as_of_ms()),
             loaded_bytes=sum(replica.loaded_bytes for replica in replicas if replica),
             is_loading=not self._is_complete(),
             problem=problems[0] if problems else self._problem,
@@ -129,6 +143,10 @@ class PsyncSource:
         """Return a key's value, which may have expired, or None."""
         return _find(self._holders_of(key), database, key)
 
+    def may_be_moving(self, database: int, key: bytes) -> bool:
+        """Return whether a key that `find` lacks may be between two masters. `advance` reports it later."""
+        return self._deletions.holds(database, key)
+
     def libraries(self) -> dict[bytes, bytes]:
         """Return the code of each function library that any master has, by name."""
         return {name: code for _, store in self._stores() for name, code in store.libraries.items()}
@@ -141,7 +159,7 @@ class PsyncSource:
     def mark_end(self) -> None:
         """Note where the source's changes end."""
         self._is_blocked, self._has_blocked = self._has_blocked, False  # An earlier block may be lifted.
-        self._end, self._has_reread = None, False
+        self._end, self._has_reread, self._last_survey = None, False, None
         self._try_to_mark()
 
     def is_at_end(self) -> bool:
@@ -167,6 +185,9 @@ class PsyncSource:
                     return False
                 # Unless the masters have changed, the keys that have changed since the mark have expired.
                 if changes.everything or changes.databases or (changes.keys and not has_same_layout):
+                    self._last_survey = None
+                    return False
+                if not self._has_reported_deletions():
                     return False
                 return not self._losses and libraries == self.libraries() and self._has_kept_block()
         return False
@@ -179,6 +200,9 @@ class PsyncSource:
 
     def _is_complete(self) -> bool:
         return all(shard.is_complete for shard in self._shards.values())
+
+    def _as_of_ms(self) -> int:
+        return min(shard.as_of_ms for shard in self._shards.values())
 
     def _stores(self) -> list[tuple[Shard, ScratchStore]]:
         shards = [*self._shards.values(), *self._retired]
@@ -208,7 +232,9 @@ class PsyncSource:
                     self._changes.databases |= databases
                     for database, key in keys:
                         self._changes.add(database, key)
-            if self._holders is not self._discovered and self._is_complete():
+            # Until it has caught up, a slot's new holder may have only a part of a value.
+            is_early = len(self._holders) > 1 and self._as_of_ms() < self._discovered_ms
+            if self._holders is not self._discovered and self._is_complete() and not is_early:
                 self._adopt_layout()
         except SpoolError as error:
             raise OSError(str(error)) from error
@@ -240,6 +266,13 @@ class PsyncSource:
             shard.mark_end(probe)
         return self._end
 
+    def _has_reported_deletions(self) -> bool:
+        if not self._is_agreed or self._holders is not self._discovered:
+            self._last_survey = None
+            return False
+        self._last_survey = self._last_survey or self._deletions.next_survey
+        return not self._deletions.awaits(self._last_survey)
+
     def _reread(self) -> bool:
         """Read the doubtful keys from the source. Return whether that has changed the copy, or has failed."""
         try:
@@ -261,13 +294,7 @@ class PsyncSource:
         )
 
     def _has_kept_block(self) -> bool:
-        """Return False if a master cannot be asked. Raise `WritesNotBlockedError` if one accepts writes."""
-        try:
-            redis_block.require_block(self._servers, self._shards if self._is_blocked else ())
-        except UNAVAILABLE:
-            self._servers.close()
-            return False
-        return True
+        return redis_block.has_kept_block(self._servers, self._shards if self._is_blocked else ())
 
     def _check_for_late_writes(self) -> None:
         for (host, port), shard in self._shards.items():
@@ -301,7 +328,7 @@ class PsyncSource:
         probes = None
         try:
             if discovers:
-                self._discover_at = time.monotonic() + DISCOVERY_INTERVAL_S
+                self._discovered_at = time.monotonic()
                 self._discover()
                 for address, shard in self._shards.items():
                     if "shutdown_in_milliseconds" in self._servers.connection(address).info(b"server"):
@@ -309,7 +336,9 @@ class PsyncSource:
             probes = {shard: self._probe(address) for address, shard in self._shards.items()}
             for shard, probe in probes.items():
                 shard.add_probe(probe)
-            self._problem = ""
+            if discovers and self._is_agreed:
+                self._deletions.add_survey(min(probe.at_ms for probe in probes.values()))
+            self._problem = "" if self._is_agreed else "the source's masters disagree about their slots"
         except UNAVAILABLE as error:
             self._problem = str(error)
             self._servers.close()
@@ -332,7 +361,9 @@ class PsyncSource:
             owner is None and holders for owner, holders in zip(owners, self._discovered, strict=False)
         ):
             raise ValueError("a slot of the source has lost its master")  # Its keys are not deleted.
-        arriving = {address: self._arriving_slots(address) for address in servers.masters if servers.owners}
+        claims = {address: self._own_slots(address) for address in servers.masters if servers.owners}
+        arriving = {address: _arriving_slots(words) for address, words in claims.items()}
+        self._is_agreed = all(_owns_all(address, words, owners) for address, words in claims.items())
         masters = [address for address in servers.masters if address in owners or arriving[address]]
         for address in masters:
             if address not in self._shards:
@@ -345,11 +376,13 @@ class PsyncSource:
         for address, slots in arriving.items():
             for slot in slots:
                 holders[slot] += alone[address]
+        if holders != self._discovered or not self._is_agreed:
+            self._deletions.discard_surveys()
         if holders != self._discovered:
-            self._discovered = holders
+            self._discovered, self._discovered_ms = holders, now_ms()
 
-    def _arriving_slots(self, address: Address) -> list[int]:
-        """Return the slots that are moving to a master key by key. Only that master lists them."""
+    def _own_slots(self, address: Address) -> list[bytes]:
+        """Return a master's slots as it lists them in CLUSTER NODES. Other nodes learn of a move later."""
         try:
             nodes = self._servers.connection(address).call(b"CLUSTER", b"NODES")
             if not isinstance(nodes, bytes):
@@ -359,7 +392,7 @@ class PsyncSource:
             if address in self._servers.owners or any(shard in holders[1:] for holders in self._discovered):
                 raise
             return []  # It has been replaced, and is not yet marked as failed.
-        return [int(slot) for slot in re.findall(rb"\[(\d+)-<-", nodes)]
+        return next((row[8:] for row in map(bytes.split, nodes.splitlines()) if b"myself" in row[2]), [])
 
     def _shard_for(self, address: Address, owners: Sequence[Address | None], masters: list[Address]) -> Shard:
         """Return the shard of the master that `address` replaces, which may continue there, or a new one."""
@@ -372,6 +405,17 @@ class PsyncSource:
                 return self._shards.pop(old_address)
         link = Link(options, self._arrived, must_connect=not self._discovered)
         return Shard(link, self._root, self._report_loss)
+
+
+def _arriving_slots(words: list[bytes]) -> list[int]:
+    """Return the slots that are moving to a master key by key."""
+    return [int(found[1]) for word in words if (found := re.match(rb"\[(\d+)-<-", word))]
+
+
+def _owns_all(address: Address, words: list[bytes], owners: Sequence[Address | None]) -> bool:
+    """Return whether `owners` gives a master all the slots that it claims."""
+    spans = (word.split(b"-") for word in words if word[:1].isdigit())
+    return all(set(owners[int(span[0]) : int(span[-1]) + 1]) == {address} for span in spans)
 
 
 def _find(holders: Holders, database: int, key: bytes) -> Stored | None:

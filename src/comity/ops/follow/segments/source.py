@@ -13,6 +13,7 @@ from typing import Protocol
 from comity.backup.errors import BackupError
 from comity.backup.gaps import missed_writes_warning
 from comity.keyspaces.catalogue import Catalogue
+from comity.keyspaces.write_state import state_of
 from comity.ops.backup.common import scratch_storage
 from comity.ops.export.snapshot import ENGINE_MEMORY_BYTES
 from comity.ops.follow.segments.inbox import Delivery, Inbox, Receiver
@@ -171,6 +172,10 @@ class SegmentSource:
         """Return whether a key belongs in an external backend, so that the copy knows nothing of it."""
         return self._copy.keyspace_of(database, key) in self._copy.image.external_keyspaces
 
+    def may_be_moving(self, database: int, key: bytes) -> bool:
+        """Return False, because a recovery point covers all groups."""
+        return False
+
     def libraries(self) -> dict[bytes, bytes]:
         """Return the code of each function library, by name."""
         libraries = catalogue.libraries if (catalogue := self.catalogue()) else {}
@@ -195,6 +200,8 @@ class SegmentSource:
             return self._is_stopped
         if not self._is_blocked and self._copy.client_writes != self._writes_at_end:
             raise WritesNotBlockedError("clients are still writing to the source")
+        if self._is_blocked and not state_of(self._copy.image.catalogue).is_blocked:
+            raise WritesNotBlockedError("the source has lost its block, as after `comity cutover --lift`")
         return self._is_blocked or self._points_after_end > 0
 
     def close(self) -> None:
