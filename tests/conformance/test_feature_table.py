@@ -22,8 +22,7 @@ external backend (`engine`), which `KEYSPACE EXPLAIN` states.
 """
 
 NOTES = """\
-- Keyspace notifications have [limitations](../developing/pubsub.md#limitations). If some node does not hold \
-a shard, that is reported in the same way.
+- Keyspace notifications have [limitations](../developing/pubsub.md#limitations).
 - The `volatile-*` eviction policies are supported in the same modes as `noeviction`. See \
 [how the limit applies](../developing/caching.md).
 

@@ -10,7 +10,7 @@ from fnmatch import fnmatchcase
 from tests.releases.sources import CHECKOUT, callee, literals, module_names, nodes, text_of
 
 _TOOLS = re.compile(r"comity\.(checkers|client|console|cli|course|explorer|lab|simulator|workbench)\b")
-_INTERNAL_ERRORS = {"CHANGED", "CONFLICT", "FORGOTTEN", "LOCKED", "REFUSED", "TOLD"}
+_INTERNAL_ERRORS = {"CHANGED", "CONFLICT", "FORGOTTEN", "LOCKED", "REFUSED", "REPLAY", "TOLD"}
 """Replies from one node to another, which clients do not see."""
 _LOG_FUNCTIONS = ("note", "log_event")
 _OTHER_NOTES = re.compile(r"audit|spans|spikes|latency|traces|tracing|detectors")

@@ -14,6 +14,7 @@ from tests.support.waiting import async_until
 from comity.formats.versions import SUPPORTED
 from comity.node import Host, Job, NodeLimits, Turn, WalWrite
 from comity.node.fast_path import StepOutput
+from comity.node.runtime.dynamic_config import DynamicConfig
 from comity.node.runtime.metrics import Metrics
 from comity.server import driver as driver_module
 from comity.server.clients import Client
@@ -42,7 +43,11 @@ class FakeHost:
         self.metrics = Metrics()
         self.deadline_ns = FAR_NS
         self.context = SimpleNamespace(
-            now_ns=0, on_fast_path=False, allow_long_turns=lambda *_: None, note_corruption=lambda _: None
+            settings=DynamicConfig(),
+            now_ns=0,
+            on_fast_path=False,
+            allow_long_turns=lambda *_: None,
+            note_corruption=lambda _: None,
         )
         self.factory = SimpleNamespace(vector_cache=SimpleNamespace(allow_threads=lambda _: None))
         self.fast_path = self

@@ -4,6 +4,7 @@ Work is counted, not timed: the rows of trees that are read or changed, and the 
 """
 
 from collections import Counter
+from functools import partialmethod
 
 import pytest
 from tests.support.memory_cluster import MILLISECOND_NS, Cluster
@@ -15,7 +16,7 @@ from comity.node.groups.local import LocalReplica
 from comity.store.command_table import TABLE
 from comity.store.commands.excerpts import FETCH
 from comity.store.commands.patches import PATCH
-from comity.store.values.rows import Rows
+from comity.store.values.rows import Rows, RowsView
 
 # L, S, H, Z, G and X are a large list, set, hash, sorted set, geo index and stream. The lower-case keys
 # l, s, z, x and out are small, and lie in the same shard or in the other.
@@ -108,13 +109,14 @@ def cluster_with_keyspace(*options, nodes=1, **settings):
 @pytest.fixture
 def rows_read(monkeypatch):
     """Count the reads of each stored row."""
-    counts, load = Counter(), Rows.load
+    counts = Counter()
 
-    def counting_load(rows, number):
+    def counting_load(rows, load, number):
         counts[id(rows), number] += 1
         return load(rows, number)
 
-    monkeypatch.setattr(Rows, "load", counting_load)
+    for kind in (Rows, RowsView):
+        monkeypatch.setattr(kind, "load", partialmethod(counting_load, kind.load))
     return counts
 
 
