@@ -9,6 +9,8 @@ while clients keep writing, so the copy is not a snapshot: pause the writers if 
 
 from __future__ import annotations
 
+import codecs
+import io
 import json
 import sys
 from collections.abc import Iterable, Iterator
@@ -189,6 +191,10 @@ if __name__ == "__main__":
             for entry in save(address):
                 print(json.dumps(entry))
         case ["load", address]:
-            print(f"{load(address, sys.stdin)} keys")
+            # PowerShell saves redirected output with a byte order mark, and often as UTF-16.
+            stream = io.BufferedReader(io.FileIO(sys.stdin.fileno(), closefd=False))
+            is_wide = stream.peek(2).startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
+            lines = io.TextIOWrapper(stream, "utf-16" if is_wide else "utf-8-sig")
+            print(f"{load(address, lines)} keys")
         case _:
             sys.exit(__doc__)

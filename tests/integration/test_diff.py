@@ -22,7 +22,7 @@ from tests.support.reference_server import server_program
 import comity
 from comity.cli.main import main
 from comity.ops.diff import comparison
-from comity.ops.diff.digests import digests
+from comity.ops.diff.side import digests
 
 REDIS = server_program()
 VALKEY = shutil.which("valkey-server")

@@ -165,6 +165,24 @@ def test_json_commands_in_the_stream_change_the_copy():
         assert [text_of(mirror.source.find(0, key).cell[0]) for key in (b"a", b"b")] == [b'{"n":3}', b"[]"]
 
 
+def test_keys_that_module_commands_have_changed_get_the_value_of_the_source_at_the_end():
+    with source_server(REDIS, AT_ONCE, "enable-debug-command yes") as port, following(url_of(port)) as mirror:
+        mirror.assert_equals(port)
+        server = client(port)
+        server.mset({"document": "its own", "filter": "result"})  # These stand in for the modules' values.
+        for command in ("DEL document filter", "JSON.SET document $ [1]", "JSON.SET document $[0] 2"):
+            server.execute_command("DEBUG", "REPLICATE", *command.split())
+        server.execute_command("DEBUG", "REPLICATE", "BF.MADD", "filter", "a")
+        server.set("end", 1)
+        mirror.run_until(lambda: (0, b"end") in mirror.data)
+        mirror.source.mark_end()
+        mirror.run_until(mirror.source.is_at_end)
+        assert [mirror.source.find(0, key).cell[0] for key in (b"document", b"filter")] == [
+            b"its own",
+            b"result",
+        ]
+
+
 def test_import_does_not_satisfy_wait():
     with source_server(REDIS, AT_ONCE) as port, following(url_of(port)) as mirror:
         mirror.assert_equals(port)

@@ -219,7 +219,7 @@ def test_every_type_arrives_in_other_servers(store, program):
         different = {
             value[0] for value, held in zip(values, target.holds(0, values), strict=True) if not held
         }
-        assert different - {b"large stream", b"no entries"} == {b"list3", b"zset3", b"stream"}
+        assert different == {b"list3", b"zset3", b"stream"}
 
 
 def test_hash_is_rejected_by_server_without_field_ttls():

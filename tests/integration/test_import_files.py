@@ -3,7 +3,7 @@
 import gzip
 import shutil
 import time
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 
 import pytest
@@ -21,6 +21,7 @@ from tests.support.waiting import until
 
 import comity
 from comity.formats.errors import FormatError
+from comity.ops.importer import file_source
 from comity.ops.importer.aof import scratch
 from comity.ops.importer.file_source import import_file
 from comity.ops.transfer.servers import source_options
@@ -282,7 +283,9 @@ def test_json_commands_are_replayed_and_a_new_document_ends_a_rejection(destinat
     text = 'json.set a . {"n":1,"l":[]};JSON.NUMINCRBY a $.n 2;JSON.SET a $.l [0.1] FPHA FP16 XX'
     for key in "bcd":
         text += f";JSON.SET {key} $ [1];PEXPIREAT {key} {FAR_MS};JSON.DEL {key} $[?(@=~'1')]"
-    ((key, reason),) = destination.load(saved(aof(text + ";JSON.SET c $ 2;JSON.DEL d"))).items()
+    problems = destination.load(saved(aof(text + ";JSON.SET c $ 2;JSON.DEL d")))
+    assert "FPHA" in problems.pop(b"a in database 0")
+    ((key, reason),) = problems.items()
     assert (key, "regular expressions" in reason) == (b"b", True)
     run = destination.client().execute_command
     assert run("JSON.MGET", *"abcd", ".") == [b'{"n":3,"l":[0.1]}', None, b"2", None]
@@ -296,6 +299,48 @@ def test_emptied_document_stays_unless_the_source_is_redis_8(destination, saved,
     assert destination.load(saved(data)) == {}
     assert destination.client().execute_command("JSON.MGET", "o", "l", ".") == expected
     assert destination.client().pexpiretime("o") == (FAR_MS if expected[0] else -2)
+
+
+def test_module_commands_whose_result_depends_on_the_server_are_reported(destination, saved):
+    doubtful = [
+        "JSON.CLEAR # $.s",
+        "JSON.DEL # $.l[?(@.t!=1)]",
+        "JSON.NUMINCRBY # $.n 0.5",
+        "JSON.SET # $.x.y 1",
+    ]
+    doubtful += [f"JSON.MSET # $ {2**64 + 1}", "DEL #;BF.MADD # a", "DEL #;BF.RESERVE # 0.1 9"]
+    doubtful += ["DEL #;BF.INSERT # CAPACITY 9 ERROR 0.1 ITEMS EXPANSION"]
+    certain = ["JSON.SET # $.s 1", "JSON.ARRAPPEND # .l 1", "JSON.NUMINCRBY # n 1", "JSON.CLEAR #;JSON.DEL #"]
+    certain += [f'JSON.SET # $ [{2**64 - 1},",{2**70}"]', "DEL #;BF.RESERVE # 0.1 9 EXPANSION 2;BF.ADD # a"]
+    start = 'JSON.SET # $ {"s":"x","n":1,"l":[{},{"t":1}]};'
+    text = ";".join((start + each).replace("#", str(at)) for at, each in enumerate(doubtful + certain))
+    assert sorted(int(key.split()[0]) for key in destination.load(saved(aof(text)))) == [
+        *range(len(doubtful))
+    ]
+
+
+@pytest.mark.parametrize("tail", [b"", aof("PING")])
+@pytest.mark.parametrize("padding", [0, 200_000], ids=["small", "large"])
+def test_document_whose_integer_would_be_rounded_is_rejected(destination, saved, tail, padding):
+    data = rdb(document(b"long", b'[%d,"%b"]' % (2**64 + 1, b"x" * padding)), record(b"k", b"v")) + tail
+    assert "64 bits" in destination.load(saved(data))[b"long"]
+    assert destination.strings() == {"k": "v"}
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_manifest_may_have_a_byte_order_mark(destination, saved, encoding):
+    saved(aof("SET k v"), "log")
+    assert destination.load(saved("file log seq 1 type i\r\n".encode(encoding), "a.manifest")) == {}
+    assert destination.strings() == {"k": "v"}
+
+
+def test_replay_leaves_no_key_name_readable_on_disk(destination, saved, tmp_path, monkeypatch):
+    (directory := tmp_path / "scratch").mkdir()
+    monkeypatch.setattr(file_source, "TemporaryDirectory", lambda **_: nullcontext(str(directory)))
+    monkeypatch.setattr(scratch, "CACHE_BYTES", 0)
+    assert destination.load(saved(aof(";".join(f"SET xq7secret{n} v" for n in range(500))))) == {}
+    stored = b"".join(path.read_bytes() for path in directory.iterdir() if path.suffix in (".sst", ".log"))
+    assert (len(stored) > 5000, b"xq7secret" in stored) == (True, False)
 
 
 def test_scripts_in_an_old_aof_are_run(destination, saved):

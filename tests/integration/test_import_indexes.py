@@ -1,6 +1,7 @@
 """An import brings the definitions of search indexes along, or says that it does not."""
 
 from contextlib import closing
+from types import SimpleNamespace
 
 import pytest
 import redis
@@ -8,14 +9,17 @@ from tests.support.cli_output import run_cli
 from tests.support.import_sources import raw_client
 
 import comity
+from comity.cli.import_report import problem_lines
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.ops.diff import comparison
 from comity.ops.follow import search_indexes
 from comity.ops.follow.search_indexes import IndexDuties
 from comity.ops.importer.aof.replay import Replay
 from comity.ops.importer.aof.scratch import ScratchStore
+from comity.ops.importer.index_extras import IndexExtras
 from comity.ops.importer.index_info import create_arguments
 from comity.ops.importer.indexes import IndexCopier, _read, meaning
+from comity.ops.importer.key_copier import KeyCopier
 from comity.ops.importer.live_source import LiveImport
 from comity.ops.transfer.connection import BulkConnection
 from comity.ops.transfer.servers import SourceServers, source_options
@@ -135,6 +139,28 @@ def test_indexes_that_vanish_in_a_restart_of_the_source_stay_until_the_cutover(s
         assert destination("FT._LIST") == [b"lost"]
         duties.finish(0)
         assert destination("FT._LIST") == []
+
+
+def test_aliases_and_synonyms_are_rejected_and_what_cannot_be_listed_gets_a_warning(stores):
+    replies = {b"FT.SYNDUMP": [b"movie", [b"1"], b"film", [b"1"]], b"FT.ALIASLIST": [b"live"]}
+    module = SimpleNamespace(is_comity=False, masters=[None], call=lambda _, __, words: replies[words[0]])
+    with closing(Target(stores[1].options)) as target:
+        extras, indexes = IndexExtras(module, target), {(0, b"v1"): (b"SCHEMA", b"t", b"TEXT")}
+        extras.report(indexes)
+        aliases, synonyms, warning = problem_lines(target.report)
+        assert ("live" in aliases, "movie, film" in synonyms, "without phonetic" in warning) == (True,) * 3
+        replies |= {b"FT.SYNDUMP": [], b"FT.ALIASLIST": redis.ResponseError("unknown command")}
+        extras.report(indexes)
+        assert target.report.is_complete
+        assert "without aliases or phonetic" in next(problem_lines(target.report))
+
+
+def test_document_of_a_running_source_is_rejected_if_an_integer_would_be_rounded(stores, monkeypatch):
+    stores[0]("JSON.SET k $ 1")
+    monkeypatch.setattr(
+        KeyCopier, "call", lambda *_: b"%d" % (2**64 + 1)
+    )  # Valkey's module keeps the digits.
+    assert "64 bits" in run_import(*stores)[b"k"]
 
 
 def test_definition_is_rebuilt_from_the_fields_that_redis_reports(stores):

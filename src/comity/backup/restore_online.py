@@ -13,6 +13,7 @@ from comity.keyspaces import indexes
 from comity.keyspaces.feeds import named_keyspaces
 from comity.placement import HASH as SLOTS
 from comity.placement import WHOLE
+from comity.store.engines.layout import Cell
 from comity.store.types.data_type import replacing
 from comity.store.types.registry import type_of
 
@@ -40,15 +41,20 @@ def source_keyspaces(image: Image, keyspace: str) -> list[str]:
     return [keyspace, *(image.catalogue.dropped_with_keys if keyspace == image.unprefixed_keyspace else ())]
 
 
-def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
-    """Yield, for each key, the commands that recreate it in keyspace `name`. Raises `BackupError`.
+def restored_cells(image: Image, keyspace: str, name: str) -> Iterator[tuple[bytes, Cell]]:
+    """Yield each key's name in keyspace `name`, and its record. Raises `BackupError`.
 
     With an empty `name`, the keys keep their names, as they do when they are restored as a database.
     """
     old = len(key_prefix(keyspace))
     for _, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
-        new_key = b"%b:%b" % (name.encode(), key[old:]) if name else key
-        yield list(map(list, replacing(new_key, cell[2], type_of(cell[0]).rebuild(new_key, cell[0]))))
+        yield b"%b:%b" % (name.encode(), key[old:]) if name else key, cell
+
+
+def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:
+    """Yield, for each of the `restored_cells`, the commands that recreate it."""
+    for key, cell in restored_cells(image, keyspace, name):
+        yield list(map(list, replacing(key, cell[2], type_of(cell[0]).rebuild(key, cell[0]))))
 
 
 def index_commands(image: Image, keyspace: str) -> list[list[bytes]]:

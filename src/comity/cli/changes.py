@@ -23,6 +23,7 @@ from comity.cli.options import Url
 from comity.client import Client
 from comity.ops.login import current
 from comity.ops.redis_connection import database_in, explain_error, resolve_url
+from comity.parsing.files import MAX_SETTINGS_BYTES, read_text
 from comity.system.files import replace_file
 
 
@@ -107,7 +108,7 @@ def _is_output_closed() -> bool:
 
 def _load_cursor(path: Path) -> str | None:
     try:
-        return path.read_text(encoding="latin-1").strip()
+        return read_text(path, MAX_SETTINGS_BYTES).strip()
     except FileNotFoundError:
         return None
     except OSError as error:

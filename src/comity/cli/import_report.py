@@ -32,7 +32,7 @@ def has_all_arrived(report: ImportReport, database: int | None) -> bool:
 
 
 def problem_lines(report: ImportReport) -> Iterator[str]:
-    """Yield a line for everything that did not arrive."""
+    """Yield a line for everything that did not arrive, or may not have."""
     for number, key, reason in report.rejections():
         yield f"rejected: {key_label(number, key)}: {reason}"
     for number, key in report.different:
@@ -50,6 +50,8 @@ def problem_lines(report: ImportReport) -> Iterator[str]:
         )
     if report.changing:
         yield f"{report.changing:,} keys changed during the last pass; stop the writers and import again"
+    if features := " or ".join(report.unlisted_search_features):
+        yield f"warning: search indexes arrive without {features}; the source cannot say whether it uses any"
 
 
 def decode_key(key: bytes) -> str:

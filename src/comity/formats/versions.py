@@ -111,6 +111,7 @@ WITH_CROSS_SHARD_RECEIPTS = 11
 WITH_DISTANT_BACKUPS = 11
 WITH_FORMAT_11_RUNS = 11
 WITH_INDEXING_LIMITS = 11
+WITH_UNINDEXED_HIDDEN_KEYS = 11
 WITH_PACED_CLEANUP = 11
 
 REQUIRES_FINALIZE = "requires `comity upgrade finalize`; run it once every node runs this version of comity"

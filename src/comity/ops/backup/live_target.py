@@ -2,23 +2,31 @@
 
 from __future__ import annotations
 
-import re
+from collections import deque
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
-from typing import Any
+from functools import partial
 
 import redis
 
-from comity.backup.bootstrap import BATCH_BYTES, BATCH_COMMANDS
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.backup.restore_online import definition_of, index_commands, restore_commands
-from comity.formats.keyspace_names import database_keyspace
+from comity.backup.restore_online import definition_of, index_commands, restored_cells
+from comity.formats.keyspace_names import database_keyspace, key_prefix
 from comity.keyspaces.catalogue import KeyspaceError, check_name
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.backup.common import ProgressBar
+from comity.ops.backup.differences import Difference, differing, live_keys, write
 from comity.ops.errors import CommandError
-from comity.ops.node_status import keyspaces_by_database, query_members
-from comity.ops.redis_connection import connect, execute
+from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
+from comity.ops.redis_connection import execute
+from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.destination import open_cluster
+from comity.ops.transfer.target import Target
+from comity.ops.transfer.target_links import TargetUnreachableError
+
+PROGRESS_KEYS = 200
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,11 +42,10 @@ class LiveTarget:
         if self.name:
             self._check_name()
             return
-        with self._client() as client:
-            try:
-                occupied = next(client.scan_iter(count=5000), None) is not None
-            except redis.ResponseError as error:
-                raise BackupError(f"--as-database {self.database}: {error}") from None
+        try:
+            occupied = self._has_keys(b"")
+        except redis.ResponseError as error:
+            raise BackupError(f"--as-database {self.database}: {error}") from None
         if occupied:
             raise BackupError(f"database {self.database} is not empty; choose another with --as-database")
 
@@ -50,12 +57,12 @@ class LiveTarget:
             raise BackupError(f"--as: {error}") from None
         if self._has_keyspace(name):
             raise BackupError(f"keyspace {name!r} already exists; choose another name with --as")
-        pattern = re.sub(r"([*?\[\\])", r"\\\1", name) + ":*"
-        with self._client() as client:
-            if next(client.scan_iter(pattern, 5000), None) is not None:
-                raise BackupError(
-                    f"keys with the prefix '{name}:' already exist; choose another name with --as"
-                )
+        if self._has_keys(key_prefix(name)):
+            raise BackupError(f"keys with the prefix '{name}:' already exist; choose another name with --as")
+
+    def _has_keys(self, prefix: bytes) -> bool:
+        with closing(open_cluster(self.url, self.database)) as target:
+            return next(live_keys(target, prefix), None) is not None
 
     def restore(self, image: Image, keyspace: str, bar: ProgressBar) -> tuple[dict[str, int], list[str]]:
         """Copy a keyspace of the image. Return the number of keys by keyspace name, and any warnings."""
@@ -69,7 +76,9 @@ class LiveTarget:
         else:
             notes.append(f"database {self.database} existed, and keeps its replication mode and shards")
         try:
-            return {target: self._copy(image, keyspace, bar)}, notes + self._copy_indexes(image, keyspace)
+            with open_database(self.url, self.database) as cluster:
+                count = self._copy(cluster, image, keyspace, bar)
+                return {target: count}, notes + self._copy_indexes(cluster, image, keyspace)
         except (redis.RedisError, BackupError) as error:
             what = self.name or f"database {self.database}"
             undo = f"KEYSPACE DROP {self.name} DELETE" if self.name else "FLUSHDB in it"
@@ -77,29 +86,25 @@ class LiveTarget:
                 f"{what} was only partly restored: {str(error)[-300:]}; run {undo} and try again", 1
             ) from None
 
-    def _copy(self, image: Image, keyspace: str, bar: ProgressBar) -> int:
-        count, size, total = 0, 0, image.count_keys(keyspace)
-        with (
-            self._client() as client,
-            client.pipeline(transaction=False) as pipe,
-            bar("restoring") as advance,
-        ):
-            for commands in restore_commands(image, keyspace, self.name):
+    def _copy(self, target: Target, image: Image, keyspace: str, bar: ProgressBar) -> int:
+        count, total = 0, image.count_keys(keyspace)
+        cells = partial(restored_cells, image, keyspace, self.name)
+        with bar("restoring") as advance:
+            for _ in write(target, (Difference(*each, is_later_write=False) for each in cells())):
                 count += 1
-                for args in commands:
-                    pipe.execute_command(*args)
-                    size += sum(map(len, args))
-                    if len(pipe) >= BATCH_COMMANDS or size >= BATCH_BYTES:
-                        pipe.execute()
-                        size = 0
-                        advance(count, total)
-            pipe.execute()
+                if not count % PROGRESS_KEYS:
+                    advance(count, total)
+        if has_lost_writes := target.has_lost_writes():
+            deque(write(target, differing(target, cells())), maxlen=0)
+        may_differ = has_lost_writes or target.limits.has_memory_limit()
+        if may_differ and (wrong := sum(1 for _ in differing(target, cells()))):
+            raise BackupError(f"{wrong:,} keys were evicted, lost or changed after they were written")
         return count
 
-    def _copy_indexes(self, image: Image, keyspace: str) -> list[str]:
+    def _copy_indexes(self, target: Target, image: Image, keyspace: str) -> list[str]:
         """Create the search indexes of a restored database, and return any warnings."""
         if not self.name:
-            return restore_indexes(self.url, self.database, image, keyspace)
+            return create_indexes(target, image, keyspace)
         return [
             f"index {_name_in(args)} does not cover the keys under their new names; create another for them"
             for args in index_commands(image, keyspace)
@@ -108,23 +113,22 @@ class LiveTarget:
     def _has_keyspace(self, name: str) -> bool:
         return any(row[0] == name for row in execute(self.url, "KEYSPACE", "LIST"))
 
-    def _client(self) -> Any:
-        return database_client(self.url, self.database)
-
 
 def restore_indexes(url: str, database: int, image: Image, keyspace: str) -> list[str]:
+    """Like `create_indexes`, on a new connection."""
+    with open_database(url, database) as target:
+        return create_indexes(target, image, keyspace)
+
+
+def create_indexes(target: Target, image: Image, keyspace: str) -> list[str]:
     """Create a keyspace's search indexes in a database, unless their names are taken. Return a warning for
     each one that the cluster rejects. Raises `redis.RedisError`.
     """
     notes: list[str] = []
-    if commands := index_commands(image, keyspace):
-        with database_client(url, database) as client:
-            for args in commands:
-                try:
-                    client.execute_command(*args)
-                except redis.ResponseError as error:
-                    if DUPLICATE_INDEX not in str(error):
-                        notes.append(f"index {_name_in(args)} was not restored: {error}")
+    for args in index_commands(image, keyspace):
+        reply = target.call(target.only_database, *args)
+        if is_error(reply) and DUPLICATE_INDEX not in str(reply):
+            notes.append(f"index {_name_in(args)} was not restored: {reply}")
     return notes
 
 
@@ -132,8 +136,11 @@ def _name_in(args: list[bytes]) -> str:
     return repr(args[1].decode(errors="backslashreplace"))
 
 
-def database_client(url: str, database: int) -> Any:
-    """Return a client for one database of a cluster, which leaves replies as bytes."""
-    client = connect(next(seen.redis for seen in query_members(url) if seen.status))
-    client.connection_pool.connection_kwargs.update(decode_responses=False, db=database)
-    return client
+@contextmanager
+def open_database(url: str, database: int) -> Iterator[Target]:
+    """Provide the bulk writer for one database of a cluster. Every failure is a `redis.RedisError`."""
+    try:
+        with closing(open_cluster(url, database)) as target:
+            yield target
+    except (TargetUnreachableError, NoNodeReachableError) as error:
+        raise redis.ConnectionError(str(error)) from None

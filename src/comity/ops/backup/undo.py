@@ -31,7 +31,7 @@ from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
 from comity.ops.backup.control import backup_progress
 from comity.ops.backup.differences import Comparison, Difference
-from comity.ops.backup.live_target import database_client, restore_indexes
+from comity.ops.backup.live_target import open_database, restore_indexes
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.errors import CommandError
 from comity.ops.node_status import keyspaces_by_database, query_members
@@ -150,7 +150,7 @@ class Undo:
             return keyspace if keyspace in sources and name + colon not in others else None
 
         try:
-            with database_client(self.url, part.database) as client:
+            with open_database(self.url, part.database) as client:
                 yield Comparison(image, sources, client, key_prefix(part.keyspace), owns)
         except redis.RedisError as error:
             raise CommandError(f"{part.label}: {str(error)[-300:]}; {advice}", 1) from None

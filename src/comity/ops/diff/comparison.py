@@ -13,12 +13,11 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from typing import NamedTuple
 
-from xxhash import xxh3_128_digest
-
 from comity.ops.diff.side import Reading, Side
 from comity.ops.importer.indexes import UNLISTED, index_label, meaning, source_indexes
 from comity.ops.importer.scanner import BATCH_KEYS
 from comity.ops.transfer.connection import Command
+from comity.ops.transfer.spool import temporary_cipher
 
 RECHECK_PAUSE_S = 1.0
 MAX_RECHECKS = 3
@@ -119,13 +118,14 @@ class Comparison:
                 yield Finding("index", None, index_label(name), "the definition differs")
 
     def _compare_databases(self) -> None:
+        cipher = temporary_cipher()
         with closing(sqlite3.connect("")) as suspected:  # On disk: SCAN may list any key again.
-            suspected.execute("CREATE TABLE keys (digest PRIMARY KEY) WITHOUT ROWID")
+            suspected.execute("CREATE TABLE keys (name PRIMARY KEY) WITHOUT ROWID")
             for keys in self._batches():
                 self.keys += len(keys)
                 for key, readings in self._read(keys):
                     if self._difference(key, *readings):
-                        row = (xxh3_128_digest(key),)
+                        row = (cipher.encrypt_name(key),)
                         if suspected.execute("INSERT OR IGNORE INTO keys VALUES (?)", row).rowcount:
                             self._suspect(key, readings, 0)
                 while len(self._suspects) > MAX_SUSPECTS:

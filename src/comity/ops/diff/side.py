@@ -11,7 +11,6 @@ from typing import Any, NamedTuple
 
 from xxhash import xxh3_128
 
-from comity.ops.diff.digests import StringDigest, digests
 from comity.ops.importer import comity_source
 from comity.ops.importer.key_copier import KeyCopier, SourceFeatures
 from comity.ops.importer.scanner import SourceScanner
@@ -21,6 +20,8 @@ from comity.ops.transfer.ledger import CopyLedger
 from comity.ops.transfer.servers import Address, SourceServers
 from comity.store.compat.glob import matcher
 from comity.store.state.probe_keys import is_probe_key
+from comity.store.types.digests import StringDigest
+from comity.store.types.registry import digest_of
 
 
 class Reading(NamedTuple):
@@ -37,6 +38,12 @@ class Reading(NamedTuple):
 
 MISSING = Reading()
 Digest = Callable[[Iterable[Command]], tuple[int, int]]
+
+
+def digests(commands: Iterable[Command]) -> tuple[int, int]:
+    """Return the digests of a value and of its fields' expiry times. Servers may differ in the details."""
+    found = digest_of(commands)
+    return (found.value, found.field_times) if found else (0, 0)
 
 
 class Side:

@@ -7,6 +7,7 @@ import time
 import redis
 
 from comity.ops.follow.follower import Duties
+from comity.ops.importer.index_extras import IndexExtras
 from comity.ops.importer.indexes import UNLISTED, IndexCopier, Indexes, source_indexes
 from comity.ops.transfer.servers import SourceServers
 
@@ -18,6 +19,7 @@ class IndexDuties(Duties):
 
     def __init__(self, servers: SourceServers, copier: IndexCopier) -> None:
         self._servers, self._copier = servers, copier
+        self._extras = IndexExtras(servers, copier.target)
         self._read_at_s = 0.0
         self._run_id: object = None
         self._listed: Indexes = {}
@@ -43,6 +45,7 @@ class IndexDuties(Duties):
         try:
             self._servers.discover()
             indexes = source_indexes(self._servers)
+            self._extras.report(indexes)
             run_id = self._servers.connection(self._servers.masters[0]).info(b"server").get("run_id")
         except (OSError, ValueError, redis.RedisError) as error:
             self._servers.close()

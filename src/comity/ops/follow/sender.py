@@ -18,10 +18,8 @@ from comity.store.errors import CommandError
 from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.types.data_type import RdbValue
-from comity.store.types.registry import find_codec, key_pieces, open_payload, type_of
+from comity.store.types.registry import find_codec, key_pieces, type_of
 from comity.store.values.field_ttl import first_expiry_ms, has_expired
-
-PLAIN_COLLECTIONS = frozenset({"hash", "list", "set", "zset"})
 
 
 def now_ms() -> int:
@@ -52,7 +50,7 @@ def _encode(key: bytes, stored: Stored, small_bytes: int) -> tuple[RdbFile, Entr
 def _commands(key: bytes, stored: Stored) -> Iterator[Command]:
     """Return the commands that build a value of any size."""
     value = stored.cell[0]
-    if type_of(value).name in PLAIN_COLLECTIONS and not (
+    if type_of(value).copying.has_portable_rebuild and not (
         value.kind.has_field_ttls and first_expiry_ms(value)
     ):
         return type_of(value).rebuild(key, value)  # This spares encoding and decoding each element.
@@ -112,7 +110,7 @@ class Sender:
             try:
                 if isinstance(value, bytes) and len(value) < SMALL_VALUE_BYTES:
                     target.put_string(database, key, expires_ms, value)
-                elif (dump := small_payload(key, stored)) and open_payload(dump)[1].route != "commands":
+                elif dump := small_payload(key, stored):
                     target.put_dump(database, key, expires_ms, dump)
                 else:
                     target.put_commands(database, key, expires_ms, partial(_commands, key, stored))

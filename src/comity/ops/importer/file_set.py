@@ -10,6 +10,7 @@ from contextlib import closing, suppress
 from pathlib import Path
 
 from comity.formats.errors import FormatError
+from comity.parsing.decoding import UnreadableText, to_utf8
 
 CHUNK_BYTES = 2 << 20
 MAX_MANIFEST_BYTES = 1 << 20
@@ -77,6 +78,10 @@ def _listed_files(manifest: Path) -> list[Path]:
         text = next(chunks, b"")
     if len(text) > MAX_MANIFEST_BYTES:
         raise FormatError(f"{manifest.name} is larger than {MAX_MANIFEST_BYTES:,} bytes")
+    try:
+        text = to_utf8(text, allow_binary=True)
+    except UnreadableText as error:
+        raise FormatError(f"{manifest.name}: {error}") from None
     by_type: dict[bytes, list[Path]] = {b"b": [], b"i": [], b"h": []}
     for number, line in enumerate(text.splitlines(), 1):
         if line.startswith(b"#") or not line.strip():

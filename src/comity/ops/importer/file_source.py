@@ -43,7 +43,7 @@ def import_file(path: Path, target: Target, advance: Callable[[int], None]) -> N
     try:
         with (
             TemporaryDirectory(prefix="comity-import-") as directory,
-            closing(ScratchStore(directory)) as store,
+            closing(ScratchStore(directory, encrypted=True)) as store,
         ):
             replay = Replay(store, _now_ms(), report_loss)
             for file in used:

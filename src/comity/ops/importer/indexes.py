@@ -79,13 +79,13 @@ class IndexCopier:
 
     def __init__(self, target: Target, *, owns_indexes: bool = False) -> None:
         """With `owns_indexes`, it also drops the indexes that never came from the source."""
-        self._target, self._drops_others = target, owns_indexes
+        self.target, self._drops_others = target, owns_indexes
         self._copied: Indexes = {}
         self._failed: set[Name] = set()
 
     def copy(self, indexes: Indexes) -> int:
         """Bring the destination up to date, and return the number of indexes that it has changed."""
-        target = self._target
+        target = self.target
         wanted = {
             name: each
             for name, each in indexes.items()
@@ -120,7 +120,7 @@ class IndexCopier:
         """Return the indexes that the destination had at first, if they are to be dropped."""
         if not self._drops_others:
             return set()
-        target, self._drops_others = self._target, False
+        target, self._drops_others = self.target, False
         numbers = set(target.key_databases())
         if target.limits.is_comity and not is_error(keyspaces := target.call(0, b"KEYSPACE", b"LIST")):
             numbers |= existing_databases(keyspaces)
@@ -128,7 +128,7 @@ class IndexCopier:
 
     def _put(self, name: Name, arguments: tuple[bytes, ...] | str | None) -> str:
         """Make one index match its definition, or drop it if there is none. Return the error, if any."""
-        target, (database, index) = self._target, name
+        target, (database, index) = self.target, name
         if isinstance(arguments, str):
             return arguments
         if arguments and not target.limits.is_comity and is_unknown_command(target.call(0, b"FT._LIST")):

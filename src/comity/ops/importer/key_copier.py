@@ -18,7 +18,7 @@ from comity.ops.transfer.connection import Command, is_error, is_unknown_command
 from comity.ops.transfer.ledger import Copied, CopyLedger
 from comity.ops.transfer.servers import Address, SourceServers
 from comity.ops.transfer.target import MAX_RESTORE_BYTES
-from comity.store.types.data_type import PAGE_ELEMENTS, DataType, SourceReader
+from comity.store.types.data_type import PAGE_ELEMENTS, DataType, SourceReader, UnsupportedValueError
 from comity.store.types.registry import TYPE_BY_NAME
 
 PORTABLE_RDB_TYPES = frozenset({0, 1, 2, 3, 4, 5, *range(10, 22)})
@@ -157,6 +157,8 @@ class KeyCopier:
                 self._copy_collection(key, reader)
             except redis.ResponseError as error:
                 self._reject(key, f"the source did not return its value: {error}")
+            except UnsupportedValueError as error:
+                self._reject(key, str(error))
             except (LookupError, TypeError, ValueError) as error:
                 self._reject(key, f"the source's reply has an unexpected form: {error!r}")
 

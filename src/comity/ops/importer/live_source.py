@@ -15,6 +15,7 @@ import redis
 
 from comity.ops.importer import comity_source
 from comity.ops.importer.identity import first_selected_database, require_other_data
+from comity.ops.importer.index_extras import IndexExtras
 from comity.ops.importer.indexes import IndexCopier, source_indexes
 from comity.ops.importer.scanner import SourceScanner
 from comity.ops.transfer.report import NO_DATABASE
@@ -37,6 +38,7 @@ class LiveImport:
         self._libraries: set[bytes] = set()
         """The source code of the function libraries that the last scan found."""
         self._indexes = IndexCopier(target)
+        self._index_extras = IndexExtras(servers, target)
         self._needs_scan = True
         """Whether the next pass must scan all keys, as at the start and after a lost connection."""
 
@@ -84,6 +86,7 @@ class LiveImport:
             return changes
         layout = self._servers.layout
         indexes = source_indexes(self._servers, lambda number: self._target.database_for(number) is not None)
+        self._index_extras.report(indexes)
         changes = self._copy_libraries() + self._indexes.copy(indexes)
         changes += self._run(self._scanner.copy_all(selected_scans(self._servers, self._target)))
         self._needs_scan = False

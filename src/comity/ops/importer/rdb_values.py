@@ -6,14 +6,14 @@ Small values are passed as DUMP payloads. Large ones, and hashes with field TTLs
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from itertools import chain
 from typing import Protocol
 
 from comity.formats.errors import FormatError
 from comity.ops.importer.hash_order import in_hash_order
 from comity.ops.transfer.connection import Command
-from comity.ops.transfer.payloads import spool
+from comity.ops.transfer.payloads import joined_chunks, payload_loss, spool
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import DATABASE, END, NO_CHECKSUM, Entry, RdbFile
 from comity.store.rdb.payloads import FOOTER_BYTES
@@ -21,8 +21,6 @@ from comity.store.rdb.reading import Reader
 from comity.store.rdb.writing import length
 from comity.store.types.data_type import RdbValue, UnsupportedValueError
 from comity.store.types.registry import find_codec
-
-CHUNK_BYTES = 256 << 10
 
 
 class Sink(Protocol):
@@ -66,7 +64,9 @@ def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
         name = f"module type {module}" if module else "array type"
         sink.reject(database, key, f"the {name} is not supported")
         return
-    _, codec = found
+    data_type, codec = found
+    if dump and data_type.copying.payload_loss and (loss := payload_loss(dump)):
+        raise UnsupportedValueError(loss)
     if dump and codec.route != "commands":
         sink.put_dump(database, key, expires_ms, dump)
         return
@@ -80,15 +80,4 @@ def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
 def file_of_pieces(database: int, pieces: Iterable[bytes]) -> RdbFile:
     """Return a reader of an RDB file with one database, whose keys `pieces` encodes as Valkey does."""
     head = b"VALKEY080%c%b" % (DATABASE, length(database))
-    return RdbFile(FileReader(chain([head], _chunks(chain(pieces, [bytes((END,)), NO_CHECKSUM])))))
-
-
-def _chunks(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Join small pieces, because a `FileReader` copies its window for each chunk."""
-    chunk = bytearray()
-    for piece in pieces:
-        chunk += piece
-        if len(chunk) >= CHUNK_BYTES:
-            yield bytes(chunk)
-            chunk.clear()
-    yield bytes(chunk)
+    return RdbFile(FileReader(chain([head], joined_chunks(chain(pieces, [bytes((END,)), NO_CHECKSUM])))))

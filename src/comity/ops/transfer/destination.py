@@ -8,8 +8,10 @@ from typing import Any
 import redis
 
 from comity.ops.login import current
-from comity.ops.redis_connection import resolve_url
+from comity.ops.node_status import query_addresses
+from comity.ops.redis_connection import REPLY_TIMEOUT_S, resolve_url
 from comity.ops.transfer.destination_tls import has_node_certificate
+from comity.ops.transfer.servers import parse_address
 from comity.ops.transfer.target import Target
 
 FOLLOWER_REPLY_TIMEOUT_S = 20.0
@@ -39,3 +41,18 @@ def open_target(
     return Target(
         seeds, match=match, databases=databases, dry_run=dry_run, master_name=master, waiting=waiting
     )
+
+
+def open_cluster(url: str, database: int) -> Target:
+    """Connect to one database of a comity cluster for a restore, which may fail over to any member."""
+    listed = resolve_url(url)
+    found = {each.redis: each.status.get("identity") for each in query_addresses(listed) if each.status}
+    own = {found[address] for address in listed if address in found} or {*found.values()}
+    # From this machine, a member's address may lead to another cluster.
+    members = [address for address, identity in found.items() if identity in own]
+    shared = {"socket_timeout": REPLY_TIMEOUT_S, **current().for_redis, **current().connection_options}
+    if shared.pop("ssl", False):
+        shared["connection_class"] = redis.SSLConnection
+    addresses = (parse_address(each, "") for each in dict.fromkeys([*members, *listed]))
+    seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
+    return Target(seeds, databases={database: database}, restoring=True)

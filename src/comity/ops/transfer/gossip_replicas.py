@@ -44,7 +44,7 @@ class GossipReplicas:
             try:
                 with closing(self._connect(node, database)) as connection:
                     for name in names:
-                        is_named = not database and name != b"default"
+                        is_named = name != self._limits.keyspace_of(database, b"")
                         yield from _scan(connection, name + b":*" if is_named else match)
             except redis.RedisError as error:
                 self._miss(node, error)

@@ -19,6 +19,7 @@ from comity.store.types.registry import open_payload, type_of
 
 SPOOL_MEMORY_BYTES = 4 << 20
 """Spooled data beyond this size waits in an encrypted temporary file."""
+CHUNK_BYTES = 256 << 10
 FIRST_LISTPACK_TYPE = 15
 """No RDB type below this one has listpacks."""
 MAX_LZF_RATIO = 88
@@ -95,11 +96,21 @@ def needs_restore(dump: bytes) -> bool:
         return False
 
 
-def canonical_value(dump: bytes, horizon_ms: float) -> object:
-    """Return a form of a payload that does not depend on its encoding, for comparisons.
+def payload_loss(dump: bytes) -> str:
+    """Return what RESTORE would change in a value without an error, or ""."""
+    with suppress(FormatError, IndexError):  # RESTORE reports the damage.
+        data_type, _, reader = open_payload(dump)
+        if find_loss := data_type.copying.payload_loss:
+            return find_loss(reader)
+    return ""
 
-    Whatever expires by `horizon_ms` is left out, and a value with nothing else gives None.
-    """
-    data_type, codec, reader = open_payload(dump)
-    found = codec.comparable(reader, horizon_ms)
-    return None if found is None else (data_type.name, found)
+
+def joined_chunks(pieces: Iterable[bytes]) -> Iterator[bytes]:
+    """Join small pieces, because a `FileReader` copies its window for each chunk."""
+    chunk = bytearray()
+    for piece in pieces:
+        chunk += piece
+        if len(chunk) >= CHUNK_BYTES:
+            yield bytes(chunk)
+            chunk.clear()
+    yield bytes(chunk)

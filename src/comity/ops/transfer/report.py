@@ -37,6 +37,8 @@ class ImportReport:
         """The databases that have keys but were not selected."""
         self.unlisted_databases = ""
         """Why the source may have keys in databases that it did not list, if it may."""
+        self.unlisted_search_features: list[str] = []
+        """What the source's indexes may use without saying so. It does not make the import incomplete."""
         self._has_rejections = False
         self._cipher = temporary_cipher()
         self._table = sqlite3.connect("")
@@ -65,6 +67,8 @@ class ImportReport:
 
     def rejections(self) -> Iterator[Rejection]:
         """Yield the rejections, ordered by database, and by key unless there are very many."""
+        if not self._has_rejections:
+            return
         rows = self._table.execute("SELECT * FROM rejected ORDER BY db")
         while batch := rows.fetchmany(SORTED_REJECTIONS):
             yield from sorted(starmap(self._decrypted, batch))

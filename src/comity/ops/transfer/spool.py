@@ -5,10 +5,14 @@ from __future__ import annotations
 import os
 import threading
 from collections import deque
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import chain
 from tempfile import TemporaryFile
 from typing import IO
+
+from msgspec.msgpack import decode, encode
 
 from comity.security.ciphers import KEY_BYTES, NONCE_PREFIX_BYTES, Cipher
 
@@ -79,3 +83,28 @@ class Spool:
             while self._parts:
                 with suppress(OSError):  # Closing repeats a write that has failed.
                     self._parts.pop().file.close()
+
+
+class Rewindable:
+    """Commands that can be read only once, kept so that each call yields them from the start."""
+
+    def __init__(self, commands: Iterable[Sequence[bytes]]) -> None:
+        self._rest = iter(commands)
+        self._spools: list[Spool] = []
+
+    def __call__(self) -> Iterator[Sequence[bytes]]:
+        """Yield all commands. The result of an earlier call must not be used again."""
+        if self._spools:
+            self._rest = chain(map(decode, iter(self._spools[-1].take, b"")), self._rest)
+        self._spools.append(spool := Spool())
+        for command in self._rest:
+            try:
+                spool.put(encode(command))
+            except SpoolError as error:
+                raise OSError(str(error)) from error
+            yield command
+
+    def close(self) -> None:
+        """Delete the files."""
+        for spool in self._spools:
+            spool.close()

@@ -1,13 +1,13 @@
-"""The destination of an import. It selects, checks and writes keys, and reports those that do not arrive."""
+"""The destination of an import or a restore. It writes and compares keys, and reports those that fail."""
 
 from __future__ import annotations
 
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import closing
 from functools import partial
-from itertools import chain
+from itertools import chain, compress, starmap
 from typing import Any
 
 import redis
@@ -15,10 +15,10 @@ import redis
 from comity.formats.errors import FormatError
 from comity.formats.resp import as_mapping
 from comity.ops.transfer.connection import Command, is_error
+from comity.ops.transfer.equality import Expected, ValueReader
 from comity.ops.transfer.evictions import CLOCK_MARGIN_MS, EvictionCheck
 from comity.ops.transfer.gossip_replicas import SCAN_KEYS, GossipReplicas
 from comity.ops.transfer.payloads import (
-    canonical_value,
     is_portable,
     needs_restore,
     payload_commands,
@@ -27,20 +27,22 @@ from comity.ops.transfer.payloads import (
 from comity.ops.transfer.report import NO_DATABASE, ImportReport
 from comity.ops.transfer.sample import WrittenSample
 from comity.ops.transfer.servers import SourceServers
+from comity.ops.transfer.spool import Rewindable
+from comity.ops.transfer.staging import Staging
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import TargetLinks, is_unknown
 from comity.ops.transfer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.compat.glob import matcher
+from comity.store.engines.layout import Cell
 from comity.store.state.probe_keys import is_probe_key
 from comity.store.types.data_type import replacing
+from comity.store.types.registry import TYPES, type_of
 
 MAX_RESTORE_BYTES = 1 << 20
 """Larger collections are written in chunks, so that no command keeps the destination busy for long."""
 ZERO_CHECKSUM = b"\0" * 8
 """An all-zero DUMP checksum, which comity accepts without verifying it."""
-REPEATABLE_COMMANDS = frozenset(
-    {b"DEL", b"SET", b"SADD", b"HSET", b"ZADD", b"JSON.SET", b"PEXPIREAT", b"HPEXPIREAT"}
-)
+REPEATABLE_COMMANDS = {b"DEL", b"PEXPIREAT", *(name for each in TYPES for name in each.copying.repeatable)}
 """The commands with which a part of a large value can be written twice."""
 
 Commands = Iterable[Command] | Callable[[], Iterable[Command]]
@@ -62,12 +64,14 @@ class Target:
         dry_run: bool = False,
         master_name: str = "",
         waiting: Callable[[str], None] | None = None,
+        restoring: bool = False,
     ) -> None:
         """Connect with redis-py's connection `options`, or with the first of several sets that works.
 
         `databases` maps the source's numbers to the destination's. None selects all, with their own numbers.
         With `waiting`, calls wait for an unavailable destination without limit, and pass it the reason about
-        ten times a second. It may raise to give up, and must not call the target.
+        ten times a second. It may raise to give up, and must not call the target. Such a follower also
+        replaces values atomically; see `staging`. With `restoring`, the caller checks the result itself.
         """
         self.match, self.dry_run = match, dry_run
         self.report = ImportReport()
@@ -76,12 +80,13 @@ class Target:
             [options] if isinstance(options, Mapping) else options, master_name, waiting
         )
         self.limits = TargetLimits(self._links)
-        self._writer = PipelinedWriter(self._links, self.limits)
+        self._writer = PipelinedWriter(self._links, self.limits, fences_all=restoring or waiting is not None)
+        self._staging = Staging(self._links, self.limits, self._writer)
         self._replicas = GossipReplicas(self._links, self.limits, self.report)
         self._is_following = waiting is not None
         self._history = self.limits.history()
         # Reading every key would make a cutover's pause grow with the data.
-        may_read_all = not (dry_run or self._is_following)
+        may_read_all = not (dry_run or restoring or self._is_following)
         self._evictions = EvictionCheck(self._links, self.limits, may_read_all=may_read_all)
         self._sample = WrittenSample()
         self._database_errors: dict[int, str] = {}
@@ -104,6 +109,12 @@ class Target:
     def database_for(self, database: int) -> int | None:
         """Return the destination's number for a database, or None if it is not selected."""
         return database if self._databases is None else self._databases.get(database)
+
+    @property
+    def only_database(self) -> int:
+        """The selected database, if there is exactly one, as in a restore."""
+        (database,) = self._databases or ()
+        return database
 
     def wants(self, database: int, key: bytes) -> bool:
         """Return whether a key is selected for the import."""
@@ -161,6 +172,13 @@ class Target:
         """Replace a key with the value that the commands build."""
         if self._admits(database, key, expires_ms):
             self._replace(database, key, expires_ms, commands)
+
+    def put_cell(self, database: int, key: bytes, cell: Cell) -> None:
+        """Replace a key with a stored record, or delete it if that has expired."""
+        value, _, expires_ms = cell
+        self.put_commands(database, key, expires_ms, partial(type_of(value).rebuild, key, value))
+        if 0 < expires_ms <= time.time() * 1000:
+            self.delete(database, key)
 
     def delete(self, database: int, key: bytes) -> None:
         """Delete a key."""
@@ -237,6 +255,11 @@ class Target:
         self.flush()
         return self._links.call(self.database_for(database) or 0, args)
 
+    def read(self, database: int, commands: Sequence[Command]) -> list[Any]:
+        """Return the replies to a pipeline of idempotent commands."""
+        self.flush()
+        return self._links.repeat(self._number(database), commands) if commands else []
+
     def key_databases(self) -> list[int]:
         """Return the selected databases that may have keys in the destination."""
         self.flush()
@@ -255,6 +278,14 @@ class Target:
         """Yield the selected keys of all masters and gossip replicas, in batches, some more than once."""
         if self._database_error(database):
             return
+        yield from self.scan(database, self.match)
+        self.flush()
+        for keys in self._replicas.keys(self._number(database), self.match):
+            if batch := [key for key in keys if self.wants(database, key)]:
+                yield batch
+
+    def scan(self, database: int, pattern: bytes) -> Iterator[list[bytes]]:
+        """Yield the masters' keys that match a pattern, in batches. A failover starts the scan again."""
         links, number = self._links, self._number(database)
         seen_interruptions, cursors = -1, {self.servers.masters[0]: b"0"}
         while cursors:
@@ -262,7 +293,7 @@ class Target:
             if seen_interruptions != links.interruptions:  # A cursor is valid only on its own server.
                 seen_interruptions, cursors = links.interruptions, dict.fromkeys(self.servers.masters, b"0")
             master, cursor = next(iter(cursors.items()))
-            scan = b"SCAN", cursor, b"MATCH", self.match, b"COUNT", b"%d" % SCAN_KEYS
+            scan = b"SCAN", cursor, b"MATCH", pattern, b"COUNT", b"%d" % SCAN_KEYS
             (reply,) = links.repeat(number, [scan], master)
             if seen_interruptions != links.interruptions:
                 continue
@@ -272,10 +303,6 @@ class Target:
             if reply[0] == b"0":
                 del cursors[master]
             if batch := [key for key in reply[1] if not is_probe_key(key)]:
-                yield batch
-        self.flush()
-        for keys in self._replicas.keys(number, self.match):
-            if batch := [key for key in keys if self.wants(database, key)]:
                 yield batch
 
     def delete_from_replicas(self, database: int, keys: Sequence[bytes]) -> None:
@@ -292,17 +319,20 @@ class Target:
 
         Such a key counts as arrived, so an earlier rejection of it is withdrawn.
         """
-        found: list[bool] = []
+        return self._holds(database, list(starmap(Expected.of_payload, values)))
+
+    def holds_cells(self, database: int, cells: Iterable[tuple[bytes, Cell]]) -> list[bool]:
+        """Like `holds`, for keys with stored records of any size."""
+        return self._holds(database, list(starmap(Expected.of_cell, cells)))
+
+    def _holds(self, database: int, values: Sequence[Expected]) -> list[bool]:
         if self._database_error(database):
             return [False] * len(values)
-        for (key, expires_ms, dump), (expiry, other) in zip(
-            values, self._read(database, values), strict=True
-        ):
-            is_equal = expiry == (expires_ms or -1) and isinstance(other, bytes) and _is_same(dump, other)
-            if is_equal:
-                self._sample.discard(database, key)
-                self.report.withdraw_rejection(database, key)
-            found.append(is_equal)
+        self.flush()
+        found = list(map(bool, ValueReader(self._links, self._number(database)).compare(values)))
+        for each in compress(values, found):
+            self._sample.discard(database, each.key)
+            self.report.withdraw_rejection(database, each.key)
         return found
 
     def libraries(self) -> dict[bytes, bytes]:
@@ -323,7 +353,7 @@ class Target:
         before, self._history = self._history, self.limits.history()
         is_unfenced, self._links.has_unfenced_writes = self._links.has_unfenced_writes, False
         has_changed = any(before.get(part, value) != value for part, value in self._history.items())
-        return has_changed or (is_unfenced and self._is_following)
+        return has_changed or (is_unfenced and self._writer.fences_all)
 
     # -- finishing
 
@@ -344,14 +374,11 @@ class Target:
             reason = "it restarted or changed its masters, and may have lost keys; import again"
             self.report.reject(NO_DATABASE, b"destination", reason)
         for database in {value[0] for value in self._sample}:
-            values = [value[1:] for value in self._sample if value[0] == database]
-            for (key, expires_ms, dump), (_, found) in zip(values, self._read(database, values), strict=True):
-                horizon_ms = time.time() * 1000 + CLOCK_MARGIN_MS
-                if is_error(found) or 0 < expires_ms <= horizon_ms:
-                    continue
-                with suppress(FormatError):  # A later release of Redis may have another DUMP format.
-                    if (found and canonical_value(found, horizon_ms)) != canonical_value(dump, horizon_ms):
-                        self.report.add_difference(database, key)
+            values = [Expected.of_payload(*value[1:]) for value in self._sample if value[0] == database]
+            reader = ValueReader(self._links, self._number(database), CLOCK_MARGIN_MS)
+            for each, is_equal in zip(values, reader.compare(values), strict=True):
+                if is_equal is False and not 0 < each.expires_ms <= time.time() * 1000 + CLOCK_MARGIN_MS:
+                    self.report.add_difference(database, each.key)
 
     def report_evictions(self) -> None:
         """Report whether the destination has evicted keys since the import began, or does not say."""
@@ -447,8 +474,10 @@ class Target:
 
     def _replace(self, database: int, key: bytes, expires_ms: int, commands: Commands) -> None:
         """Queue the commands if they are few, and otherwise write them now, in chunks."""
-        keyspace = self.limits.keyspace_of(self._number(database), key)
-        rest = self._replacing(key, expires_ms, commands)
+        number = self._number(database)
+        keyspace = self.limits.keyspace_of(number, key)
+        may_stage = self._is_following and self.limits.supports_once(number, key)
+        rest = iter(commands() if callable(commands) else commands)
         first: list[Command] = []
         size = 0
         for command in rest:
@@ -457,87 +486,80 @@ class Target:
             if objection := self.limits.objection(keyspace, command, size):
                 self.reject(database, key, objection)
                 return
-            if self.dry_run or size >= BATCH_BYTES or len(first) >= BATCH_COMMANDS:
+            if command[0] == b"SET" and not self.dry_run:  # It is the whole value.
+                continue
+            if self.dry_run or may_stage or size >= BATCH_BYTES or len(first) >= BATCH_COMMANDS:
                 self.flush()
-                error = self._write_in_chunks(database, key, expires_ms, commands, chain(first, rest))
-                self._record(database, key, error)
+                with closing(Rewindable(begun := chain(first, rest))) as kept:
+                    again = commands if callable(commands) else kept
+                    attempt = begun if callable(commands) or self.dry_run else None
+                    self._record(
+                        database, key, self._write_in_chunks(database, key, expires_ms, again, attempt)
+                    )
                 return
-        self._queue(database, key, first, partial(self._record, database, key), size)
+        whole = list(self._replacing(key, expires_ms, first))
+        self._queue(database, key, whole, partial(self._record, database, key), size)
 
-    def _replacing(self, key: bytes, expires_ms: int, commands: Commands) -> Iterator[Command]:
+    def _replacing(self, key: bytes, expires_ms: int, commands: Iterable[Command]) -> Iterator[Command]:
         """Return the commands that replace a key, in the form that the destination reads."""
-        found = replacing(key, expires_ms, commands() if callable(commands) else commands)
+        found = replacing(key, expires_ms, commands)
         return found if self.limits.is_comity else map(self.limits.adapted, found)
 
     def _write_in_chunks(
-        self, database: int, key: bytes, expires_ms: int, commands: Commands, begun: Iterable[Command] = ()
+        self,
+        database: int,
+        key: bytes,
+        expires_ms: int,
+        commands: Callable[[], Iterable[Command]],
+        begun: Iterator[Command] | None = None,
     ) -> str:
         """Write a value of any size while no batch is in flight. Return the error message, or "".
 
         `begun` is the first attempt, if the caller has started to read the commands.
         """
-        if begun and not self._links.is_transient(error := self._write_once(database, key, begun)):
-            return str(error)
-        if not callable(commands):
-            return f"the destination failed halfway through the value; import again ({error})"
+        error = self._write_once(database, key, expires_ms, begun or commands())
         patience = self._links.patience()
-        while True:
-            error = self._write_once(database, key, self._replacing(key, expires_ms, commands))
-            if not self._links.is_transient(error):
-                return str(error)
+        while self._links.is_transient(error):
             patience.pause(error)
+            error = self._write_once(database, key, expires_ms, commands())
+        return str(error)
 
     def _write_once(
-        self, database: int, key: bytes, commands: Iterable[Command]
+        self, database: int, key: bytes, expires_ms: int, commands: Iterable[Command]
     ) -> str | redis.ResponseError:
         """Write a value group by group. Return the first error or objection, or ""."""
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
+        is_staged = self._is_following and not self.dry_run and self._staging.begin(number, key)
         error: str | redis.ResponseError = ""
         size, is_partial = 0, False
-        for group in _groups(commands):
+        for group in _groups(self._replacing(key, 0 if is_staged else expires_ms, commands)):
             for command in group:
                 size += sum(map(len, command[2:]))
                 error = error or self.limits.objection(keyspace, command, size)
-            if not error and not self.dry_run:
+            if not error and is_staged:
+                error = self._error_in(self._staging.add(group))
+            elif not error and not self.dry_run:
                 repeatable = all(command[0] in REPEATABLE_COMMANDS for command in group)
-                replies = self._writer.run(number, key, group, repeatable=repeatable)
-                error = next(chain(filter(self._links.is_transient, replies), filter(is_error, replies)), "")
+                error = self._error_in(replies := self._writer.run(number, key, group, repeatable=repeatable))
                 is_partial = is_partial or not all(map(is_error, replies))
             if error:
                 break
-        if error and is_partial:
+        if is_staged and (error := error or self._error_in(self._staging.finish(expires_ms))):
+            self._staging.discard()
+        elif error and is_partial:
             self._writer.run(number, key, [(b"DEL", key)], repeatable=True)
         elif not error and self.dry_run:
             self._bytes_by_keyspace[keyspace] += len(key) + size
         return error
 
-    def _read(self, database: int, values: Sequence[tuple[bytes, int, bytes]]) -> Iterator[tuple[Any, Any]]:
-        """Yield the replies to PEXPIRETIME and DUMP for the keys, expecting payloads of the given sizes."""
-        self.flush()
-        commands: list[Command] = []
-        size = 0
-        for index, (key, _, dump) in enumerate(values, 1):
-            commands += (b"PEXPIRETIME", key), (b"DUMP", key)
-            size += len(dump)
-            if size >= BATCH_BYTES or len(commands) >= BATCH_COMMANDS or index == len(values):
-                replies = self._links.repeat(self._number(database), commands)
-                yield from zip(replies[::2], replies[1::2], strict=True)
-                commands, size = [], 0
+    def _error_in(self, replies: list[Any]) -> str | redis.ResponseError:
+        """Return a transient error, which may have caused the others, or else the first error, or ""."""
+        return next(chain(filter(self._links.is_transient, replies), filter(is_error, replies)), "")
 
 
 def _first_error(replies: Iterable[Any]) -> str:
     return str(next(filter(is_error, replies), ""))
-
-
-def _is_same(dump: bytes, other: bytes) -> bool:
-    """Return whether two payloads are known to have the same value."""
-    if dump[:-8] == other[:-8]:
-        return True
-    try:  # The canonical form of a stream leaves out its contents.
-        return not needs_restore(dump) and canonical_value(dump, 0) == canonical_value(other, 0)
-    except FormatError:
-        return False
 
 
 def _groups(commands: Iterable[Command]) -> Iterator[list[Command]]:

@@ -10,11 +10,8 @@ from comity.formats.resp import as_mapping
 from comity.ops.transfer.connection import Command, is_error, is_unknown_command
 from comity.ops.transfer.older_streams import older_stream
 from comity.ops.transfer.target_links import TargetLinks
-from comity.store.command_table import TABLE
 from comity.store.limits import MAX_STRING_BYTES
-from comity.store.types.bloom_filters.scalable import MAX_LEADERLESS_BYTES
-from comity.store.types.bloom_filters.transfer import declared_bytes
-from comity.store.types.registry import TYPE_BY_GROUP, open_payload
+from comity.store.types.registry import TYPE_BY_COMMAND, TYPES, open_payload
 
 MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
 """The fixed value size limits of the paxos, quorum and gossip modes."""
@@ -24,11 +21,7 @@ WRITES_BY_MODE = {
 }
 """The commands that can rebuild a value, for the replication modes that do not support RESTORE."""
 MODES_WITHOUT_ONCE = ("paxos", "quorum", "gossip", "engine")
-OPTIONAL_COMMANDS = {
-    b"HPEXPIREAT": "field TTLs, which need Redis 7.4 or Valkey 9.0",
-    b"JSON.SET": "JSON documents, which need a module",
-    b"BF.LOADCHUNK": "Bloom filters that can be loaded, which need Redis's module",
-}
+OPTIONAL_COMMANDS = {name: data for each in TYPES for name, data in each.copying.optional}
 """The commands that Redis and Valkey may lack, and the data that needs them."""
 
 
@@ -36,7 +29,7 @@ def _feature(command: Command) -> str:
     """Name the kind of data that a rebuilding command writes."""
     if command[0] == b"RESTORE":
         return open_payload(command[3])[0].plural
-    return "field TTLs" if command[0] == b"HPEXPIREAT" else TYPE_BY_GROUP[TABLE[command[0]].group].plural
+    return "field TTLs" if command[0] == b"HPEXPIREAT" else TYPE_BY_COMMAND[command[0]].plural
 
 
 class TargetLimits:
@@ -52,6 +45,9 @@ class TargetLimits:
         self._closed: dict[bytes, str] = {}
         """The keyspaces whose keys are all rejected, each with the reason."""
         self._with_one_log: set[bytes] = set()
+        self._partitions: dict[bytes, str] = {}
+        self._by_database: dict[int, bytes] = {}
+        """The keyspace of each database that exists. After SWAPDB, it has the name of another."""
         optional = () if self.is_comity else OPTIONAL_COMMANDS
         self._missing_commands = {name for name in optional if is_unknown_command(links.call(0, (name,)))}
         versions = [fields.get("redis_version", "7.0.") for fields in links.info(b"server").values()]
@@ -63,9 +59,13 @@ class TargetLimits:
         """Record the keyspaces that the destination has now. Call it only while no write is in flight."""
         rows = self._links.call(0, (b"KEYSPACE", b"LIST")) if self.is_comity else []
         self._with_one_log.clear()
+        if self.is_comity and not is_error(status := self._links.call(0, (b"COMITY.STATUS",))):
+            numbers = json.loads(status).get("databases", {})
+            self._by_database = {number: name.encode() for name, number in numbers.items()}
         for name, mode, _, state in [] if is_error(rows) else rows:
             self.add_keyspace(name, mode.decode())
             info = {} if mode.decode() in MODES_WITHOUT_ONCE else self._keyspace_info(name)
+            self._partitions[name] = info.get("partition", "")
             if info and len(info.get("shards", ())) <= 1:
                 self._with_one_log.add(name)
             if state == b"signed":
@@ -87,15 +87,20 @@ class TargetLimits:
     def keyspace_of(self, database: int, key: bytes) -> bytes:
         """Return the name of the keyspace that stores a key."""
         if database:
-            return b":db%d" % database
+            return self._by_database.get(database) or b":db%d" % database
         name, colon, _ = key.partition(b":")
-        return name if colon and name in self._modes else b"default"
+        return name if colon and name in self._modes else self._by_database.get(0, b"default")
+
+    def partition_of(self, keyspace: bytes) -> str:
+        """Return how a keyspace with a log is divided into shards, or "" if that is unknown."""
+        return self._partitions.get(keyspace, "")
 
     def gossip_keyspaces(self) -> dict[int, list[bytes]]:
         """Return the names of the gossip keyspaces, by database."""
         found: dict[int, list[bytes]] = {}
+        numbers = {name: number for number, name in self._by_database.items()}
         for name in (name for name, mode in self._modes.items() if mode == "gossip"):
-            found.setdefault(number_in_name(name.decode()), []).append(name)
+            found.setdefault(numbers.get(name, number_in_name(name.decode())), []).append(name)
         return found
 
     def supports_restore(self, keyspace: bytes) -> bool:
@@ -131,8 +136,10 @@ class TargetLimits:
             return (
                 f"value too large: the limit in a {mode} keyspace is {MAX_VALUE_BYTES_BY_MODE[mode]:,} bytes"
             )
-        if mode in ("paxos", "engine") and declared_bytes(command) > MAX_LEADERLESS_BYTES:
-            return f"Bloom filter too large: the limit in {mode} keyspaces is {MAX_LEADERLESS_BYTES:,} bytes"
+        if mode in ("paxos", "engine") and command[0] in TYPE_BY_COMMAND:
+            check = TYPE_BY_COMMAND[command[0]].copying.leaderless_objection
+            if check and (reason := check(command, mode)):
+                return reason
         if value_bytes > self.argument_bytes and (size := max(map(len, command))) > self.argument_bytes:
             return f"value too large: {size:,} bytes (proto-max-bulk-len is {self.argument_bytes:,})"
         return ""

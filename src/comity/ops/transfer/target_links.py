@@ -71,6 +71,11 @@ def is_unknown(reply: object) -> bool:
     return isinstance(reply, redis.ResponseError) and reply_code(reply) == INDETERMINATE
 
 
+def key_position(command: Command) -> int:
+    """Return the index of the key in a command on one key."""
+    return min(2 if command[0] in _KEY_AFTER_SUBCOMMAND else 1, len(command) - 1)
+
+
 class TargetLinks:
     """Sends commands to the masters of the destination. A lost connection gives `INDETERMINATE` replies."""
 
@@ -123,9 +128,7 @@ class TargetLinks:
         self._disconnect()
 
     def numbered(self, command: Command) -> Command:
-        """Return a write in the form that can be fenced off on comity. Only a follower pays for that."""
-        if self._waiting is None or not self.servers.is_comity:
-            return command
+        """Return a write in the form that can be fenced off on comity."""
         return b"CLIENT", b"ONCE", self._client_id, b"%d" % next(self._sequence), *command
 
     def call(self, database: int, command: Command) -> Any:
@@ -146,7 +149,7 @@ class TargetLinks:
             positions[master or masters[0]] = range(len(commands))
         else:
             for index, command in enumerate(commands):
-                key = command[min(2 if command[0] in _KEY_AFTER_SUBCOMMAND else 1, len(command) - 1)]
+                key = command[key_position(command)]
                 positions.setdefault(self.servers.owner(key), []).append(index)
         flight = Flight(database, commands, positions, [None] * len(commands))
         for address, indexes in list(positions.items()):

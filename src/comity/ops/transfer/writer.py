@@ -7,6 +7,7 @@ from functools import partial
 from itertools import islice
 from typing import Any, NamedTuple
 
+from comity.client.errors import reply_code
 from comity.ops.transfer.connection import Command, is_error
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import Flight, TargetLinks, is_unknown
@@ -31,8 +32,13 @@ class Write(NamedTuple):
 class PipelinedWriter:
     """Keeps one batch in flight while the caller prepares the next."""
 
-    def __init__(self, links: TargetLinks, limits: TargetLimits) -> None:
-        self._links, self._limits = links, limits
+    def __init__(self, links: TargetLinks, limits: TargetLimits, *, fences_all: bool) -> None:
+        """Fencing doubles the cost of a write. Without `fences_all`, a command that sets a whole value is not
+        fenced, because its late twin would set the same one.
+        """
+        self._links, self._limits, self.fences_all = links, limits, fences_all
+        self._may_fence = True
+        """False once the destination has denied the user `CLIENT ONCE`."""
         self._can_merge = limits.is_comity
         """Whether to use MSET. It is given up once the destination has refused one."""
         self._database = 0
@@ -68,7 +74,11 @@ class PipelinedWriter:
         """
         links, patience = self._links, self._links.patience()
         while True:
-            replies = links.finish_writes(links.send(database, self._numbered(database, key, commands)))
+            numbered = self._numbered(database, key, commands)
+            replies = links.finish_writes(links.send(database, numbered))
+            if numbered is not commands and all(map(_denies_fencing, replies)):
+                self._may_fence = False
+                continue
             errors = list(filter(links.is_transient, replies))
             if not errors or not (repeatable or (errors == replies and not any(map(is_unknown, errors)))):
                 return replies
@@ -117,7 +127,9 @@ class PipelinedWriter:
         return self._links.send(database, commands)
 
     def _numbered(self, database: int, key: bytes, commands: Sequence[Command]) -> Sequence[Command]:
-        can_number = self._limits.supports_once(database, key)
+        if not self.fences_all and len(commands) == 1 and commands[0][0] in (b"SET", b"MSET", b"RESTORE"):
+            return commands
+        can_number = self._may_fence and self._limits.supports_once(database, key)
         return list(map(self._links.numbered, commands)) if can_number else commands
 
     def _settle(self) -> None:
@@ -144,3 +156,7 @@ class PipelinedWriter:
             else:
                 patience.pause(reason)
             batch, flight = again, self._launch(flight.database, again)
+
+
+def _denies_fencing(reply: Any) -> bool:
+    return is_error(reply) and reply_code(reply) == "NOPERM" and "'client" in str(reply).lower()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from itertools import chain
 
-from comity.formats.versions import WITH_SEARCH
+from comity.formats.versions import WITH_SEARCH, WITH_UNINDEXED_HIDDEN_KEYS
 from comity.store.commands.migration import IMPORT_PART
 from comity.store.commands.patches import PATCH
 from comity.store.engines.layout import HASH_BYTES, Cell
@@ -19,6 +19,7 @@ from comity.store.search.upkeep import Upkeep
 from comity.store.state.change_feed import EXPIRED, ChangeFeed, Put, Relay
 from comity.store.state.context import CommandContext
 from comity.store.state.index_definition import Definition
+from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.shard_index import ShardIndex
 from comity.store.values.rows import LAST_ROW
 from comity.store.values.value import Value
@@ -65,9 +66,12 @@ class Indexer(Relay):
         self._dirtied_bytes = 0
         self._adopt_indexes()
 
+    def _is_hidden(self, key: bytes) -> bool:
+        return is_probe_key(key) and self._context.format >= WITH_UNINDEXED_HIDDEN_KEYS
+
     def _adopt_indexes(self) -> None:
         indexes = [index for _, index in sorted(self._context.search_indexes.items())]
-        self._upkeeps = [Upkeep(index, self._on_failure) for index in indexes]
+        self._upkeeps = [Upkeep(index, self._on_failure, self._is_hidden) for index in indexes]
         self._prefixes = tuple(set(chain.from_iterable(index.definition.prefixes for index in indexes)))
         self._context.indexed_prefixes = self._prefixes
         self.is_indexing = not all(index.is_complete for index in indexes)

@@ -23,6 +23,7 @@ from comity.store.search.limits import (
 )
 from comity.store.search.sources import Source, source_of
 from comity.store.search.terms import prefixes_of, split_text
+from comity.store.state.probe_keys import is_probe_key
 from comity.store.state.shard_index import Indexed, ShardIndex, decode_indexed
 from comity.store.values.rows import encode
 from comity.store.values.tree import Tree, is_dense
@@ -50,12 +51,17 @@ _NO_PREFIXES: frozenset[bytes] = frozenset()
 class Upkeep:
     """Updates an index. Its terms are current only after `finish`."""
 
-    __slots__ = ("_added", "_charged_weight", "_on_failure", "_removed", "index")
+    __slots__ = ("_added", "_charged_weight", "_is_hidden", "_on_failure", "_removed", "index")
 
-    def __init__(self, index: ShardIndex, on_failure: Callable[[Exception], None]) -> None:
+    def __init__(
+        self,
+        index: ShardIndex,
+        on_failure: Callable[[Exception], None],
+        is_hidden: Callable[[bytes], bool] = is_probe_key,
+    ) -> None:
         """`on_failure` receives each unexpected exception in reading a document, and may raise it."""
         self.index = index
-        self._on_failure = on_failure
+        self._on_failure, self._is_hidden = on_failure, is_hidden
         self._added: set[bytes] = set()
         self._removed: set[bytes] = set()
         self._charged_weight = index.weight
@@ -70,7 +76,7 @@ class Upkeep:
             old_tree = index.documents
             if (old_record := old_tree.get(key)) is None:
                 old_record = (old_tree := index.failed).get(key)
-        if value is not None and covers(definition, key, value):
+        if value is not None and covers(definition, key, value) and not self._is_hidden(key):
             return self._put(key, cell, old_tree, old_record)
         if old_tree is None or old_record is None:
             return 1

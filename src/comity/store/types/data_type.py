@@ -77,9 +77,6 @@ class RdbCodec(Protocol):
     def commands(self, value: RdbValue) -> Iterator[Words]:
         """Yield commands of bounded size that create the value, in bounded memory."""
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        """Return a form that is equal for all encodings of a value, without what expires by `horizon_ms`."""
-
 
 class Source(Protocol):
     """The running server that an import copies from. Replies are decoded RESP2."""
@@ -128,6 +125,62 @@ class Edited(NamedTuple):
 
 class CannotEditError(Exception):
     """Client commands cannot repeat some edits, or copying the whole value is cheaper."""
+
+
+class Digest(NamedTuple):
+    """Two values are equal if their digests are, however they were encoded or read; see `digests`."""
+
+    value: int
+    field_times: int = 0
+    """Covers the expiry times of a hash's fields, which a comparison of servers allows a tolerance."""
+    details: int = 0
+    """Covers what clients can see, but what different kinds of server keep differently for the same data."""
+
+
+class Replayer(Protocol):
+    """The database in which an import replays another server's log. Replies are encoded."""
+
+    @property
+    def redis_version(self) -> int:
+        """The major version of Redis that has logged the commands, or 0 if it is unknown."""
+
+    @property
+    def can_reread(self) -> bool:
+        """Whether a key in doubt will be read from the server, instead of being reported."""
+
+    def run(self, args: list[bytes]) -> bytes:
+        """Execute a command by comity's rules."""
+
+    def expiry_ms(self, key: bytes) -> int | None:
+        """Return a key's expiry time, 0 if it has none, or None if the key does not exist."""
+
+    def is_rejected(self, key: bytes) -> bool:
+        """Return whether a key stands for a value that cannot be imported."""
+
+    def replace(self, key: bytes, expires_ms: int, command: Words) -> None:
+        """Replace a key with the value that a command creates."""
+
+    def doubt(self, key: bytes, reason: str) -> None:
+        """Note that a key may now differ from the server's."""
+
+
+class Copying(NamedTuple):
+    """What imports, restores and standbys need to know about the commands that create a type's values."""
+
+    digest: Callable[[Iterable[Words]], Digest]
+    """Digests the commands of an `RdbCodec` or a `SourceReader`."""
+    repeatable: tuple[bytes, ...] = ()
+    """The commands that do no harm if they are executed twice."""
+    optional: tuple[tuple[bytes, str], ...] = ()
+    """The commands that Redis and Valkey may lack, each with the data that needs it."""
+    has_portable_rebuild: bool = False
+    """Whether `DataType.rebuild` yields small commands that every server has."""
+    leaderless_objection: Callable[[Words, str], str] | None = None
+    """Returns why a mode that rewrites whole values cannot take a command, given the mode's name, or ""."""
+    payload_loss: Callable[[Reader], str] | None = None
+    """Returns what RESTORE would change in another server's value, or ""."""
+    replay: Callable[[Replayer, list[bytes]], bytes] | None = None
+    """Replays a logged write that has the right number of arguments, if servers differ in what it does."""
 
 
 class Preview(NamedTuple):
@@ -182,6 +235,7 @@ class DataType:
     """
     source_reader: SourceReader | None
     """None if no paged reads exist. An import reads a string with GET, and rejects other such values."""
+    copying: Copying
     preview: Preview
     event_value: Callable[[Value, int], bytes | None] | None
     """Returns what the change feed records of a `Value`, or None if that is longer than the given bytes."""

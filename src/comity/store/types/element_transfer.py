@@ -42,7 +42,6 @@ class Elements(NamedTuple):
     """Returns the command that adds elements to a key."""
     build: Callable[[CommandContext, list[bytes]], Value]
     """Returns a new value with the elements, or raises `FormatError`."""
-    comparable: Callable[[list[bytes]], object]
 
     def commands(self, key: bytes, elements: Iterable[bytes]) -> Iterator[Words]:
         """Yield commands of bounded size that add elements to a key."""
@@ -98,9 +97,6 @@ class _Codec(NamedTuple):
 
     def commands(self, value: RdbValue) -> Iterator[Words]:
         return self.elements.commands(value.key, chain.from_iterable(self.decode(value.reader)))
-
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        return self.elements.comparable(read_payload(reader, self.decode, self.elements.width))
 
 
 def read_payload(

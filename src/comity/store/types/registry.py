@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from itertools import chain
 from typing import Any
 
 from comity.formats.errors import FormatError
@@ -15,7 +16,8 @@ from comity.store.rdb.skipping import MODULE, module_name
 from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
 from comity.store.types import bloom_filters, hashes, json, lists, sets, sorted_sets, streams, strings
-from comity.store.types.data_type import DataType, RdbCodec, RdbType
+from comity.store.types.data_type import DataType, Digest, RdbCodec, RdbType, Words
+from comity.store.types.digests import sum_of
 from comity.store.values.value import KINDS
 
 TYPES = tuple(
@@ -26,6 +28,7 @@ TYPE_BY_KIND: dict[Any, DataType] = {each.kind: each for each in TYPES}
 TYPE_BY_KIND |= {kind: strings.DATA_TYPE for kind in KINDS.values() if kind.is_string}
 TYPE_BY_NAME: dict[str, DataType] = {each.name: each for each in TYPES}
 TYPE_BY_GROUP: dict[str, DataType] = {group.name: each for each in TYPES for group in each.groups}
+TYPE_BY_COMMAND: dict[bytes, DataType] = {entry.name: each for each in TYPES for entry in each.commands}
 
 _CODECS = {rdb_type: (each, codec) for each in TYPES for rdb_type, codec in each.rdb_codecs.items()}
 
@@ -49,6 +52,16 @@ def open_payload(payload: bytes) -> tuple[DataType, RdbCodec, Reader]:
     if (found := find_codec(payload[0], flavor_of_payload(payload), module)) is None:
         raise FormatError(f"unsupported RDB value type {payload[0]}")
     return *found, Reader(value)
+
+
+def digest_of(commands: Iterable[Words]) -> Digest | None:
+    """Digest the type and the value that the commands of a codec or a source reader create, if they do."""
+    rest = iter(commands)
+    if (first := next(rest, None)) is None:
+        return None
+    data_type = open_payload(first[3])[0] if first[0] == b"RESTORE" else TYPE_BY_COMMAND[first[0]]
+    found = data_type.copying.digest(chain([first], rest))
+    return found._replace(value=found.value + sum_of([data_type.name]))
 
 
 def key_pieces(ctx: CommandContext, key: bytes, cell: Cell, flavor: Flavor) -> Iterator[bytes]:

@@ -12,7 +12,7 @@ from comity.backup.restore_online import restore_commands
 from comity.ops.export.rdb_file import RdbFile as ExportedFile
 from comity.ops.export.snapshot import take_snapshot
 from comity.ops.importer.rdb_values import write_entries
-from comity.ops.transfer.payloads import canonical_value
+from comity.ops.transfer.equality import payload_digest
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import RdbFile
 from comity.store.rdb.flavors import Flavor
@@ -115,7 +115,7 @@ def test_dump_and_restore_keep_every_type(samples):
     for name in TYPE_BY_NAME:
         dump = samples.do("DUMP", f"k:{name}")
         samples.put_dump(0, f"copy:{name}", LATER_MS, dump)
-        assert canonical_value(samples.do("DUMP", f"copy:{name}"), 0) == canonical_value(dump, 0) is not None
+        assert payload_digest(samples.do("DUMP", f"copy:{name}"), 0) == payload_digest(dump, 0) is not None
     assert samples.contents("copy") == samples.wanted
 
 

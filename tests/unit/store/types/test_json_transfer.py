@@ -6,7 +6,8 @@ import pytest
 from tests.support.state_machines import Log, Replica
 
 from comity.formats.errors import FormatError
-from comity.ops.transfer.payloads import canonical_value, payload_commands
+from comity.ops.transfer.equality import payload_digest
+from comity.ops.transfer.payloads import payload_commands
 from comity.store.rdb.payloads import with_footer
 from comity.store.rdb.writing import string
 from comity.store.types.json import documents
@@ -70,7 +71,7 @@ def test_every_encoding_is_restored_and_imported(name):
     dump, text = SAMPLES[name]
     assert restored(dump) == text
     assert payload_commands(b"k", dump) == [(b"JSON.SET", b"k", b"$", text)]
-    assert canonical_value(dump, 0) == canonical_value(payload(3, b"\5" + string(text)), 0)
+    assert payload_digest(dump, 0) == payload_digest(payload(3, b"\5" + string(text)), 0)
 
 
 @pytest.mark.parametrize(
@@ -100,7 +101,9 @@ def test_damaged_payload_is_rejected_or_gives_a_valid_document():
         reply, text = replica.run([b"RESTORE", b"k", b"0", damaged, b"REPLACE"], [b"JSON.GET", b"k"])
         if reply == b"+OK\r\n":
             stored = text.split(b"\r\n")[1]
-            assert documents.render(documents.parse(stored)) == stored == canonical_value(damaged, 0)[1]
+            assert (
+                documents.render(documents.parse(stored)) == stored == payload_commands(b"k", damaged)[0][3]
+            )
         else:
             assert reply.startswith(b"-ERR")
             with pytest.raises(FormatError):

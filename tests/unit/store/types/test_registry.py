@@ -15,7 +15,7 @@ from comity.formats.versions import SUPPORTED
 from comity.store.command import command, node_only
 from comity.store.command_table import TABLE
 from comity.store.types.data_type import DataType
-from comity.store.types.registry import TYPE_BY_KIND, TYPE_BY_NAME, TYPES, type_of
+from comity.store.types.registry import TYPE_BY_COMMAND, TYPE_BY_KIND, TYPE_BY_NAME, TYPES, type_of
 from comity.store.values import value
 
 SOURCE = Path(comity.__file__).parent
@@ -31,6 +31,7 @@ EXEMPT = {
 KIND_CONSTANTS = {name for name, found in vars(value).items() if isinstance(found, value.Kind)}
 AMBIGUOUS_NAMES = {"string", "hash", "list", "set"}
 """Type names with other meanings, as of partitions or operations. They count beside the registry only."""
+MODULE_COMMANDS = {each for name in TYPE_BY_COMMAND if b"." in name for each in (name, name.decode())}
 MENTION = re.compile(
     "|".join([*KIND_CONSTANTS, r"kind\W+number", *(f"{name}['\"]" for name in TYPE_BY_NAME)])
 )
@@ -73,6 +74,42 @@ def test_no_code_outside_a_package_branches_on_a_type():
         for line in type_tests(path.read_text(encoding="utf-8"))
     ]
     assert not found, "add a field to DataType, or a property to Kind"
+
+
+def type_knowledge(code):
+    """Yield the lines that list type names, or that name a command or a package of a module's type."""
+    for node in ast.walk(ast.parse(code)):
+        if isinstance(node, ast.Set | ast.Tuple | ast.List):
+            words = {each.value for each in node.elts if isinstance(each, ast.Constant)}
+            is_found = len(words & {*TYPE_BY_NAME, *map(str.encode, TYPE_BY_NAME)}) > 1
+        elif isinstance(node, ast.ImportFrom):
+            is_found = re.match(r"comity\.store\.types\.(json|bloom_filters)", node.module or "")
+        else:
+            is_found = isinstance(node, ast.Constant) and node.value in MODULE_COMMANDS
+        if is_found:
+            yield node.lineno
+
+
+@pytest.mark.slow
+def test_operator_tools_take_what_they_know_about_a_type_from_the_registry():
+    found = [
+        f"{path.relative_to(SOURCE)}:{line}"
+        for path in SOURCE.glob("ops/**/*.py")
+        for line in type_knowledge(path.read_text(encoding="utf-8"))
+    ]
+    assert not found, "add a field to Copying"
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "name == b'JSON.SET'",
+        "PLAIN = frozenset({'hash', 'list'})",
+        "from comity.store.types.json import paths",
+    ],
+)
+def test_knowledge_of_a_type_is_found(code):
+    assert list(type_knowledge(code))
 
 
 @pytest.mark.parametrize(

@@ -46,7 +46,7 @@ class Replica:
     def __init__(self, history: History, store: ScratchStore, report_loss: ReportLoss) -> None:
         self.history, self.store = history, store
         self._snapshot = _Snapshot(FileReader(iter(history.snapshot.take, b"")), report_loss)
-        self._replay = Replay(store, now_ms(), report_loss)
+        self._replay = Replay(store, now_ms(), report_loss, can_reread=True)
         self._parser = hiredis.Reader()
         self._transaction: list[list[bytes]] | None = None
         """The commands since MULTI. They wait for EXEC, so that the copy never has half of a transaction."""

@@ -11,6 +11,7 @@ from typing import Any
 
 from comity.ops.importer.aof.forms import stream_options
 from comity.ops.importer.aof.scratch import ScratchDatabase
+from comity.ops.transfer.payloads import payload_loss
 from comity.store.types.elements import member_key
 from comity.store.types.streams.state import LAST_ID, format_id
 from comity.store.values.field_ttl import deadline_of, first_expiry_ms
@@ -147,6 +148,7 @@ def _items(reply: Any) -> list[Any]:
 RULES: dict[bytes, Callable[[ScratchDatabase, list[bytes], int], str]] = {
     b"SORT": _sort,
     b"COPY": _copy,
+    b"RESTORE": lambda _database, args, _horizon_ms: payload_loss(args[3]),
     **dict.fromkeys((b"GEOSEARCHSTORE", b"GEORADIUS", b"GEORADIUSBYMEMBER"), _search_places),
     **dict.fromkeys((b"ZRANGESTORE", b"ZREMRANGEBYLEX"), _range_by_name),
     **dict.fromkeys((b"XADD", b"XTRIM"), _trim),

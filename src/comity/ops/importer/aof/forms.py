@@ -23,8 +23,6 @@ def in_standard_form(args: list[bytes]) -> list[bytes]:
         return _without_needless_limit(args)
     if args[0] in _WORDS_PER_FIELD:
         return _with_fields_last(args)
-    if args[0] == b"JSON.SET":
-        return _without_float_hint(args)
     return args
 
 
@@ -53,12 +51,6 @@ def _without_needless_limit(args: list[bytes]) -> list[bytes]:
         start, end = options[b"LIMIT"]
         args = args[:start] + args[end:]
     return args
-
-
-def _without_float_hint(args: list[bytes]) -> list[bytes]:
-    """`FPHA type` makes Redis 8.8 round the floats in arrays. comity keeps them as the client sent them."""
-    at = next((at for at in range(4, len(args)) if args[at].upper() == b"FPHA"), len(args))
-    return args[:at] + args[at + 2 :]
 
 
 def _with_fields_last(args: list[bytes]) -> list[bytes]:

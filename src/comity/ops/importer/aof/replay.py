@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from functools import partial
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import OK, integer
@@ -12,11 +13,14 @@ from comity.ops.importer.aof.expiry import with_absolute_expiry
 from comity.ops.importer.aof.forms import in_standard_form, without_producer
 from comity.ops.importer.aof.scratch import ScratchDatabase, ScratchStore
 from comity.ops.importer.aof.streams import execute_at, release_entries
+from comity.store.command import Command
 from comity.store.command_table import arity_fits, find, keys_of
 from comity.store.errors import CommandError
 from comity.store.rdb.files import LOST_INDEXES, LOST_PRODUCERS, SEARCH_INDEXES, ReportLoss
 from comity.store.scripts.libraries import decode_dump
 from comity.store.scripts.lua import LONG_SCRIPT_LIMITS, Lua, Program, sha_of
+from comity.store.types.data_type import Replayer, Words
+from comity.store.types.registry import TYPES
 
 SCRIPT_TIMEOUT_MS = 300_000
 COMMANDS_WITHOUT_EFFECT = frozenset({b"PING", b"PUBLISH", b"SPUBLISH", b"REPLCONF", b"XCFGSET"})
@@ -29,7 +33,6 @@ COMMANDS_READING_BITS = frozenset({b"BITOP", b"BITFIELD", b"SETBIT", b"SETRANGE"
 """Commands that would turn the string that stands for a rejected key into an ordinary one."""
 INDEX_COMMAND = re.compile(rb"_?FT\._?(CREATE|ALTER|DROP|ALIAS|SYN|DICT).*")
 """The search modules' writes that have no key. Redis replicates them under internal names."""
-JSON_ROOTS = (b"$", b".")
 UNSUPPORTED = b"-ERR the command is not supported\r\n"
 
 
@@ -41,8 +44,10 @@ class Replay:
     server's, and all that are computed from them, are listed in their database's `doubts`.
     """
 
-    def __init__(self, store: ScratchStore, start_ms: int, report_loss: ReportLoss) -> None:
-        self.store = store
+    def __init__(
+        self, store: ScratchStore, start_ms: int, report_loss: ReportLoss, *, can_reread: bool = False
+    ) -> None:
+        self.store, self.can_reread = store, can_reread
         self._start_ms = self._now_ms = start_ms
         """When the import started, and when the current command was logged (the start, if that is
         unknown).
@@ -70,9 +75,12 @@ class Replay:
             b"EVALSHA": self._evaluate,
             b"TTL": self._time_to_live,
             b"PTTL": self._time_to_live,
-            b"JSON.SET": self._set_document,
-            b"JSON.DEL": self._delete_in_document,
-            b"JSON.FORGET": self._delete_in_document,
+            **{
+                entry.name: partial(self._replay_by_type, entry, each.copying.replay)
+                for each in TYPES
+                for entry in each.commands
+                if each.copying.replay and "write" in entry.flags
+            },
             b"XADD": self._add_entry,
             b"XIDMPRECORD": self._record_producer,
             b"XNACK": lambda args: release_entries(
@@ -275,28 +283,33 @@ class Replay:
         left_ms = max(cell[2] - self._now_ms, 0)
         return integer(left_ms if args[0] == b"PTTL" else (left_ms + 500) // 1000)
 
-    # -- JSON
+    # -- types that replay their own commands
 
-    def _set_document(self, args: list[bytes]) -> bytes:
-        """Execute JSON.SET. A whole new document also replaces one that could not be imported."""
-        cell = self.store.database(self._selected_database).cell(args[1])
-        if cell is None or args[2] not in JSON_ROOTS or not self.store.rejection(cell):
-            return self._run_in_database(args)
-        self.store.put_commands(self._selected_database, args[1], cell[2], [args[:4]])
-        return OK
+    def _replay_by_type(
+        self, entry: Command, replay: Callable[[Replayer, list[bytes]], bytes], args: list[bytes]
+    ) -> bytes:
+        return replay(self, args) if arity_fits(entry, len(args)) else self._run_in_database(args)
 
-    def _delete_in_document(self, args: list[bytes]) -> bytes:
-        """Execute JSON.DEL. Only Redis 8, like comity, deletes the key of a document that becomes empty."""
-        key, database = args[1], self.store.database(self._selected_database)
-        if len(args) == 2 or args[2] in JSON_ROOTS:
-            return database.execute([b"DEL", key])  # It may be a document that could not be imported.
-        if self.redis_version >= 8 or (cell := database.cell(key)) is None:
-            return self._run_in_database(args)
-        empty = b"[]" if b"array" in database.execute([b"JSON.TYPE", key]) else b"{}"
-        reply = self._run_in_database(args)
-        if database.cell(key) is None:
-            self.store.put_commands(self._selected_database, key, cell[2], [(b"JSON.SET", key, b"$", empty)])
-        return reply
+    def run(self, args: list[bytes]) -> bytes:
+        """See `Replayer`."""
+        return self._run_in_database(args)
+
+    def expiry_ms(self, key: bytes) -> int | None:
+        """See `Replayer`."""
+        cell = self.store.database(self._selected_database).cell(key)
+        return None if cell is None else cell[2]
+
+    def is_rejected(self, key: bytes) -> bool:
+        """See `Replayer`."""
+        return bool(self.store.rejection(self.store.database(self._selected_database).cell(key)))
+
+    def replace(self, key: bytes, expires_ms: int, command: Words) -> None:
+        """See `Replayer`."""
+        self.store.put_commands(self._selected_database, key, expires_ms, [command])
+
+    def doubt(self, key: bytes, reason: str) -> None:
+        """See `Replayer`."""
+        self._doubt = self.store.database(self._selected_database).doubts.setdefault(key, reason)
 
     # -- idempotent producers
 

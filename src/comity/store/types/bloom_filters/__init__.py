@@ -25,6 +25,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.rebuild,
     edit_commands=None,
     source_reader=SourceReader(transfer.read_ahead, transfer.source_commands),
+    copying=transfer.COPYING,
     preview=Preview(
         b"BF.CARD", ("item", "items"), {"Property": "text", "Value": "number"}, transfer.read_page
     ),

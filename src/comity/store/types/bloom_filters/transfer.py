@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
+from itertools import takewhile
 from struct import Struct
 from typing import Any, Literal
 
@@ -27,8 +28,19 @@ from comity.store.types.bloom_filters.header import (
     Layer,
     decode_header,
 )
-from comity.store.types.bloom_filters.scalable import BloomFilter, size_limit
-from comity.store.types.data_type import Call, Page, RdbValue, Source, UnsupportedValueError, Words
+from comity.store.types.bloom_filters.scalable import MAX_LEADERLESS_BYTES, BloomFilter, size_limit
+from comity.store.types.data_type import (
+    Call,
+    Copying,
+    Digest,
+    Page,
+    RdbValue,
+    Replayer,
+    Source,
+    UnsupportedValueError,
+    Words,
+)
+from comity.store.types.digests import sum_of
 from comity.store.types.previews import pairs
 from comity.store.values.pages import read_bytes
 from comity.store.values.value import BLOOM_FILTER, Value, new_value
@@ -37,7 +49,9 @@ MODULE_ID = 0x3016E5A289BEF804
 """The type name `MBbloom--` in six bits per letter, and then the version of its encoding, 4, in ten."""
 
 NEWER_ENCODING = "the Bloom filter has an encoding that is newer than version 4"
+UNLOGGED_SETTINGS = "the server does not log the settings with which it creates a Bloom filter"
 
+_PRIME = 2**128 - 159
 _DOUBLE = Struct("<d")
 
 
@@ -144,10 +158,6 @@ class Codec:
             raise
         return _load_commands(value.key, _chunks_of_arrays(header, arrays))
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        """Return the header and the bits."""
-        return _read_filter(reader)
-
 
 # -- BF.LOADCHUNK
 
@@ -174,10 +184,10 @@ def _load_commands(key: bytes, chunks: Iterable[Chunk]) -> Iterator[Words]:
                 yield b"BF.LOADCHUNK", key, b"%d" % (cursor - len(data) + offset + len(part)), part
 
 
-def declared_bytes(command: Sequence[bytes]) -> int:
-    """Return the size of the filter that one of the loading commands creates, or 0 for any other command."""
-    is_header = command[0] == b"BF.LOADCHUNK" and command[2] == b"1"
-    return decode_header(command[3]).size_bytes if is_header else 0
+def _leaderless_objection(command: Words, mode: str) -> str:
+    if command[2] == b"1" and decode_header(command[3]).size_bytes > MAX_LEADERLESS_BYTES:
+        return f"Bloom filter too large: the limit in {mode} keyspaces is {MAX_LEADERLESS_BYTES:,} bytes"
+    return ""
 
 
 def rebuild(key: bytes, value: Value) -> Iterator[Words]:
@@ -209,8 +219,41 @@ def _scan(read: Callable[[int], Chunk]) -> Iterator[Chunk]:
         yield cursor, data
 
 
+def _replay(database: Replayer, args: list[bytes]) -> bytes:
+    """A server takes what a command does not say about a new filter from its own settings."""
+    is_new, reply = database.expiry_ms(args[1]) is None, database.run(args)
+    if database.can_reread or (is_new and not _has_all_parameters(args)):
+        database.doubt(args[1], UNLOGGED_SETTINGS)
+    return reply
+
+
+def _has_all_parameters(args: list[bytes]) -> bool:
+    options = set(takewhile(b"ITEMS".__ne__, map(bytes.upper, args[2:])))
+    has_size = args[0] == b"BF.RESERVE" or (args[0] == b"BF.INSERT" and {b"CAPACITY", b"ERROR"} <= options)
+    return args[0] == b"BF.LOADCHUNK" or (has_size and not options.isdisjoint((b"EXPANSION", b"NONSCALING")))
+
+
+def _digest(commands: Iterable[Words]) -> Digest:
+    """Take the bits as one number, because chunks end anywhere and those with only zeros are left out."""
+    total = 0
+    for _, _, cursor, data in commands:
+        if cursor == b"1":
+            total += sum_of([data])
+        else:  # The cursor follows the data.
+            total += int.from_bytes(data, "little") % _PRIME * pow(256, int(cursor) - len(data), _PRIME)
+    return Digest(total % _PRIME)
+
+
 async def read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     """Return the properties of a filter for the key browser. Its items cannot be listed."""
     found = await call(b"BF.INFO", key)
     rows = [{"property": name.decode(), "value": each} for name, each in pairs(found) if each is not None]
     return rows, None
+
+
+COPYING = Copying(
+    _digest,
+    optional=((b"BF.LOADCHUNK", "Bloom filters that can be loaded, which need Redis's module"),),
+    leaderless_objection=_leaderless_objection,
+    replay=_replay,
+)

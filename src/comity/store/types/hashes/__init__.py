@@ -19,6 +19,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.rebuild,
     edit_commands=transfer.edit_commands,
     source_reader=transfer.SOURCE_READER,
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
     sortable=None,

@@ -16,6 +16,8 @@ from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (
     PAGE_ELEMENTS,
     Call,
+    Copying,
+    Digest,
     Edited,
     Page,
     Preview,
@@ -25,6 +27,7 @@ from comity.store.types.data_type import (
     SourceReader,
     Words,
 )
+from comity.store.types.digests import sum_of
 from comity.store.types.element_transfer import (
     Elements,
     charge_elements,
@@ -130,9 +133,6 @@ class _ExpiringCodec(NamedTuple):
             yield from ELEMENTS.commands(value.key, [part for field in fields for part in field[:2]])
             yield from _expiry_commands(value.key, [(name, at_ms) for name, _, at_ms in fields])
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        return sorted(_unexpired(read_payload(reader, self.decode, 3), horizon_ms)) or None
-
 
 def _expiry_commands(key: bytes, times: Iterable[tuple[bytes, int]]) -> Iterator[Words]:
     """Yield the commands that set the positive ones among the expiry times of some fields."""
@@ -174,10 +174,6 @@ def _build(ctx: CommandContext, found: list[bytes]) -> Value:
     return with_order(ctx, value, places)
 
 
-def _comparable(found: list[bytes]) -> object:
-    return sorted((field, held, 0) for field, held in pairs(found))
-
-
 def _expiry_read(key: bytes, page: list[bytes]) -> Words:
     return b"HPEXPIRETIME", key, b"FIELDS", b"%d" % (len(page) // 2), *page[::2]
 
@@ -196,12 +192,22 @@ def _source_commands(source: Source, key: bytes) -> Iterator[Words]:
         yield from _expiry_commands(key, zip(page[::2], times, strict=False))
 
 
+def _digest(commands: Iterable[Words]) -> Digest:
+    fields = times = 0
+    for name, _, *words in commands:
+        if name == b"HSET":
+            fields += sum_of(pairs(words))
+        else:
+            times += sum_of((words[0], field) for field in words[3:])
+    return Digest(fields, times)
+
+
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     found, following = await scan_page(call, b"HSCAN", key, cursor, count)
     return [{"field": shown(name), "value": shown(held)} for name, held in sorted(pairs(found))], following
 
 
-ELEMENTS = Elements(2, interleaved, lambda key, found: [b"HSET", key, *found], _build, _comparable)
+ELEMENTS = Elements(2, interleaved, lambda key, found: [b"HSET", key, *found], _build)
 RDB_CODECS = {
     **ELEMENTS.codecs({4: counted(lambda reader: [reader.string(), reader.string()])}),
     **ELEMENTS.codecs({13: packed(ziplist), 16: one_listpack}),
@@ -215,3 +221,9 @@ RDB_CODECS = {
 }
 SOURCE_READER = SourceReader(_read_ahead, _source_commands)
 PREVIEW = Preview(b"HLEN", ("field", "fields"), {"Field": "data", "Value": "data"}, _read_page)
+COPYING = Copying(
+    _digest,
+    repeatable=(b"HSET", b"HPEXPIREAT"),
+    optional=((b"HPEXPIREAT", "field TTLs, which need Redis 7.4 or Valkey 9.0"),),
+    has_portable_rebuild=True,
+)

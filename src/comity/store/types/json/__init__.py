@@ -24,6 +24,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.rebuild,
     edit_commands=None,
     source_reader=transfer.SOURCE_READER,
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=transfer.event_value,
     sortable=None,

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 import msgspec
@@ -20,6 +21,7 @@ from comity.store.types.json.text_errors import MAX_DEPTH, depths_in, structure_
 from comity.units import MIB
 
 __all__ = [
+    "LOST_DIGITS",
     "MAX_BYTES",
     "MAX_DEPTH",
     "MAX_VALUES",
@@ -27,6 +29,7 @@ __all__ = [
     "check_size",
     "count_values",
     "depth_of",
+    "loses_digits",
     "parse",
     "render",
 ]
@@ -38,6 +41,7 @@ MAX_VALUES = 2_000_000
 TOO_LARGE = b"ERR a JSON document can have at most %d bytes" % MAX_BYTES
 TOO_MANY_VALUES = b"ERR a JSON document can have at most %d values" % MAX_VALUES
 TOO_DEEP = b"ERR recursion limit exceeded: a JSON document can have at most %d levels" % MAX_DEPTH
+LOST_DIGITS = "the JSON document has an integer of more than 64 bits, whose digits comity cannot keep"
 CHARACTERS_PER_VISIT = 512
 """Comparing this many characters takes about as long as visiting a value."""
 SKIMMED_BYTES = 64 << 10
@@ -86,6 +90,16 @@ def _value_of(text: bytes) -> Any:
 def _may_have_long_number(shape: bytes) -> bool:
     """Whether a text may have an integer beyond 64 bits, or more digits than a library may care to read."""
     return b"[0" + _DIGITS in shape or b"[-" + _DIGITS in shape or b"." + _DIGITS * 10 in shape
+
+
+def loses_digits(text: bytes) -> bool:
+    """Return whether `parse` would turn an integer of a text into a double."""
+    if not _may_have_long_number(b"[" + text.translate(_SHAPES)):
+        return False
+    kinds: set[type] = set()
+    with suppress(ValueError, RecursionError):  # `parse` rejects such a text.
+        json.loads(text.decode(), parse_int=lambda digits: kinds.add(type(_integer(digits))))
+    return float in kinds
 
 
 def _integer(digits: str) -> int | float:

@@ -37,11 +37,11 @@ def text_header(size_bytes: int) -> bytes:
     return length(MODULE_ID + 3) + length(STRING) + length(size_bytes)
 
 
-def read_document(reader: Reader, work: Work | None = None) -> Any:
+def read_document(reader: Reader, work: Work | None = None, *, exactly: bool = False) -> Any:
     """Read a module's value up to its end mark, which is left unread. A command passes its `work`.
 
     Raise `FormatError` if it is damaged. Raise `CommandError` if comity cannot hold the document; the reader
-    then stands at the tag of a field.
+    then stands at the tag of a field. With `exactly`, that includes one whose integers would be rounded.
     """
     encoding = reader.number() - MODULE_ID
     if encoding == 0:
@@ -56,6 +56,8 @@ def read_document(reader: Reader, work: Work | None = None) -> Any:
         reader.field(STRING).string()
         reader.field(STRING).string()
     if encoding != 4:
+        if exactly and documents.loses_digits(data):
+            raise CommandError(b"ERR " + documents.LOST_DIGITS.encode())
         return documents.parse(data)
     cbor = Reader(data)
     document = _Cbor(cbor, work).value(0)

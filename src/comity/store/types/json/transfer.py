@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 import msgspec
@@ -12,10 +12,12 @@ from comity.store.errors import CommandError
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
-from comity.store.rdb.skipping import END, MODULE, skip_module_fields
+from comity.store.rdb.skipping import END, MODULE, STRING, skip_module_fields
 from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (
     Call,
+    Copying,
+    Digest,
     Page,
     Preview,
     RdbType,
@@ -25,8 +27,10 @@ from comity.store.types.data_type import (
     UnsupportedValueError,
     Words,
 )
+from comity.store.types.digests import elements_in, sum_of
 from comity.store.types.json import documents, rdb_encodings
 from comity.store.types.json.access import Work
+from comity.store.types.json.replaying import replay
 from comity.store.types.json.stored import length_of, new_document, text_of
 from comity.store.types.previews import PAGE_TEXT_BYTES, position, text_page
 from comity.store.values.value import JSON_DOCUMENT, Value
@@ -44,7 +48,7 @@ def to_rdb(value: Value, now_ms: int, flavor: Flavor | None) -> Iterator[bytes]:
 def _read_text(reader: Reader) -> bytes:
     """Read a module's value, and return the text that comity would store. Raise `FormatError`."""
     try:
-        text = documents.render(rdb_encodings.read_document(reader))
+        text = documents.render(rdb_encodings.read_document(reader, exactly=True))
         documents.check_size(text)
     except CommandError as error:
         if isinstance(reader, FileReader):
@@ -66,9 +70,6 @@ class _Codec:
     def commands(self, value: RdbValue) -> Iterator[Words]:
         yield _set_command(value.key, _read_text(value.reader))
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        return _read_text(reader)
-
 
 def _set_command(key: bytes, text: bytes) -> Words:
     return b"JSON.SET", key, b"$", text
@@ -84,21 +85,31 @@ def event_value(value: Value, max_bytes: int) -> bytes | None:
     return text_of(value) if length_of(value) <= max_bytes else None
 
 
-def sorted_text(text: bytes) -> bytes:
-    """Return a text that is the same for all servers' texts of a document, whatever the order of members."""
-    try:
-        return msgspec.json.encode(documents.parse(text), order="sorted")
-    except CommandError:
-        return text
-
-
 def _read_ahead(key: bytes, replies: list[Any]) -> Words | None:
     return None if replies else (b"JSON.GET", key)
 
 
 def _source_commands(source: Source, key: bytes) -> Iterator[Words]:
     if (text := source.call((b"JSON.GET", key))) is not None:
+        if documents.loses_digits(text):
+            raise UnsupportedValueError(documents.LOST_DIGITS)
         yield _set_command(key, text)
+
+
+def _payload_loss(reader: Reader) -> str:
+    is_text = reader.number() - rdb_encodings.MODULE_ID in (2, 3)
+    return documents.LOST_DIGITS if is_text and documents.loses_digits(reader.field(STRING).string()) else ""
+
+
+def _digest(commands: Iterable[Words]) -> Digest:
+    """Some servers sort the members of an object."""
+    _, text = elements_in(commands)
+    try:
+        document = documents.parse(text)
+    except CommandError:
+        return Digest(sum_of([text]))
+    in_order = msgspec.json.encode(document, order="sorted")
+    return Digest(sum_of([in_order]), details=sum_of([documents.render(document)]))
 
 
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
@@ -110,3 +121,10 @@ async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
 RDB_CODECS = {RdbType(MODULE, module=JSON_DOCUMENT.name.decode()): _Codec()}
 SOURCE_READER = SourceReader(_read_ahead, _source_commands)
 PREVIEW = Preview(b"JSON.DEBUG MEMORY", ("byte", "bytes"), {}, _read_page)
+COPYING = Copying(
+    _digest,
+    repeatable=(b"JSON.SET",),
+    optional=((b"JSON.SET", "JSON documents, which need a module"),),
+    payload_loss=_payload_loss,
+    replay=replay,
+)

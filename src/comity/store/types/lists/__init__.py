@@ -18,6 +18,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.ELEMENTS.rebuild,
     edit_commands=edits.edit_commands,
     source_reader=transfer.SOURCE_READER,
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
     sortable=lambda _, value: (value.trees[0].span_values(), True, False),

@@ -10,7 +10,18 @@ from comity.store.rdb.listpack import LISTPACK_COUNT, ZIPLIST_COUNT, ziplist
 from comity.store.rdb.reading import Decoder, Reader, counted, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import PAGE_ELEMENTS, Call, Page, Preview, Source, SourceReader, Words
+from comity.store.types.data_type import (
+    PAGE_ELEMENTS,
+    Call,
+    Copying,
+    Digest,
+    Page,
+    Preview,
+    Source,
+    SourceReader,
+    Words,
+)
+from comity.store.types.digests import elements_in, sum_of
 from comity.store.types.element_transfer import Elements
 from comity.store.types.previews import indexed_page, position, shown
 from comity.store.values.value import LIST, Value, new_value
@@ -77,13 +88,17 @@ def _source_commands(source: Source, key: bytes) -> Iterator[Words]:
             return
 
 
+def _digest(commands: Iterable[Words]) -> Digest:
+    return Digest(sum_of(enumerate(elements_in(commands))))
+
+
 async def _read_page(call: Call, key: bytes, cursor: bytes, size: int) -> Page:
     start = position(cursor)
     found = await call(*_range(key, start, size + 1))
     return indexed_page([{"value": shown(element)} for element in found], start, size)
 
 
-ELEMENTS = Elements(1, lambda _, values: values, lambda key, found: [b"RPUSH", key, *found], new_list, list)
+ELEMENTS = Elements(1, lambda _, values: values, lambda key, found: [b"RPUSH", key, *found], new_list)
 RDB_CODECS = ELEMENTS.codecs(
     {
         1: counted(lambda reader: [reader.string()]),
@@ -94,3 +109,4 @@ RDB_CODECS = ELEMENTS.codecs(
 )
 SOURCE_READER = SourceReader(lambda key, replies: None if replies else _range(key, 0), _source_commands)
 PREVIEW = Preview(b"LLEN", ("element", "elements"), {"Index": "text", "Value": "data"}, _read_page)
+COPYING = Copying(_digest, has_portable_rebuild=True)

@@ -20,6 +20,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.ELEMENTS.rebuild,
     edit_commands=partial(transfer.ELEMENTS.edit_commands, b"SREM"),
     source_reader=transfer.ELEMENTS.scanner(b"SSCAN"),
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
     sortable=transfer.sortable,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 from comity.store.compat.arguments import is_integer
 from comity.store.rdb.flavors import Flavor
@@ -10,7 +10,8 @@ from comity.store.rdb.listpack import decode_intset
 from comity.store.rdb.reading import counted, one_listpack, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import Call, Page, Preview
+from comity.store.types.data_type import Call, Copying, Digest, Page, Preview, Words
+from comity.store.types.digests import elements_in, sum_of
 from comity.store.types.element_transfer import Elements, distinct, listpack_or
 from comity.store.types.elements import check_bytes, member_keys, members_of
 from comity.store.types.previews import scan_page, shown
@@ -42,15 +43,20 @@ def _build(ctx: CommandContext, found: list[bytes]) -> Value:
     return with_order(ctx, new_value(SET, ctx.rows).fill((sorted(places), [])), places)
 
 
+def _digest(commands: Iterable[Words]) -> Digest:
+    return Digest(sum_of(elements_in(commands)))
+
+
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     found, following = await scan_page(call, b"SSCAN", key, cursor, count)
     return [{"member": shown(member)} for member in sorted(found)], following
 
 
 ELEMENTS = Elements(
-    1, lambda places, _: members_of(places), lambda key, found: [b"SADD", key, *found], _build, sorted
+    1, lambda places, _: members_of(places), lambda key, found: [b"SADD", key, *found], _build
 )
 RDB_CODECS = ELEMENTS.codecs(
     {2: counted(lambda reader: [reader.string()]), 11: packed(decode_intset), 20: one_listpack}
 )
 PREVIEW = Preview(b"SCARD", ("member", "members"), {"Member": "data"}, _read_page)
+COPYING = Copying(_digest, repeatable=(b"SADD",), has_portable_rebuild=True)

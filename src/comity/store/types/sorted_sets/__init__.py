@@ -24,6 +24,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.ELEMENTS.rebuild,
     edit_commands=partial(transfer.ELEMENTS.edit_commands, b"ZREM"),
     source_reader=transfer.ELEMENTS.scanner(b"ZSCAN"),
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
     sortable=transfer.sortable,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from itertools import chain
 from struct import Struct
 
@@ -12,7 +12,8 @@ from comity.store.rdb.payloads import BAD_FORMAT
 from comity.store.rdb.reading import Reader, counted, one_listpack, packed
 from comity.store.rdb.writing import length, string
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import Call, Page, Preview
+from comity.store.types.data_type import Call, Copying, Digest, Page, Preview, Words
+from comity.store.types.digests import elements_in, sum_of
 from comity.store.types.element_transfer import Elements, distinct
 from comity.store.types.elements import HASH_BYTES, check_bytes, parse_double
 from comity.store.types.previews import indexed_page, pairs, position, shown
@@ -58,8 +59,9 @@ def _build(ctx: CommandContext, found: list[bytes]) -> Value:
     return new_value(SORTED_SET, ctx.rows).fill(*tree_contents(list(zip(members, scores, strict=True))))
 
 
-def _comparable(found: list[bytes]) -> object:
-    return sorted((member, float(score)) for member, score in pairs(found))
+def _digest(commands: Iterable[Words]) -> Digest:
+    words = elements_in(commands)  # Adding 0.0 turns -0.0 into 0.0, as some encodings do.
+    return Digest(sum_of((float(score) + 0.0, member) for score, member in zip(words, words, strict=True)))
 
 
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
@@ -69,7 +71,7 @@ async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     return indexed_page(rows, start, count)
 
 
-ELEMENTS = Elements(2, _of_entries, _zadd, _build, _comparable)
+ELEMENTS = Elements(2, _of_entries, _zadd, _build)
 RDB_CODECS = ELEMENTS.codecs(
     {
         3: counted(_read_member_and_text_score),
@@ -81,3 +83,4 @@ RDB_CODECS = ELEMENTS.codecs(
 PREVIEW = Preview(
     b"ZCARD", ("member", "members"), {"Rank": "text", "Member": "data", "Score": "number"}, _read_page
 )
+COPYING = Copying(_digest, repeatable=(b"ZADD",), has_portable_rebuild=True)

@@ -29,6 +29,7 @@ DATA_TYPE = DataType(
     rebuild=rebuilding.rebuild,
     edit_commands=edits.edit_commands,
     source_reader=source_reader.SOURCE_READER,
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
     sortable=None,

@@ -13,8 +13,17 @@ from comity.store.rdb.reading import STREAM_REVISIONS, Reader
 from comity.store.rdb.skipping import skip_stream_groups
 from comity.store.rdb.writing import string
 from comity.store.state.context import CommandContext
-from comity.store.types.data_type import Call, Page, Preview, RdbType, RdbValue, Words
+from comity.store.types.data_type import (
+    Call,
+    Copying,
+    Page,
+    Preview,
+    RdbType,
+    RdbValue,
+    Words,
+)
 from comity.store.types.previews import pairs, shown
+from comity.store.types.streams.digest import digest
 from comity.store.types.streams.dumping import decode_stream, node_entries
 from comity.store.types.streams.state import format_id
 from comity.store.values.value import Value
@@ -59,10 +68,6 @@ class _Codec(NamedTuple):
             added, deleted_id = b"%d" % counters[7], b"%d-%d" % (counters[5], counters[6])
             yield b"XSETID", key, last_id, b"ENTRIESADDED", added, b"MAXDELETEDID", deleted_id
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        """Return the same for all streams, which are not compared."""
-        return True
-
 
 def _row(entry_id: bytes, fields: list[bytes]) -> dict[str, Any]:
     first = pairs(fields[: 2 * MAX_ENTRY_FIELDS])
@@ -84,3 +89,4 @@ RDB_CODECS = {
     for number, revision in revisions.items()
 }
 PREVIEW = Preview(b"XLEN", ("entry", "entries"), {"ID": "code", "Fields": "fields"}, _read_page)
+COPYING = Copying(digest)

@@ -21,6 +21,7 @@ DATA_TYPE = DataType(
     rebuild=transfer.rebuild,
     edit_commands=transfer.edit_commands,
     source_reader=None,
+    copying=transfer.COPYING,
     preview=transfer.PREVIEW,
     event_value=None,
     sortable=None,

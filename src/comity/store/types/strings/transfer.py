@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Final
+
+from xxhash import xxh3_128_intdigest
 
 from comity.formats.versions import FIRST
 from comity.store.compat.arguments import is_integer
+from comity.store.errors import CommandError
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.reading import Reader
 from comity.store.rdb.writing import length
@@ -14,6 +18,8 @@ from comity.store.state.context import CommandContext
 from comity.store.types.data_type import (
     Call,
     CannotEditError,
+    Copying,
+    Digest,
     Edited,
     Page,
     Preview,
@@ -21,7 +27,9 @@ from comity.store.types.data_type import (
     RdbValue,
     Words,
 )
+from comity.store.types.digests import StringDigest, elements_in
 from comity.store.types.previews import PAGE_TEXT_BYTES, position, text_page
+from comity.store.types.strings.hyperloglogs import checked_registers
 from comity.store.values.paged_string import PAGE_BYTES, PagedString, String, pieces
 from comity.store.values.value import Value
 
@@ -60,9 +68,6 @@ class _Codec:
     def commands(self, value: RdbValue) -> Iterator[Words]:
         yield b"SET", value.key, value.reader.string()
 
-    def comparable(self, reader: Reader, horizon_ms: float) -> object:
-        return reader.string()
-
 
 def rebuild(key: bytes, stored: bytes | Value) -> Iterator[Words]:
     """See `DataType.rebuild`."""
@@ -83,6 +88,19 @@ def edit_commands(edited: Edited) -> Iterator[Words]:
     return ((b"SETRANGE", edited.key, b"%d" % at, data[at : at + PAGE_BYTES]) for at in starts)
 
 
+def _digest(commands: Iterable[Words]) -> Digest:
+    """A HyperLogLog may be sparse or dense, and a read changes its cached count."""
+    (data,) = elements_in(commands)
+    if isinstance(data, StringDigest):
+        return Digest(int.from_bytes(data))
+    if data.startswith(b"HYLL"):
+        with suppress(CommandError):
+            return Digest(
+                xxh3_128_intdigest(checked_registers(data), seed=1), details=xxh3_128_intdigest(data)
+            )
+    return Digest(xxh3_128_intdigest(data))
+
+
 async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
     start = position(cursor)
     return text_page(await call(b"GETRANGE", key, b"%d" % start, b"%d" % (start + PAGE_TEXT_BYTES)), start)
@@ -90,3 +108,4 @@ async def _read_page(call: Call, key: bytes, cursor: bytes, count: int) -> Page:
 
 RDB_CODECS = {RdbType(0): _Codec()}
 PREVIEW = Preview(b"STRLEN", ("byte", "bytes"), {}, _read_page)
+COPYING = Copying(_digest, repeatable=(b"SET",))
