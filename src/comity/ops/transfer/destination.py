@@ -45,14 +45,24 @@ def open_target(
 
 def open_cluster(url: str, database: int) -> Target:
     """Connect to one database of a comity cluster for a restore, which may fail over to any member."""
+    addresses = [parse_address(each, "") for each in _member_addresses(url)]
+    shared = {"socket_timeout": REPLY_TIMEOUT_S, **current().for_redis, **current().connection_options}
+    if shared.pop("ssl", False):
+        shared["connection_class"] = redis.SSLConnection
+    seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
+    return Target(seeds, databases={database: database}, restoring=True)
+
+
+def members_url(url: str) -> str:
+    """Return a URL with the same login that lists all members, so that it outlives any one of them."""
+    hosts = ",".join(_member_addresses(url))
+    return current().url(hosts)
+
+
+def _member_addresses(url: str) -> list[str]:
     listed = resolve_url(url)
     found = {each.redis: each.status.get("identity") for each in query_addresses(listed) if each.status}
     own = {found[address] for address in listed if address in found} or {*found.values()}
     # From this machine, a member's address may lead to another cluster.
     members = [address for address, identity in found.items() if identity in own]
-    shared = {"socket_timeout": REPLY_TIMEOUT_S, **current().for_redis, **current().connection_options}
-    if shared.pop("ssl", False):
-        shared["connection_class"] = redis.SSLConnection
-    addresses = (parse_address(each, "") for each in dict.fromkeys([*members, *listed]))
-    seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
-    return Target(seeds, databases={database: database}, restoring=True)
+    return list(dict.fromkeys([*members, *listed]))
