@@ -11,7 +11,7 @@ NAMES = "`OBJECT ENCODING` depends only on the current value, not on its history
 
 SKIPPED = (
     ("PFSELFTEST|self test", "`PFSELFTEST` is not supported"),
-    ("stream events test", "A consumer that `XREADGROUP` or `XCLAIM` creates causes no notification"),
+    ("stream events test", "The test of stream notifications has not been tried with this version"),
     ("eviction keys should be", "Keys are evicted in the background, so the invalidation follows the reply"),
 )
 """Patterns of tests that are skipped because their failure disturbs all later tests, with the reasons."""

@@ -56,6 +56,7 @@ class FakeHost:
         self.busy = True
         self.turns: list[Turn] = []
         self.calls: list[tuple[Any, ...]] = []
+        self.clients = SimpleNamespace(connections={})
         self.jobs = SimpleNamespace(disk_full=False)
         self.client_input = self
         self.disk = SimpleNamespace(

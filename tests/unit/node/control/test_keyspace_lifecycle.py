@@ -223,6 +223,7 @@ def test_stopping_chain_head_rejects_new_writes() -> None:
     assert cluster.received(head, connection) == OK
     # Mark the connection as in-process, because draining closes all others.
     host.clients.connections[connection].address = ""
+    host.clients.connections[connection].ask_for_errors()
     host.stop()
     cluster.send(head, connection, ("SET", "k:a", 2))
     cluster.run(50)

@@ -194,9 +194,9 @@ def test_gossip_replica_needs_only_one_transfer_under_writes() -> None:
         assert cluster.call(1, ("SET", f"k:{key}", rng.randbytes(4000))) == b"+OK\r\n"
     cluster.distant = {3}
     cluster.start(3)
-    for _ in range(150):
+    for _ in range(400):
         assert cluster.call(1, ("SET", "k:0", rng.randbytes(1200))) == b"+OK\r\n"
-        cluster.run(100)
+        cluster.run(15)
     assert [event for _, event, _ in cluster.notes].count("gossip.transfer") == 1
     replicas = [
         each for host in cluster.hosts.values() for each in host.router.replicas.values() if each.number
