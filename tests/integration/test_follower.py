@@ -420,3 +420,20 @@ def test_a_large_list_gets_only_its_edits_unless_they_fail(source, socket_path, 
         source.write("RPUSH", "jobs", "newer")
         follower.turn(0)
         assert (destination.llen("jobs"), destination.lindex("jobs", 0)) == (3001, b"%0100d" % 1)
+
+
+@pytest.mark.parametrize("denied", ["-function|list", "-function"])
+def test_library_that_the_destination_does_not_list_is_deleted_or_reported(
+    source, socket_path, destination, denied
+):
+    source.store.load_library(LIBRARY.encode())
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        destination.execute_command("ACL", "SETUSER", "default", denied)
+        source.store.libraries.clear()
+        follower.turn(0)
+        destination.execute_command("ACL", "SETUSER", "default", "+function")
+        assert target.report.is_complete == (not destination.function_list()) == (denied != "-function")
+        follower.submit(Ending())
+        follower.run()
+        assert (destination.function_list(), target.report.is_complete) == ([], True)

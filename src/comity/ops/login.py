@@ -42,13 +42,28 @@ class Login(NamedTuple):
         return {name: value for name, value in self.options if name in CONNECTION_OPTIONS}
 
     @property
+    def has_chosen_checks(self) -> bool:
+        """Whether the URL says how to check the server's certificate."""
+        options = dict(self.options)
+        return "ssl_check_hostname" in options or options.get("ssl_cert_reqs") == "none"
+
+    @property
+    def checks_hostname(self) -> bool:
+        """Whether a certificate must name its host. A cluster's own CA identifies nodes by ID instead."""
+        return bool(dict(self.options).get("ssl_check_hostname")) if self.has_chosen_checks else not self.ca
+
+    @property
     def for_redis(self) -> dict[str, Any]:
         """The keyword arguments for `redis.Redis`."""
         found: dict[str, Any] = {}
         if self.password:
             found = {"username": self.user or None, "password": self.password}
         if self.secure:
-            found |= {"ssl": True, "ssl_ca_certs": self.ca or None, "ssl_check_hostname": False}
+            found |= {
+                "ssl": True,
+                "ssl_ca_certs": self.ca or None,
+                "ssl_check_hostname": self.checks_hostname,
+            }
             found |= {name: value for name, value in self.options if name in TLS_OPTIONS}
         return found
 
@@ -75,8 +90,7 @@ class Login(NamedTuple):
             return None
         context = ssl.create_default_context(cafile=self.ca or None)
         options = dict(self.options)
-        # A node's certificate identifies it by node ID, so by default its address is not checked.
-        context.check_hostname = options.get("ssl_check_hostname", False)
+        context.check_hostname = self.checks_hostname
         if options.get("ssl_cert_reqs") == "none":
             context.verify_mode = ssl.CERT_NONE
         if "ssl_certfile" in options:

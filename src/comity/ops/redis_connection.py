@@ -115,6 +115,7 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S, *, as_text:
     from redis.retry import Retry
 
     from comity.client.adapter import handshake_options
+    from comity.ops.server_identity import identity_check
 
     host, _, port = address.rpartition(":")
     timeouts = {
@@ -128,7 +129,7 @@ def connect(address: str, answer_timeout_s: float = REPLY_TIMEOUT_S, *, as_text:
         decode_responses=as_text,
         retry=Retry(NoBackoff(), 0),
         **handshake_options(TOOL_LIBRARY),
-        **(timeouts | current().connection_options | current().for_redis),
+        **(timeouts | current().connection_options | current().for_redis | identity_check(current())),
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
+from itertools import count
 
 from comity.keyspaces import databases, indexes
 from comity.keyspaces.catalogue import Catalogue
@@ -17,6 +18,9 @@ from comity.ops.transfer.target import Target
 
 KEYSPACES_EVERY_S = 5.0
 """How often the destination's keyspaces are read again. A change of mode completes in the background."""
+SETTLE_ATTEMPTS = 5
+SETTLE_S, SETTLE_POLL_S = 30.0, 0.1
+"""How long a cutover or promotion waits for changes of the standby's keyspaces, and how often it asks."""
 
 
 class ClusterDuties(Duties):
@@ -105,11 +109,38 @@ class StandbyDuties(ClusterDuties):
         self._standby = Standby(self._call, name, replaces)
         target.greet(self._standby.handshake)
         self._standby.claim()
+        self._outdated: set[int] = set()
 
     def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:
-        new = self._standby.mirror(catalogue)
-        self._problems = self._standby.problems
+        standby, comparisons = self._standby, self._standby.comparisons
+        new = standby.mirror(catalogue)
+        self._problems = standby.problems
+        if standby.comparisons != comparisons:
+            self._target.limits.read_keyspaces()
+            self._retry_at_s = 0.0
+        if outdated := standby.keyspaces.outdated:
+            self._copier.forget(lists_again=True)
+            self._outdated |= outdated
+            outdated.clear()
         return new
+
+    def take_outdated(self) -> set[int]:
+        """Return the databases that a drop, swap or change of mode has touched since the last call."""
+        outdated, self._outdated = self._outdated, set()
+        return outdated
+
+    def settle(self) -> bool:
+        """Copy the definitions again, now that the keys and indexes which were in their way are gone."""
+        deadline_s = time.monotonic() + SETTLE_S
+        for attempt in count(1):
+            self._standby.compare_again()
+            self.prepare()
+            # A command can also fail because the previous change of its keyspace is being cleaned up.
+            is_done = not self._standby.is_changing and (attempt >= SETTLE_ATTEMPTS or not self.losses())
+            if is_done or time.monotonic() >= deadline_s:
+                break
+            time.sleep(SETTLE_POLL_S)
+        return True
 
     def report(self, as_of_ms: int) -> None:
         """Tell the standby up to which time it has the data."""

@@ -45,6 +45,14 @@ class Duties:
     def prepare(self) -> None:
         """Get the destination ready for the keys of this turn."""
 
+    def take_outdated(self) -> set[int]:
+        """Return the databases whose keys `prepare` and `settle` may have changed since the last call."""
+        return set()
+
+    def settle(self) -> bool:
+        """Try again what `prepare` has left undone, and wait for it. Return whether a turn must follow."""
+        return False
+
     def is_followed(self, database: int, key: bytes) -> bool:
         """Return whether the local copy would have a key if the source had it."""
         return True
@@ -159,6 +167,9 @@ class Follower:
             return
         changes.everything |= self._must_reconcile
         self._duties.prepare()
+        for database in self._duties.take_outdated():
+            self._target.forget(database)
+            changes.databases.add(database)
         self._sender.send_libraries(self._source.libraries(), compare=changes.everything)
         self._start_copies(changes)
         self._send(changes.keys)
@@ -252,11 +263,12 @@ class Follower:
 
     def _finish(self, ending: Ending, objection: Callable[[], str]) -> Finished | None:
         """Block, drain and verify. Return None if it is too early, or the request fails or is withdrawn."""
+        self._check_destination()
         if self._target.report.rejected_count and not ending.has_retried:
             ending.has_retried = True
+            self._duties.settle()
             self._retry_rejections()
             return None
-        self._check_destination()
         if not self._is_complete:
             return None
         if not (ending.is_promotion or ending.is_forced):
@@ -281,11 +293,12 @@ class Follower:
             self.turn(0)  # Even without a changed key, that point may have other libraries and users.
         else:
             self._source.mark_end()
-        while not self._is_drained():
-            if ending.is_withdrawn:
-                return None
-            self._retry_at_s = max(self._retry_at_s, time.monotonic() + RETRY_EVERY_S)
-            self.turn(DRAIN_WAIT_S)
+        self._drain(ending)
+        # The last changes may include definitions.
+        if not ending.is_withdrawn and self._duties.settle():
+            self._retry_rejections()
+            self.turn(0)
+            self._drain(ending)
         if not ending.enter("finishing"):
             return None
         self._target.verify()
@@ -294,6 +307,11 @@ class Follower:
         self._duties.finish(as_of_ms)
         self._report_losses()
         return Finished(time.monotonic() - began_s, as_of_ms)
+
+    def _drain(self, ending: Ending) -> None:
+        while not (self._is_drained() or ending.is_withdrawn):
+            self._retry_at_s = max(self._retry_at_s, time.monotonic() + RETRY_EVERY_S)
+            self.turn(DRAIN_WAIT_S)
 
     def _is_drained(self) -> bool:
         if self._copies or not self._source.is_at_end() or self._position.is_loading:

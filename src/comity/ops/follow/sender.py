@@ -10,7 +10,7 @@ from typing import Any
 from comity.ops.follow.edits import EditTracker
 from comity.ops.follow.source import Stored
 from comity.ops.importer.rdb_values import file_of_pieces
-from comity.ops.transfer.connection import Command
+from comity.ops.transfer.connection import Command, info_fields, is_error, is_unknown_command
 from comity.ops.transfer.payloads import spool, string_payload
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.target import Target
@@ -20,6 +20,8 @@ from comity.store.rdb.flavors import Flavor
 from comity.store.types.data_type import RdbValue
 from comity.store.types.registry import find_codec, key_pieces, type_of
 from comity.store.values.field_ttl import first_expiry_ms, has_expired
+
+UNLISTED_LIBRARIES = b"libraries of the destination"
 
 
 def now_ms() -> int:
@@ -70,6 +72,8 @@ class Sender:
         self._target, self._is_followed, self._owns_libraries = target, is_followed, owns_libraries
         self._libraries: dict[bytes, bytes] = {}
         """The source's libraries when they were last sent."""
+        self._sent_names: set[bytes] = set()
+        """The libraries that were sent, and are not known to be deleted."""
         self._edits = EditTracker()
         self._in_doubt: list[tuple[int, bytes, Stored | None]] = []
         """The keys whose edits may not have arrived."""
@@ -128,12 +132,34 @@ class Sender:
         target, present = self._target, self._target.libraries()
         for code in self._libraries.values():
             target.report.withdraw_rejection(NO_DATABASE, code.partition(b"\n")[0])
+        listing = target.call(0, b"FUNCTION", b"LIST")
+        denial = str(listing) if is_error(listing) and not is_unknown_command(listing) else ""
+        for name in self._sent_names:
+            target.report.withdraw_rejection(NO_DATABASE, b"library " + name)
+        if denial:
+            self._delete_unlisted(libraries)
         # Changed ones are deleted first too, because a function may have moved from one library to another.
         for name, code in present.items():
-            is_ours = self._owns_libraries or name in libraries or name in self._libraries
+            is_ours = self._owns_libraries or name in libraries or name in self._sent_names
             if is_ours and libraries.get(name) != code:
                 target.delete_library(name)
         for name, code in libraries.items():
             if present.get(name) != code:
                 target.load_library(code)
         self._libraries = dict(libraries)
+        self._sent_names = {*libraries, *(name for name in self._sent_names if denial or name in present)}
+        target.report.withdraw_rejection(NO_DATABASE, UNLISTED_LIBRARIES)
+        if denial and self._owns_libraries:
+            number = info_fields(target.call(0, b"INFO", b"memory")).get("number_of_libraries")
+            if number is None or int(number) > len(libraries):
+                reason = f"it may have some that the source lacks, and does not list them: {denial}"
+                target.report.reject(NO_DATABASE, UNLISTED_LIBRARIES, reason)
+
+    def _delete_unlisted(self, libraries: dict[bytes, bytes]) -> None:
+        """Delete the libraries that the source no longer has, from a destination that does not list them."""
+        for name in sorted(self._sent_names - libraries.keys()):
+            error = self._target.administer(b"FUNCTION", b"DELETE", name)
+            if error and "not found" not in error:
+                self._target.report.reject(NO_DATABASE, b"library " + name, error)
+            else:
+                self._sent_names.remove(name)

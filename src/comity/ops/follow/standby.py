@@ -14,13 +14,15 @@ from typing import Any
 from comity.keyspaces.catalogue import Catalogue
 from comity.keyspaces.write_state import has_source, state_of
 from comity.ops.follow.comity_block import WRITES, Call, block, write_state
-from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_keyspaces, mirror_settings, mirror_users
+from comity.ops.follow.keyspaces import STILL_CHANGING, KeyspaceMirror
+from comity.ops.follow.mirror import LIMITING_SETTINGS, mirror_settings, mirror_users
 from comity.ops.follow.source import WritesNotBlockedError
 from comity.ops.transfer.connection import is_error
 
 REPORT_INTERVAL_S = 0.5
-RECHECK_S, RETRY_S = 60.0, 5.0
-"""How often unchanged definitions are compared again: normally, and after a problem."""
+MAX_PASSES = 6
+RECHECK_S, RETRY_S, POLL_S = 60.0, 5.0, 0.5
+"""How often unchanged definitions are compared again: normally, after a problem, and during a change."""
 
 
 class StandbyError(Exception):
@@ -41,6 +43,8 @@ class Standby:
         self._token = secrets.token_hex(16).encode()
         self.handshake = (WRITES, b"FOLLOW", self._token)
         self._catalogue: Catalogue | None = None
+        self.keyspaces = KeyspaceMirror(call)
+        self.comparisons = 0
         self.problems: list[str] = []
         """The definitions that the latest comparison could not copy."""
         self._next_check_s = self._next_report_s = float("-inf")
@@ -97,29 +101,56 @@ class Standby:
         )
         if is_same and self._clock() < self._next_check_s:
             return []
-        # `databases` must be raised before a keyspace is created, and that before it gets settings.
-        known, self.problems = self.problems, [
-            *mirror_settings(self._call, catalogue, lambda name: ":" not in name and not _is_limiting(name)),
-            *mirror_keyspaces(self._call, catalogue, exactly=True),
-            *mirror_settings(self._call, catalogue, lambda name: ":" in name and not _is_limiting(name)),
-            *mirror_users(self._call, catalogue),
-        ]  # fmt: skip
-        self._next_check_s = self._clock() + (RETRY_S if self.problems else RECHECK_S)
-        return [problem for problem in self.problems if problem not in known]
+        known = self.problems
+        self._compare(catalogue)
+        return [each for each in self.problems if each not in known and not each.endswith(STILL_CHANGING)]
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether the latest comparison left a change of a keyspace under way."""
+        return any(problem.endswith(STILL_CHANGING) for problem in self.problems)
+
+    def compare_again(self) -> None:
+        """Make the next `mirror` compare the definitions."""
+        self._next_check_s = float("-inf")
+
+    def _compare(self, catalogue: Catalogue) -> None:
+        """Copy in several passes. Settings and keyspaces restrict each other, so no order always works."""
+        self._report(0)  # A promoted cluster rejects this follower's writes, but not its definitions.
+        before: list[str] = []
+        for _ in range(MAX_PASSES):
+            self.problems = [
+                *mirror_settings(self._call, catalogue, _is_global),
+                *self.keyspaces.mirror(catalogue),
+                *mirror_settings(self._call, catalogue, lambda name: ":" in name and not _is_limiting(name)),
+            ]
+            if self.problems in (before, []):
+                break
+            before = self.problems
+        self.problems += mirror_users(self._call, catalogue)
+        self.comparisons += 1
+        self._next_check_s = self._clock() + (
+            POLL_S if self.is_changing else RETRY_S if self.problems else RECHECK_S
+        )
 
     def report(self, as_of_ms: int) -> None:
         """Tell the nodes that they have every write that the source acknowledged before a Unix time."""
         if self._clock() >= self._next_report_s:
             self._next_report_s = self._clock() + REPORT_INTERVAL_S
-            reply = self._call(WRITES, b"REPORT", self._token, b"%d" % as_of_ms)
-            if is_error(reply) and "this follower" in str(reply):  # After any other error, the lag grows.
-                raise StandbyError("the standby was promoted, or another follower has claimed it")
+            self._report(as_of_ms)
+
+    def _report(self, as_of_ms: int) -> None:
+        reply = self._call(WRITES, b"REPORT", self._token, b"%d" % as_of_ms)
+        if is_error(reply) and "this follower" in str(reply):  # After any other error, the lag grows.
+            raise StandbyError("the standby was promoted, or another follower has claimed it")
 
     def promote(self, as_of_ms: int) -> list[str]:
         """Open the standby to all writers but this follower. Return the definitions that were not copied."""
         problems = self.problems
         if self._catalogue is not None:
-            problems = [*problems, *mirror_settings(self._call, self._catalogue, _is_limiting)]
+            self._report(0)
+            problems = [*problems, *self.keyspaces.begin_pending(self._catalogue)]
+            problems += mirror_settings(self._call, self._catalogue, _is_limiting)
         _require(self._call(WRITES, b"PROMOTE", self._token, b"%d" % as_of_ms))
         return problems
 
@@ -136,6 +167,10 @@ def promote(call: Call) -> int:
 def _require(reply: Any) -> None:
     if is_error(reply):
         raise StandbyError(str(reply))
+
+
+def _is_global(name: str) -> bool:
+    return ":" not in name and not _is_limiting(name)
 
 
 def _is_limiting(name: str) -> bool:

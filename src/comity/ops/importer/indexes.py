@@ -111,8 +111,12 @@ class IndexCopier:
             changed += not error
         return changed
 
-    def forget(self) -> None:
-        """Assume nothing about the destination's copies, so that the next `copy` compares them."""
+    def forget(self, *, lists_again: bool = False) -> None:
+        """Assume nothing about the destination's copies, so that the next `copy` compares them.
+
+        With `lists_again`, it also looks for indexes that never came from the source, and drops them.
+        """
+        self._drops_others |= lists_again
         self._failed.update(self._copied)
         self._copied.clear()
 

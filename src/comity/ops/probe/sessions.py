@@ -14,6 +14,7 @@ from comity.checkers import Outcome
 from comity.node.clients.probe_traffic import PROBE_NAME
 from comity.ops.login import current
 from comity.ops.outcomes import connection_usable, outcome_of
+from comity.ops.server_identity import identity_check
 
 SESSION_COMMAND = "COMITY.SESSION"
 TIMEOUT_S = 1.0
@@ -38,7 +39,7 @@ def connect_as_probe(address: str, timeout_s: float, database: int = 0) -> Any:
     """
     host, _, port = address.rpartition(":")
     login = current()
-    options = login._replace(password="").for_redis
+    options = login._replace(password="").for_redis | identity_check(login)
     if "driver_info" in signature(redis.Redis).parameters:
         options["driver_info"] = None
     else:  # Older versions of redis-py send CLIENT SETINFO unless these are None.

@@ -10,6 +10,7 @@ import redis
 from comity.ops.login import current
 from comity.ops.node_status import query_addresses
 from comity.ops.redis_connection import REPLY_TIMEOUT_S, resolve_url
+from comity.ops.server_identity import identity_check
 from comity.ops.transfer.destination_tls import has_node_certificate
 from comity.ops.transfer.servers import parse_address
 from comity.ops.transfer.target import Target
@@ -34,9 +35,9 @@ def open_target(
     shared |= current().for_redis | current().connection_options
     if shared.pop("ssl", False):
         shared["connection_class"] = redis.SSLConnection
-        is_chosen = "ssl_check_hostname" in dict(current().options) or shared.get("ssl_cert_reqs") == "none"
-        if not is_chosen and (context := current().context):
+        if current().ca and not current().has_chosen_checks and (context := current().context):
             shared["ssl_check_hostname"] = not has_node_certificate(context, addresses)
+            shared |= {} if shared["ssl_check_hostname"] else identity_check(current())
     seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
     return Target(
         seeds, match=match, databases=databases, dry_run=dry_run, master_name=master, waiting=waiting

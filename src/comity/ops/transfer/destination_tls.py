@@ -9,12 +9,9 @@ from __future__ import annotations
 import socket
 import ssl
 from collections.abc import Iterable
-from typing import Any
 
+from comity.ops.server_identity import HANDSHAKE_TIMEOUT_S, is_node
 from comity.ops.transfer.servers import Address
-from comity.server.certificates import NODE, identity_in
-
-HANDSHAKE_TIMEOUT_S = 5.0
 
 
 def has_node_certificate(context: ssl.SSLContext, addresses: Iterable[Address]) -> bool:
@@ -25,10 +22,7 @@ def has_node_certificate(context: ssl.SSLContext, addresses: Iterable[Address]) 
                 socket.create_connection(address, HANDSHAKE_TIMEOUT_S) as plain,
                 context.wrap_socket(plain, server_hostname=address[0]) as secure,
             ):
-                certificate: Any = secure.getpeercert() or {}
+                return is_node(secure.getpeercert())
         except OSError:
             continue
-        names = certificate.get("subjectAltName", ())
-        identity = identity_in(value for kind, value in names if kind == "URI")
-        return identity is not None and identity.kind == NODE
     return False

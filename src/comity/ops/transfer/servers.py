@@ -48,6 +48,8 @@ def source_options(url: str) -> dict[str, Any]:
     typed = {name: given.pop(name) for name in given.keys() & OPTION_PARSERS.keys()}
     plain_url = f"{scheme}://{location}?{urlencode(given)}"
     options = dict(redis.connection.parse_url(plain_url)) | typed  # type: ignore[no-untyped-call]
+    if scheme == "rediss":  # redis-py 5 does not check it by default.
+        options.setdefault("ssl_check_hostname", options.get("ssl_cert_reqs") != "none")
     if scheme != "unix":
         parts = urlsplit(plain_url)
         reject_bare_number(parts.netloc.rpartition("@")[2])

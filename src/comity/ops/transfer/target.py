@@ -244,6 +244,12 @@ class Target:
         elif self.wants(database, name):
             self.report.reject(NO_DATABASE, b"%b in database %d" % (name, database), reason)
 
+    def forget(self, database: int) -> None:
+        """Expect none of the values that were written to a database, as after a swap."""
+        self.flush()
+        for key in [value[1] for value in self._sample if value[0] == database]:
+            self._sample.discard(database, key)
+
     def flush(self) -> None:
         """Wait until all writes are done."""
         self._writer.flush()

@@ -46,6 +46,7 @@ class TargetLimits:
         """The keyspaces whose keys are all rejected, each with the reason."""
         self._with_one_log: set[bytes] = set()
         self._partitions: dict[bytes, str] = {}
+        """The partitioning of each keyspace that the destination has listed."""
         self._by_database: dict[int, bytes] = {}
         """The keyspace of each database that exists. After SWAPDB, it has the name of another."""
         optional = () if self.is_comity else OPTIONAL_COMMANDS
@@ -62,6 +63,8 @@ class TargetLimits:
         if self.is_comity and not is_error(status := self._links.call(0, (b"COMITY.STATUS",))):
             numbers = json.loads(status).get("databases", {})
             self._by_database = {number: name.encode() for name, number in numbers.items()}
+        for name in () if is_error(rows) else self._partitions.keys() - {row[0] for row in rows}:
+            del self._modes[name], self._partitions[name]
         for name, mode, _, state in [] if is_error(rows) else rows:
             self.add_keyspace(name, mode.decode())
             info = {} if mode.decode() in MODES_WITHOUT_ONCE else self._keyspace_info(name)

@@ -5,14 +5,12 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
-import redis
 from msgspec.structs import replace
 from tests.support.local_source import LocalSource
 from tests.support.memory_client import OK, Client
 from tests.support.memory_cluster import Cluster
 
 from comity.ops.follow.follower import Follower
-from comity.ops.transfer import connection
 from comity.ops.transfer.target import Target
 from comity.replica import Member
 
@@ -39,29 +37,6 @@ def with_gossip(kind, keyspace):
     assert Client(cluster, cluster.elect())(f"KEYSPACE CREATE {keyspace} REPLICATION gossip") == OK
     cluster.run(1000)
     return cluster
-
-
-@pytest.fixture
-def clusters(monkeypatch):
-    """The cluster that answers at each port. The import's connections lead there."""
-    by_port = {}
-
-    def send(self, commands):
-        port = self.options["port"]
-        if port not in by_port:
-            raise redis.ConnectionError("connection refused")
-        self.client = self.client or Client(by_port[port], port, self.options.get("db", 0))
-        self.client.send(*commands)
-
-    def receive(self, count):
-        for reply in self.client.receive(count):
-            yield redis.ResponseError(reply.removeprefix("ERR ")) if isinstance(reply, str) else reply
-
-    methods = {"send": send, "receive": receive, "close": lambda _: None}
-    methods["__init__"] = lambda self, options: vars(self).update(options=options, client=None)
-    for name, method in methods.items():
-        monkeypatch.setattr(connection.BulkConnection, name, method)
-    return by_port
 
 
 @pytest.fixture

@@ -248,3 +248,26 @@ def test_lag_grows_and_alerts_on_every_node_after_the_follower_stops():
     cluster.start(1)
     cluster.run(3000)
     assert lags_s()[-1] > lags_s()[0] + 9  # Only the first report was stored.
+
+
+def test_follower_that_has_missed_a_promotion_leaves_the_definitions_alone():
+    admin = admin_of()
+    standby = claimed(admin)
+    standby.mirror(Catalogue())
+    promote(caller(admin))
+    run(admin, "CONFIG SET timeout 900")
+    standby.compare_again()
+    with pytest.raises(StandbyError, match="promoted"):
+        standby.mirror(Catalogue())
+    assert setting(admin, "timeout") == "900"
+
+
+def test_keyspace_that_only_the_standby_has_created_leaves_its_keys_behind():
+    admin = admin_of()
+    run(admin, "SET own:k 1")
+    standby = claimed(admin)
+    standby.mirror(Catalogue())
+    run(admin, "KEYSPACE CREATE own")
+    admin.cluster.run(500)
+    standby.compare_again()
+    assert (standby.mirror(Catalogue()), len(admin("KEYSPACE LIST")), admin("GET own:k")) == ([], 1, b"1")

@@ -1,0 +1,58 @@
+"""Keeps a login from reaching a stranger on a TLS connection whose host name is not checked.
+
+A cluster's own CA identifies nodes by ID, so they may be reached at any address. But redis-py also trusts the
+system's authorities, which sign certificates for anyone.
+"""
+
+from __future__ import annotations
+
+import socket
+from functools import partial
+from typing import Any
+
+import redis
+
+from comity.client.adapter import socket_of
+from comity.ops.login import Login
+
+HANDSHAKE_TIMEOUT_S = 5.0
+
+
+def identity_check(login: Login) -> dict[str, Any]:
+    """Return the keyword arguments for `redis.Redis` that accept only servers of the login's own CA."""
+    if not login.secure or not login.ca or login.has_chosen_checks:
+        return {}
+    return {"redis_connect_func": partial(_check_and_log_in, login)}
+
+
+def is_node(certificate: Any) -> bool:
+    """Return whether a result of `getpeercert` names a comity node. No public CA signs such a name."""
+    from comity.server.certificates import NODE, identity_in
+
+    names = (certificate or {}).get("subjectAltName", ())
+    identity = identity_in(value for kind, value in names if kind == "URI")
+    return identity is not None and identity.kind == NODE
+
+
+def _check_and_log_in(login: Login, connection: Any) -> None:
+    certificate = socket_of(connection).getpeercert()
+    if not is_node(certificate) and certificate != _certificate_of_own_ca(login, connection):
+        raise redis.ConnectionError(
+            f"the server's certificate is not from {login.ca}; if it is from a public authority, "
+            "add ssl_check_hostname=true to the URL"
+        )
+    connection.on_connect()
+
+
+def _certificate_of_own_ca(login: Login, connection: Any) -> object:
+    """Return the server's certificate if the login's CA alone verifies it, as it may for a proxy."""
+    context = login.context
+    assert context is not None
+    try:
+        with (
+            socket.create_connection((connection.host, connection.port), HANDSHAKE_TIMEOUT_S) as plain,
+            context.wrap_socket(plain, server_hostname=connection.host) as secure,
+        ):
+            return secure.getpeercert()
+    except OSError:
+        return None
