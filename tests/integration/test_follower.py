@@ -437,3 +437,17 @@ def test_library_that_the_destination_does_not_list_is_deleted_or_reported(
         follower.submit(Ending())
         follower.run()
         assert (destination.function_list(), target.report.is_complete) == ([], True)
+
+
+def test_reconciling_writes_only_the_large_values_that_differ(source, socket_path, destination):
+    for key in ("same", "other"):
+        source.write("RPUSH", key, *(b"%1000d" % number for number in range(300)))
+    with following(source, socket_path) as (follower, target):
+        follower.turn(0)
+        destination.lset("other", 150, "wrong")
+        source.changes.databases.add(0)
+        follower.turn(0)
+        source.write("RPUSH", "same", "edit")
+        follower.turn(0)
+        assert target.report.keys == 3
+    assert destination.lrange("same", 0, -1) == [*destination.lrange("other", 0, -1), b"edit"]

@@ -51,6 +51,8 @@ class Reconciliation:
             if self._has_keys and (dump := _comparable(key, stored)):
                 batch.append((key, stored, dump))
                 size += len(key) + len(dump)
+            elif self._has_keys:
+                sender.replace_if_different(database, key, stored)
             else:
                 sender.replace(database, key, stored)
             if len(batch) >= COMPARED_KEYS or size >= COMPARED_BYTES:
@@ -75,7 +77,7 @@ class Reconciliation:
 
 
 def _comparable(key: bytes, stored: Stored) -> bytes:
-    """Return the DUMP payload of a value that is worth comparing, or b"". A large one is just written."""
+    """Return the DUMP payload of a value that can be compared in a batch, or b""."""
     if stored.rejection or not is_alive(stored):
         return b""
     try:

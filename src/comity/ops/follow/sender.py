@@ -14,6 +14,7 @@ from comity.ops.transfer.connection import Command, info_fields, is_error, is_un
 from comity.ops.transfer.payloads import spool, string_payload
 from comity.ops.transfer.report import NO_DATABASE
 from comity.ops.transfer.target import Target
+from comity.store.commands.patches import is_large
 from comity.store.errors import CommandError
 from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile
 from comity.store.rdb.flavors import Flavor
@@ -81,7 +82,11 @@ class Sender:
     def send(self, database: int, key: bytes, stored: Stored | None) -> None:
         """Bring a key that has changed up to date. Call `settle` before the source advances."""
         if (edits := self._edits.take(database, key, stored)) is None:
-            self.replace(database, key, stored)
+            # A leaderless source reports unchanged keys too, and such modes replace a large value in parts.
+            if stored and is_large(stored.cell[0]) and self._is_leaderless(database, key):
+                self.replace_if_different(database, key, stored)
+            else:
+                self.replace(database, key, stored)
             return
 
         def done(replies: list[Any] | None) -> None:
@@ -99,6 +104,21 @@ class Sender:
     def forget(self, database: int) -> None:
         """Assume nothing about the destination's keys of a database."""
         self._edits.forget(database)
+
+    def replace_if_different(self, database: int, key: bytes, stored: Stored) -> None:
+        """Read a key of any size from the destination, and write it unless it is equal."""
+        if (
+            not stored.rejection
+            and is_alive(stored)
+            and self._target.holds_cells(database, [(key, stored.cell)])[0]
+        ):
+            self._edits.track(database, key, stored)
+        else:
+            self.replace(database, key, stored)
+
+    def _is_leaderless(self, database: int, key: bytes) -> bool:
+        limits = self._target.limits
+        return limits.is_comity and not limits.supports_once(self._target.database_for(database) or 0, key)
 
     def replace(self, database: int, key: bytes, stored: Stored | None) -> None:
         """Write or delete a key, whatever the destination holds."""
