@@ -22,6 +22,7 @@ from comity.ops.transfer.target import Target
 from comity.store.types import element_transfer
 from comity.store.types.registry import TYPE_BY_NAME
 
+pytestmark = pytest.mark.slow
 LATER_MS = 1 << 42
 NUMBERS = " ".join(map(str, range(60)))
 VALUES = {
@@ -154,6 +155,23 @@ def test_user_without_a_permission_for_fencing_or_renaming_can_still_write(monke
         assert target.call(0, b"LRANGE", b"list", b"0", b"-1") == [b"a"]
 
 
+@pytest.mark.parametrize("mode", ["paxos", "primary-backup OPTION mode async"])
+def test_keyspace_whose_mode_the_writer_does_not_know_is_written(monkeypatch, mode):
+    MemoryConnections(cluster := started(1), monkeypatch)
+    with following(cluster) as target:
+        assert Client(cluster)(f"KEYSPACE CREATE k REPLICATION {mode}") == OK
+        target.put_commands(0, b"k:list", 0, [(b"RPUSH", b"k:list", b"a")])
+        assert target.call(0, b"LRANGE", b"k:list", b"0", b"-1") == [b"a"]
+
+
+def test_dry_run_does_not_delete_a_key_that_has_vanished_from_the_source(monkeypatch):
+    MemoryConnections(cluster := started(1), monkeypatch)
+    assert Client(cluster)("SET key kept") == OK
+    with connected(cluster, dry_run=True) as target:
+        target.put_commands(0, b"key", 0, [])
+        assert target.call(0, b"GET", b"key") == b"kept"
+
+
 def importing(cluster, source, _monkeypatch):
     with connected(cluster) as target:
         for key, cell in source.store.database(0).cells():  # A file or a server can be read only once.
@@ -184,7 +202,6 @@ def standing_by(cluster, source, monkeypatch):
         assert target.report.is_complete
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", [importing, restoring, undoing, standing_by])
 def test_bulk_write_finishes_whenever_its_node_stops(monkeypatch, source, small_parts, command):
     """The lost request reaches the cluster after everything else, as it can from a node that was frozen."""

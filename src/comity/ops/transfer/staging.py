@@ -60,10 +60,11 @@ class Staging:
         stem += _tags_by_slot()[slot_of(key)] if partition == HASH else b""
         self._database, self._key, self._exists = database, key, False
         self._name = _hidden_name(stem + self._token)
-        rehearsal = [(b"PEXPIRE", self._name, TTL_MS), *self._renaming(self._name, 0)]
+        # This has no effect, however late it arrives: the name stays, and the TTL is set again.
+        rehearsal = [*self._renaming(self._name, 0), (b"PEXPIRE", self._name, TTL_MS), (b"EXISTS", key)]
         patience = self._links.patience()
         while True:
-            replies = self._transact(rehearsal, b"DISCARD")
+            replies = self._transact(rehearsal)
             if not (error := next(filter(self._links.is_transient, replies), None)):
                 return not any(map(is_error, replies))
             patience.pause(error)
@@ -86,7 +87,7 @@ class Staging:
         """Replace the key, and return replies that have any errors."""
         if not self._exists:  # All its fields have expired.
             return self._delete(self._key)
-        replies = self._transact(self._renaming(self._key, expires_ms), b"EXEC")
+        replies = self._transact(self._renaming(self._key, expires_ms))
         if not isinstance(results := replies[-1], list):
             return replies
         if results[0] == 0:
@@ -99,8 +100,8 @@ class Staging:
         self._delete(self._name)
         self._token = secrets.token_hex(8).encode()
 
-    def _transact(self, commands: list[Command], end: bytes) -> list[Any]:
-        replies = self._links.receive(self._links.send(self._database, [(b"MULTI",), *commands, (end,)]))
+    def _transact(self, commands: list[Command]) -> list[Any]:
+        replies = self._links.receive(self._links.send(self._database, [(b"MULTI",), *commands, (b"EXEC",)]))
         if is_error(replies[-1]):
             self._links.close()  # The connection may still be queueing commands.
         return replies

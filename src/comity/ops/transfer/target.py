@@ -113,7 +113,7 @@ class Target:
     @property
     def only_database(self) -> int:
         """The selected database, if there is exactly one, as in a restore."""
-        (database,) = self._databases or ()
+        (database,) = list(self._databases or ())
         return database
 
     def wants(self, database: int, key: bytes) -> bool:
@@ -503,8 +503,9 @@ class Target:
                         database, key, self._write_in_chunks(database, key, expires_ms, again, attempt)
                     )
                 return
-        whole = list(self._replacing(key, expires_ms, first))
-        self._queue(database, key, whole, partial(self._record, database, key), size)
+        if not self.dry_run:  # It gets here if the value has vanished from the source.
+            whole = list(self._replacing(key, expires_ms, first))
+            self._queue(database, key, whole, partial(self._record, database, key), size)
 
     def _replacing(self, key: bytes, expires_ms: int, commands: Iterable[Command]) -> Iterator[Command]:
         """Return the commands that replace a key, in the form that the destination reads."""

@@ -16,6 +16,8 @@ BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20
 """A batch is sent once it has `BATCH_COMMANDS` commands or this many bytes."""
 MSET_KEYS = 100
+NEEDS_LOG = "CLIENT ONCE needs a log"
+"""Part of the error from a leaderless mode that the writer does not know as one, such as a plugin."""
 
 
 class Write(NamedTuple):
@@ -37,8 +39,8 @@ class PipelinedWriter:
         fenced, because its late twin would set the same one.
         """
         self._links, self._limits, self.fences_all = links, limits, fences_all
-        self._may_fence = True
-        """False once the destination has denied the user `CLIENT ONCE`."""
+        self._unfenced: set[bytes] = set()
+        """The keyspaces that have refused `CLIENT ONCE`, because of the user or of their mode."""
         self._can_merge = limits.is_comity
         """Whether to use MSET. It is given up once the destination has refused one."""
         self._database = 0
@@ -77,7 +79,7 @@ class PipelinedWriter:
             numbered = self._numbered(database, key, commands)
             replies = links.finish_writes(links.send(database, numbered))
             if numbered is not commands and all(map(_denies_fencing, replies)):
-                self._may_fence = False
+                self._unfenced.add(self._limits.keyspace_of(database, key))
                 continue
             errors = list(filter(links.is_transient, replies))
             if not errors or not (repeatable or (errors == replies and not any(map(is_unknown, errors)))):
@@ -129,7 +131,9 @@ class PipelinedWriter:
     def _numbered(self, database: int, key: bytes, commands: Sequence[Command]) -> Sequence[Command]:
         if not self.fences_all and len(commands) == 1 and commands[0][0] in (b"SET", b"MSET", b"RESTORE"):
             return commands
-        can_number = self._may_fence and self._limits.supports_once(database, key)
+        if self._unfenced and self._limits.keyspace_of(database, key) in self._unfenced:
+            return commands
+        can_number = self._limits.supports_once(database, key)
         return list(map(self._links.numbered, commands)) if can_number else commands
 
     def _settle(self) -> None:
@@ -159,4 +163,6 @@ class PipelinedWriter:
 
 
 def _denies_fencing(reply: Any) -> bool:
-    return is_error(reply) and reply_code(reply) == "NOPERM" and "'client" in str(reply).lower()
+    if not is_error(reply):
+        return False
+    return NEEDS_LOG in str(reply) or (reply_code(reply) == "NOPERM" and "'client" in str(reply).lower())

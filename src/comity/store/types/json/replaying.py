@@ -76,4 +76,6 @@ def _delete_part(database: Replayer, args: list[bytes]) -> bytes:
     reply = database.run(args)
     if database.expiry_ms(key) is None:
         database.replace(key, expires_ms, (b"JSON.SET", key, b"$", empty))
+        if not database.redis_version:
+            database.doubt(key, OTHER_RULES % args[0].decode())
     return reply
