@@ -11,7 +11,7 @@ from comity.formats.versions import WITH_REPAIR
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.peer_input import PeerHandler, decoding_handler
 from comity.node.repair.donor import Donor
-from comity.node.repair.groups import StoredGroup, catalogue_groups, configured_groups
+from comity.node.repair.groups import StoredGroup, catalogue_groups, configured_groups, may_supply
 from comity.node.repair.hooks import RepairHistory, RepairHooks
 from comity.node.repair.restorer import Restorer
 from comity.node.runtime import messages
@@ -238,7 +238,8 @@ class Repairs:
             if not group.is_restorable:
                 return group.rebuild_advice
             if not any(
-                group.number in offers.get(peer, ()) for peer in order.groups.get(group.number) or offers
+                group.number in offered and may_supply(peer, group.number, order, self._metadata.catalogue)
+                for peer, offered in offers.items()
             ):
                 return group.no_peer_advice
         if not order.groups and not self._keeps_quorum():

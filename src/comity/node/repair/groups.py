@@ -10,8 +10,19 @@ import msgspec
 from comity.keyspaces.catalogue import FIRST_GROUP_ID, Catalogue
 from comity.keyspaces.options import AnyProtocol
 from comity.node.groups.factory import ReplicaFactory, chartered_group_number, group_number
+from comity.node.runtime.repair_messages import RepairOrder
 from comity.protocols.byzantine.charter import read_charters
-from comity.replica import CoreContext, Members, Protocol, Record, Recovered, SeededRng, UnusableRecord, View
+from comity.replica import (
+    CoreContext,
+    Members,
+    NodeId,
+    Protocol,
+    Record,
+    Recovered,
+    SeededRng,
+    UnusableRecord,
+    View,
+)
 from comity.replica.logged import Appended, LoggedCore
 from comity.store.errors import REBUILD_ADVICE
 
@@ -84,6 +95,23 @@ def is_outdated(factory: ReplicaFactory, catalogue: Catalogue) -> bool:
     configured = {group.number for group in configured_groups(factory)}
     unknown = set(factory.wal.unclaimed_groups()) - configured
     return any(number >= FIRST_GROUP_ID + catalogue.numbers for number in unknown)
+
+
+def is_deleted(number: int, catalogue: Catalogue) -> bool:
+    """Return whether a group once was in the catalogue, and has been dropped or replaced by a migration."""
+    was_created = FIRST_GROUP_ID <= number < FIRST_GROUP_ID + catalogue.numbers
+    return was_created and all(spec.number != number for spec in catalogue.keyspaces.values())
+
+
+def may_supply(peer: NodeId, number: int, order: RepairOrder, catalogue: Catalogue) -> bool:
+    """Return whether a group may be copied from a peer. An order can name the nodes whose replicas agreed.
+    Once the group has moved away from all of them, its new replicas take their place.
+    """
+    agreeing = order.groups.get(number)
+    if not agreeing or peer in agreeing:
+        return True
+    nodes = next((spec.nodes for spec in catalogue.keyspaces.values() if spec.number == number), ())
+    return peer in nodes and set(nodes).isdisjoint(agreeing)
 
 
 def fits(node: int, group: StoredGroup, recovered: Recovered) -> bool:

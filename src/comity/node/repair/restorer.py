@@ -3,11 +3,15 @@
 A new engine takes each group from the old one if that is readable, and otherwise from a peer. The old engine
 is not changed. A single group is staged as another generation, like any snapshot. A crash at any point leaves
 the order in place, and the repair then starts again.
+
+A stopped node's catalogue does not advance, while its peers may split, move or drop a shard. When it cannot
+get a group, it reads a peer's catalogue. If the group has been deleted, it copies the metadata group instead.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Generator
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
@@ -16,7 +20,15 @@ from comity.keyspaces.catalogue import EMPTY, Catalogue, CatalogueDecoder
 from comity.node.control.metadata_group import MetadataGroup
 from comity.node.groups.factory import ReplicaFactory
 from comity.node.repair.download import Download
-from comity.node.repair.groups import StoredGroup, catalogue_groups, configured_groups, fits, is_outdated
+from comity.node.repair.groups import (
+    StoredGroup,
+    catalogue_groups,
+    configured_groups,
+    fits,
+    is_deleted,
+    is_outdated,
+    may_supply,
+)
 from comity.node.repair.hooks import RepairHooks
 from comity.node.runtime.repair_messages import (
     Chunk,
@@ -27,6 +39,7 @@ from comity.node.runtime.repair_messages import (
 )
 from comity.replica import NodeId, Protocol, Record, Recovered, View
 from comity.store.engines import Engine, layout
+from comity.store.engines.memory import MemoryEngine
 from comity.store.errors import EngineError, SnapshotError, StoreError
 from comity.store.persistence.meta import EMPTY as EMPTY_META
 from comity.store.persistence.meta import Meta, decode_meta, encode_meta
@@ -39,6 +52,8 @@ MAX_FAILURES = 5
 """After this many failed transfers of a group, the node gives up its turn and reports that it is waiting."""
 RETRY_NS = 10_000 * MILLISECOND_NS
 """The pause after a failure of this node's disk, before the repair starts again."""
+CATALOGUE_INTERVAL_NS = 5000 * MILLISECOND_NS
+"""How often a stopped node that cannot get a group reads a peer's catalogue."""
 
 Result = TypeVar("Result")
 Steps = Generator[None, None, Result]
@@ -65,6 +80,9 @@ class Restorer:
     _offers: dict[NodeId, tuple[int, dict[int, Position]]] = field(default_factory=dict)
     """The time and the content of each peer's last offer."""
     _download: Download | None = None
+    _peer_catalogue: Catalogue | None = None
+    """The catalogue that was last read from a peer."""
+    _catalogue_due_ns: int = 0
 
     def __post_init__(self) -> None:
         self.context = self.factory.context
@@ -117,8 +135,15 @@ class Restorer:
         catalogue = yield from self._restore_catalogue(default, target)
         # The groups that no peer can supply come first, so that a hopeless repair ends early.
         others += catalogue_groups(self.factory, catalogue)
+        deleted = []
         for group in sorted(others, key=lambda group: group.is_restorable):
-            yield from self._restore(group, target)
+            exists = yield from self._restore(group, target)
+            if not exists:
+                deleted.append(group.number)
+        # With its old catalogue, the node would start the replicas of these groups without their data.
+        while self.order.stops_node and not all(is_deleted(number, catalogue) for number in deleted):
+            yield from self._restore_from_peer(default, target)
+            catalogue = yield from self._job(partial(_catalogue_in, target))
         self.wanted = ()
         yield from self._job(target.sync)
         yield from self._job(self.hooks.finish)
@@ -134,30 +159,33 @@ class Restorer:
             yield from self._restore_from_peer(default, target)
         return (yield from self._job(partial(_catalogue_in, target)))
 
-    def _restore(self, group: StoredGroup, target: Engine) -> Steps[None]:
-        """Give `target` correct data of one group."""
+    def _restore(self, group: StoredGroup, target: Engine) -> Steps[bool]:
+        """Give `target` correct data of one group. Return False if the cluster has deleted the group."""
         if group.number not in self.order.groups:
             if target is self.hooks.source or (yield from self._carry_over(group, target)):
-                return
+                return True
             if not group.is_expected:
-                return
+                return True
             if group.number and group.is_restorable and self._fits_empty_state(group):
-                return  # The WAL has the whole log.
+                return True  # The WAL has the whole log.
         while not group.is_restorable:
+            if self._is_deleted(group):
+                return False
             self._wait(group.rebuild_advice)
+            yield from self._read_peer_catalogue(group)
             yield
-        yield from self._restore_from_peer(group, target)
+        return (yield from self._restore_from_peer(group, target))
 
-    def _restore_from_peer(self, group: StoredGroup, target: Engine) -> Steps[None]:
+    def _restore_from_peer(self, group: StoredGroup, target: Engine) -> Steps[bool]:
         self.wanted = (group.number,)
         failed: list[NodeId] = []
         while True:
             donor = yield from self._choose_donor(group, failed)
             if not donor:
-                return
+                return False
             if (yield from self._copy(group, donor, target)):
                 self.context.log_event("shard restored", group=group.name, donor=donor)
-                return
+                return True
             failed.append(donor)
             self._offers.pop(donor, None)
 
@@ -225,27 +253,60 @@ class Restorer:
         records = self.factory.wal.peek_recovered(group.number)
         return fits(self.context.node, group, Recovered(records=records))
 
+    # -- groups that move or disappear meanwhile
+
+    @property
+    def _catalogue(self) -> Catalogue:
+        return (self._peer_catalogue or EMPTY) if self.order.stops_node else self.metadata.catalogue
+
+    def _is_deleted(self, group: StoredGroup) -> bool:
+        if self.order.stops_node:
+            return is_deleted(group.number, self._catalogue)
+        return not self.factory.router.handles_of(group.number)
+
+    def _read_peer_catalogue(self, missing: StoredGroup) -> Steps[None]:
+        """If that is due, fetch the first chunk of the metadata group's snapshot, which has the catalogue."""
+        if not self.order.stops_node or not missing.number:
+            return
+        self.wanted = (0, missing.number)
+        if self.context.now_ns < self._catalogue_due_ns or not (offers := self._offers_of(0)):
+            return
+        donor = max(offers, key=offers.__getitem__)
+        download = self._download = Download(self.context, donor, 0, offers[donor].index)
+        while not (taken := download.take()) and self._offer_of(donor, 0):
+            yield
+        self._catalogue_due_ns = self.context.now_ns + CATALOGUE_INTERVAL_NS
+        if taken and (chunk := taken[0][1].chunk) is not None:
+            receiver = SnapshotReceiver(MemoryEngine(), 0)
+            with suppress(SnapshotError):
+                _stage(receiver, [(b"", chunk)], EMPTY_META.generation)
+                self._peer_catalogue = _catalogue_of(receiver.staged_meta())
+
     # -- from a peer
+
+    def _offers_of(self, number: int) -> dict[NodeId, Position]:
+        return {peer: at for peer in self._offers if (at := self._offer_of(peer, number))}
 
     def _offer_of(self, peer: NodeId, number: int) -> Position | None:
         at_ns, positions = self._offers.get(peer, (0, {}))
-        allowed = self.order.groups.get(number)
-        if self.context.now_ns - at_ns > DONOR_TIMEOUT_NS or (allowed and peer not in allowed):
+        is_allowed = may_supply(peer, number, self.order, self._catalogue)
+        if self.context.now_ns - at_ns > DONOR_TIMEOUT_NS or not is_allowed:
             return None
         return positions.get(number)
 
     def _choose_donor(self, group: StoredGroup, failed: list[NodeId]) -> Steps[NodeId]:
         """Wait for an offer and for this node's turn. Return the peer with the newest state, preferring those
-        that have not failed, or 0 if the group has been dropped.
+        that have not failed, or 0 if the group has been deleted.
         """
         since_ns = self.context.now_ns
-        while self.order.stops_node or self.factory.router.handles_of(group.number):
-            offers = {peer: at for peer in self._offers if (at := self._offer_of(peer, group.number))}
+        while not self._is_deleted(group):
+            offers = self._offers_of(group.number)
             if len(failed) >= MAX_FAILURES:
                 failed.clear()
                 self._wait(f"no peer has a state of {group.name} that is recent enough")
                 retry_ns = self.context.now_ns + DONOR_TIMEOUT_NS
                 while self.context.now_ns < retry_ns:
+                    yield from self._read_peer_catalogue(group)
                     yield
             elif offers:
                 self.wants_turn = True
@@ -253,6 +314,7 @@ class Restorer:
                     return max(offers, key=lambda peer: (peer not in failed, offers[peer]))
             elif self.context.now_ns - since_ns > DONOR_TIMEOUT_NS:
                 self._wait(group.no_peer_advice)
+                yield from self._read_peer_catalogue(group)
             yield
         return 0
 

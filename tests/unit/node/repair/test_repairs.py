@@ -22,7 +22,8 @@ from comity.protocols.primary_backup.terms import make_term
 from comity.replica import Recovered, View
 from comity.replica.logged import Entry
 from comity.replica.logged.recovery import base_record, entry_record
-from comity.simulator.runtime.repairs import SimulatedRepair
+from comity.simulator.runtime.repairs import DamagedEngine, SimulatedRepair
+from comity.store.engines import layout
 
 BAD_BLOCK = Damage("engine", "7.sst", "checksum mismatch", (0,))
 
@@ -30,9 +31,9 @@ BAD_BLOCK = Damage("engine", "7.sst", "checksum mismatch", (0,))
 class RepairingCluster(ScrubbingCluster):
     """Restarts a node within 100 ms when its repair asks for that."""
 
-    def __init__(self):
+    def __init__(self, nodes=3):
         self.machines, self.repairs, self.restarts, self.most_stopped = {}, {}, [], 0
-        super().__init__(3)
+        super().__init__(nodes)
 
     def repair_of(self, node):
         if node not in self.repairs:
@@ -78,8 +79,11 @@ class RepairingCluster(ScrubbingCluster):
         run_until(self.run, reason, "the repair waits")
         return reason()
 
-    def create(self, name, mode):
-        assert self.call(1, ("KEYSPACE", "CREATE", name, "REPLICATION", mode), within_ms=5000) == b"+OK\r\n"
+    def create(self, name, mode, *options):
+        assert (
+            self.call(1, ("KEYSPACE", "CREATE", name, "REPLICATION", mode, *options), within_ms=5000)
+            == b"+OK\r\n"
+        )
         assert self.call(1, ("SET", f"{name}:key", "value"), within_ms=1000) == b"+OK\r\n"
         return next(each.number for each in self.hosts[1].router.replicas.values() if each.number)
 
@@ -110,6 +114,46 @@ def test_differing_raft_shard_is_restored_while_the_node_serves_all_keys(cluster
     assert cluster.hosts[2].router.serving_handle(number) is cluster.hosts[2].router.replicas[number]
     assert cluster.call(2, ("GET", "orders:key"), within_ms=2000) == b"$5\r\nvalue\r\n"
     assert (cluster.most_stopped, cluster.hosts[2].wal.pinned) == (0, False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("mode", "damage", "change"),
+    [
+        ("raft", "unreadable", "ALTER orders SHARDS 2"),
+        ("raft", "differs", "DROP orders DELETE"),
+        ("raft", "differs", "ALTER orders REPLICAS 2 NODES 4,5"),
+        ("raft", "differs while serving", "ALTER orders SHARDS 2"),
+        ("raft", "differs while serving", "ALTER orders REPLICAS 2 NODES 4,5"),
+        ("chain", "differs", "ALTER orders REPLICATION raft"),
+        ("primary-backup", "differs", "ALTER orders REPLICAS 2 NODES 4,5"),
+        ("paxos", "unreadable", "DROP orders DELETE"),
+    ],
+)
+def test_repair_ends_although_its_shard_is_split_moved_or_dropped_meanwhile(mode, damage, change):
+    cluster = settled_cluster(RepairingCluster(5 if "NODES" in change else 3))
+    number = cluster.create("orders", mode, "NODES", "1,2,3")
+    cluster.scrub()
+    order = RepairOrder(reason=damage, stops_node=damage == "differs", groups={number: (1, 2)})
+    if damage == "unreadable":
+        content = dict(cluster.engines[3].scan(*layout.ALL_GROUPS))
+        cluster.machines[3].engine = DamagedEngine(content, layout.group_range(number))
+        order = RepairOrder(reason=damage, replaces_engine=True, groups={number: ()})
+    cluster.repairs[3].record(order)
+    cluster.machines[3].disk.full = True
+    cluster.restart(3)
+    cluster.run(3000)
+    assert cluster.call(1, ("KEYSPACE", *change.split()), within_ms=20_000) == b"+OK\r\n"
+
+    def has_left():
+        specs = cluster.hosts[1].metadata_group.catalogue.keyspaces.values()
+        return not any(spec.number == number and 1 in spec.nodes for spec in specs)
+
+    run_until(cluster.run, has_left, "the shard has left", 20_000)
+    cluster.machines[3].disk.full = False
+    cluster.until_repaired(3)
+    expected = b"$-1\r\n" if "DELETE" in change else b"$5\r\nvalue\r\n"
+    assert cluster.call(3, ("GET", "orders:key"), within_ms=5000) == expected
 
 
 def test_replicas_without_an_agreeing_majority_are_left_alone(cluster):
