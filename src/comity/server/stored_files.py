@@ -11,7 +11,8 @@ from typing import TYPE_CHECKING
 
 from comity.node.scrub.files import EngineFile, StoredFiles
 from comity.store.engines import layout
-from comity.store.engines.table_files import DamagedFileError, verify_manifest, verify_table
+from comity.store.engines.manifest import CURRENT_FILE, manifest_name, verify_manifest
+from comity.store.engines.table_files import DamagedFileError, verify_table
 from comity.system.calls import drop_cached_pages
 from comity.system.files import replace_file
 
@@ -20,6 +21,8 @@ if TYPE_CHECKING:
 
 PROGRESS_FILE = "scrub"
 READ_BYTES = 1 << 20
+NEWEST_TABLES = 32
+"""So many tables are looked up in the MANIFEST, because compactions append to it beyond its mark."""
 _DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 _ALL_GROUPS = range(1 << 32)
 
@@ -62,16 +65,25 @@ class DataDirectoryFiles(StoredFiles):
             for name, size, first, last in self._engine.table_files()
         ]
         try:
-            manifest = self._state / (self._state / "CURRENT").read_text().strip()
+            manifest = self._state / manifest_name(_read_uncached(self._state / CURRENT_FILE, 0, READ_BYTES))
             return [*tables, EngineFile(manifest.name, manifest.stat().st_size, _ALL_GROUPS)]
-        except (FileNotFoundError, ValueError):
-            return [*tables, EngineFile("CURRENT", 0, _ALL_GROUPS)]
+        except (FileNotFoundError, DamagedFileError):
+            return [*tables, EngineFile(CURRENT_FILE, 0, _ALL_GROUPS)]
 
     def verify_engine_file(self, file: EngineFile) -> Iterator[int]:
-        if file.name == "CURRENT":
-            raise DamagedFileError("the file or the MANIFEST that it names is missing")
-        verify = verify_table if file.name.endswith(".sst") else verify_manifest
-        return verify(_ReadAhead(self._state / file.name).read, file.size_bytes)
+        if file.name == CURRENT_FILE:
+            raise DamagedFileError("the file is damaged, or it or the MANIFEST that it names is missing")
+        path = self._state / file.name
+        if file.name.endswith(".sst"):
+            return verify_table(_ReadAhead(path).read, file.size_bytes)
+        # The file grows, so its size is taken after all that it must contain.
+        mark = self._engine.manifest_mark.for_manifest(file.name)
+        tables = sorted((each[:2] for each in self._engine.table_files()), key=lambda at: (len(at[0]), at))
+        try:
+            size = path.stat().st_size
+        except FileNotFoundError:
+            raise DamagedFileError("the file is missing") from None
+        return verify_manifest(_ReadAhead(path).read, size, mark, tables[-NEWEST_TABLES:])
 
     def read_segment(self, name: str, offset: int, size: int) -> bytes:
         return _read_uncached(self._wal / name, offset, size)

@@ -17,6 +17,7 @@ import os
 import time
 from collections.abc import Generator, Iterable, Iterator, Sequence
 from itertools import chain, islice
+from pathlib import Path
 from typing import cast
 
 import msgspec
@@ -42,6 +43,8 @@ from comity.store.engines.compaction import (
     background_errors,
     has_backlog,
 )
+from comity.store.engines.manifest import Mark, advance_mark, verify_before_opening
+from comity.store.engines.table_files import DamagedFileError
 from comity.store.errors import REBUILD_ADVICE, EngineError
 from comity.system.calls import file_calls, flush_drive_cache, set_thread_priority, trim_heap
 from comity.system.limits import scaled_cache_bytes
@@ -193,6 +196,7 @@ class RocksEngine:
         self._write_options = WriteOptions()
         self._write_options.disable_wal = True  # type: ignore[method-assign, assignment]
         self._write_options.no_slowdown = True
+        self.manifest_mark = Mark()
         self._database: Rdict | None = self._open()
         if not self._compaction.has_large_disk:
             self._flush_bytes = min(flush_bytes, 2 * self._compaction.table_bytes)
@@ -200,6 +204,7 @@ class RocksEngine:
     def _open(self) -> Rdict:
         try:
             os.makedirs(self.path, exist_ok=True)
+            verify_before_opening(Path(self.path))
             self._compaction = CompactionPolicy(self.path)
             self._block_cache = BlockCache(self._block_cache_bytes)
             options = _options(self._block_cache.cache, self._open_tables, self._compaction)
@@ -210,7 +215,11 @@ class RocksEngine:
         except Exception as error:
             raise _engine_error(error, self.path) from error
         _lower_thread_priority()
+        self._advance_mark()
         return database
+
+    def _advance_mark(self) -> None:
+        self.manifest_mark = advance_mark(Path(self.path), self.manifest_mark)
 
     @property
     def block_cache_bytes(self) -> int:
@@ -397,6 +406,7 @@ class RocksEngine:
             raise self._enter_read_only(error) from error
         self._written_bytes = 0
         self._unsynced_writes = []
+        self._advance_mark()
         self._block_cache.rebalance(database)
 
     @property
@@ -474,6 +484,7 @@ class RocksEngine:
             time.sleep(SLICE_PAUSE_SECONDS)
         with contextlib.suppress(Exception):  # Closing repeats any earlier write error.
             database.close()
+            self._advance_mark()
 
 
 def _size_of(puts: Puts) -> int:
@@ -561,8 +572,10 @@ def _engine_error(error: Exception, path: str) -> EngineError:
             "stop that process, or give this one another directory",
             damage=True,
         )
-    if text.startswith(("Corruption", "Invalid argument", "Not found")) or any(
-        phrase in text for phrase in ("does not exist", "No such file")
+    if (
+        isinstance(error, DamagedFileError)
+        or text.startswith(("Corruption", "Invalid argument", "Not found"))
+        or any(phrase in text for phrase in ("does not exist", "No such file"))
     ):
         return EngineError(
             f"the database is damaged or was not created by comity ({text})",

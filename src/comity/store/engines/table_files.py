@@ -1,4 +1,4 @@
-"""Verifies the checksums in RocksDB's files, which rocksdict has no call for.
+"""Verifies the checksums in RocksDB's tables, which rocksdict has no call for.
 
 A scan of the database would not do: it takes blocks from the cache, and skips filters, indexes and deleted
 ranges. A table (SST file) is a sequence of blocks, each followed by a compression type and a checksum. Its
@@ -25,8 +25,6 @@ _TRAILER_BYTES = 5
 _CRC32C, _XXH3 = 1, 4
 _UNCOMPRESSED, _LZ4 = 0, 4
 _TWO_LEVEL_INDEX = 2
-_MANIFEST_BLOCK_BYTES = 32 << 10
-_MANIFEST_HEADER = Struct("<IHB")
 
 
 class DamagedFileError(Exception):
@@ -70,25 +68,14 @@ def verify_table(read: Read, size: int) -> Iterator[int]:
         yield from (len(block(handle)) for handle in _indexed_blocks(_contents(data)))
 
 
-def verify_manifest(read: Read, size: int) -> Iterator[int]:
-    """Verify the records in the first `size` bytes of a MANIFEST. The last one may still be incomplete."""
-    for start in range(0, size, _MANIFEST_BLOCK_BYTES):
-        data, at = read(start, min(_MANIFEST_BLOCK_BYTES, size - start)), 0
-        while at + _MANIFEST_HEADER.size <= len(data):
-            checksum, length, _ = _MANIFEST_HEADER.unpack_from(data, at)
-            end = at + _MANIFEST_HEADER.size + length
-            if len(data) < end <= _MANIFEST_BLOCK_BYTES:
-                return
-            if _checksum(_CRC32C, data[at + _MANIFEST_HEADER.size - 1 : end]) != checksum:
-                raise DamagedFileError(f"checksum mismatch in the record at offset {start + at}")
-            at = end
-        yield len(data)
-
-
 def _checksum(checksum_type: int, data: bytes) -> int:
     if checksum_type == _XXH3:
         return (xxh3_64_intdigest(data[:-1]) ^ data[-1] * 0x6B9083D9) & 0xFFFFFFFF
-    crc = crc32c(data)
+    return masked_crc(crc32c(data))
+
+
+def masked_crc(crc: int) -> int:
+    """Return a CRC-32C in the form in which RocksDB stores it."""
     return ((crc >> 15 | crc << 17) + 0xA282EAD8) & 0xFFFFFFFF
 
 
