@@ -13,7 +13,11 @@ from urllib.parse import unquote, urlsplit
 
 from comity.backup.errors import BackupError, TargetError
 from comity.security.redaction import redact_url
-from comity.system.files import DRAFT_SUFFIX, replace_file
+from comity.system.files import (
+    DRAFT_SUFFIX,
+    make_directory,
+    replace_file,
+)
 
 
 class Target(Protocol):
@@ -68,7 +72,7 @@ class Folder:
     def put(self, name: str, data: bytes) -> None:
         with _as_target_error(self.url):
             if not self._directory_created:
-                self.path.mkdir(0o700, parents=True, exist_ok=True)
+                make_directory(self.path, 0o700)
                 self._directory_created = True
             replace_file(self.path / name, data)
 

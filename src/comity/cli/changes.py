@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from enum import StrEnum
+from io import UnsupportedOperation
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -25,7 +26,7 @@ from comity.ops.login import current
 from comity.ops.redis_connection import database_in, explain_error, resolve_url
 from comity.ops.server_identity import identity_check
 from comity.parsing.files import MAX_SETTINGS_BYTES, read_text
-from comity.system.files import replace_file
+from comity.system.files import replace_file, sync_if_possible
 
 
 class Start(StrEnum):
@@ -91,6 +92,8 @@ def _print_pages(pages: Iterable[Page], cursor_file: Path | None, saved: str | N
         sys.stdout.write("".join(json.dumps(_json_fields(change)) + "\n" for change in page.changes))
         sys.stdout.flush()
         if cursor_file is not None and page.cursor != saved:
+            with suppress(UnsupportedOperation):
+                sync_if_possible(sys.stdout.fileno())  # A power cut must not keep the cursor but lose lines.
             try:
                 replace_file(cursor_file, f"{page.cursor}\n".encode())
             except OSError as error:

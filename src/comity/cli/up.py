@@ -217,23 +217,26 @@ def _prepare_tls_secrets(data: Path, numbers: list[int], host: str) -> Path:
 
     path, members = data / "secrets", [current_node_id(data, place) for place in numbers]
     hosts = list(dict.fromkeys([host.strip("[]"), "localhost", "127.0.0.1", "::1"]))
+
+    def keep_secrets(password: str) -> None:
+        replace_file(path / pki_dir.ADMIN_PASSWORD_FILE, password.encode())
+        if not any((data / f"node-{node}").exists() for node in numbers):
+            replace_file(data / DISK_KEY_FILE, token_hex(32).encode())
+        else:
+            print_status(
+                "if this cluster already has users, the generated password will not work; write the "
+                f"admin password to {path / pki_dir.ADMIN_PASSWORD_FILE}"
+            )
+
     try:
         if (path / tls.CA_CERTIFICATE_FILE).exists():
             kept = pki_dir.PkiDirectory(path)
             for node in members:
-                if not (path / f"node-{node}").exists():
+                if not (path / f"node-{node}" / tls.CERTIFICATE_FILE).exists():
                     kept.issue_node(node, hosts)
             kept.renew()
         else:
-            _, password = pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts))
-            replace_file(path / pki_dir.ADMIN_PASSWORD_FILE, password.encode())
-            if not any((data / f"node-{node}").exists() for node in numbers):
-                replace_file(data / DISK_KEY_FILE, token_hex(32).encode())
-            else:
-                print_status(
-                    "if this cluster already has users, the generated password will not work; write the "
-                    f"admin password to {path / pki_dir.ADMIN_PASSWORD_FILE}"
-                )
+            pki_dir.create_pki_directory(path, "comity", dict.fromkeys(members, hosts), keep_secrets)
         if not (data / DISK_KEY_FILE).exists():
             print_status(f"the data in {data} is NOT encrypted at rest, because it was created without a key")
         password = read_password(path / pki_dir.ADMIN_PASSWORD_FILE)

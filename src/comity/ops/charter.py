@@ -27,7 +27,10 @@ from comity.protocols.byzantine.messages import DoubleVote
 from comity.protocols.byzantine.signatures import KEY_BYTES, public_key_of
 from comity.server.charters import read_charter_file, read_signing_key_file
 from comity.server.config import ServerConfig
-from comity.system.files import replace_file
+from comity.system.files import (
+    make_directory,
+    replace_file,
+)
 
 ACTIVATE_TIMEOUT_S = 20.0
 MEMBERS_SYNTAX = "1=PEER/REDIS,2=PEER/REDIS,... as for comity serve"
@@ -67,7 +70,7 @@ def create_charter(
     path = directory / f"{_safe_file_name(name)}.charter"
     if name == DEFAULT or path.exists():
         raise CharterError(f"keyspace {name!r} already exists; choose another name, or amend its charter")
-    directory.mkdir(parents=True, exist_ok=True)
+    make_directory(directory)
     charter = Charter(
         name=name,
         identity=secrets.token_bytes(KEY_BYTES),

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 from comity.security.chain import INITIAL_DIGEST, ChainedLine, Line, append_to_chain, read
 from comity.security.ciphers import Cipher
 from comity.system.calls import file_calls
+from comity.system.files import make_directory, sync_directory
 
 MAX_FILE_BYTES = 16 << 20
 TAIL_READ_BYTES = 1 << 16
@@ -61,7 +62,7 @@ class AuditLog:
 
     def _open(self) -> None:
         """Reopen the last file, or start a new one if it is full."""
-        os.makedirs(self.directory, mode=0o750, exist_ok=True)
+        make_directory(self.directory, 0o750)
         names = files_in(self.directory)
         for name in reversed(names if not self.head[0] else []):
             last = None
@@ -75,6 +76,7 @@ class AuditLog:
         path = os.path.join(self.directory, name)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o640)
         self._size = self._truncate_torn_line()
+        sync_directory(self.directory)
         self._remove_oldest(names)
 
     def _truncate_torn_line(self) -> int:

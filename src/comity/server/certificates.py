@@ -197,6 +197,12 @@ def describe(certificate: bytes) -> CertificateInfo:
 # -- revocation
 
 
+def is_matching(pair: CertificatePair) -> bool:
+    """Return whether a certificate is for this private key. Raises `ValueError` if either is invalid."""
+    certified = x509.load_pem_x509_certificate(pair.certificate).public_key()
+    return certified == _load_private_key(pair.key).public_key()
+
+
 def revoke(by: CertificatePair, serials: Iterable[str], now: datetime) -> bytes:
     """Return a certificate revocation list (CRL) with these serial numbers, signed by the CA, in PEM."""
     issuer = x509.load_pem_x509_certificate(by.certificate)

@@ -32,7 +32,12 @@ from comity.server.errors import CorruptDataError, DataDirectoryError
 from comity.server.replacement import read_replacement
 from comity.store.errors import REBUILD_ADVICE
 from comity.system.calls import file_calls, holds_lock_file
-from comity.system.files import DRAFT_SUFFIX, replace_file, sync_directory
+from comity.system.files import (
+    DRAFT_SUFFIX,
+    make_directory,
+    replace_file,
+    sync_directory,
+)
 
 FORMAT = 1
 """The version of the data directory's layout, which its identity file records."""
@@ -40,6 +45,8 @@ _IDENTITY = "identity.json"
 _LOCK = "lock"
 SCRATCH_PREFIX = ".comity-scratch-"
 """The prefix of the temporary directory in which a restore or recovery builds a node's files."""
+BEFORE_RECOVERY_PREFIX = "before-recovery-"
+"""The prefix of the directory in which a recovery keeps the old files."""
 _SEGMENT_SUFFIX = ".wal"
 _SEGMENT_DIGITS = 20
 FLUSH_DISK_DIVISOR = 64
@@ -105,6 +112,19 @@ def durable_sequence_in(path: str) -> int:
         return 0
 
 
+def is_unused(path: str) -> bool:
+    """Return whether a directory has no log and no storage engine, as after an interrupted first start."""
+    for name in "wal", "state":
+        try:
+            if os.listdir(os.path.join(path, name)):
+                return False
+        except FileNotFoundError:
+            continue
+        except OSError:
+            return False
+    return not durable_sequence_in(path)
+
+
 def lock_holder(path: str, lock_name: str = _LOCK) -> int:
     """Return the pid of the process that has a data directory's lock file open, or 0.
 
@@ -134,8 +154,6 @@ class DataDirectory:
         self.durable_sequence_path = os.path.join(self.path, "written")
         """The file with the sequence number of a WAL frame that is known to be durable."""
         self._lock_fd = -1
-        self.created = False
-        """Whether this is the first time the directory is used."""
         self.name = ""
         """A random ID that distinguishes this directory from any other of the same node; "" if an earlier
         release created the directory without one.
@@ -262,7 +280,7 @@ class DataDirectory:
 
     def _create_directory(self) -> None:
         try:
-            os.makedirs(self.path, mode=0o750, exist_ok=True)
+            make_directory(self.path, 0o750)
         except (FileExistsError, NotADirectoryError) as error:
             raise DataDirectoryError(
                 f"data directory {self.path} is not a directory", "choose another with --data"
@@ -294,6 +312,8 @@ class DataDirectory:
             )
 
     def _advice_for_other_files(self, names: list[str]) -> str:
+        if any(name.startswith(BEFORE_RECOVERY_PREFIX) for name in names):
+            return "`comity recover` was interrupted; run it again"
         if any(name.startswith(SCRATCH_PREFIX) for name in names):
             return "a restore into it is running or was interrupted; wait for it, or run it again"
         if nodes := [name for name in names if identity_of(os.path.join(self.path, name))]:
@@ -350,7 +370,6 @@ class DataDirectory:
         except FileNotFoundError:
             self.name = secrets.token_hex(16)
             self._write_identity(path, {**mine, "name": self.name, **began.as_json()})
-            self.created = True
             return
         except OSError as error:
             raise self._unusable_error(path, error) from error
@@ -395,8 +414,7 @@ class DataDirectory:
             if os.path.isdir(path):
                 continue
             try:
-                os.mkdir(path, 0o750)
-                sync_directory(self.path)
+                make_directory(path, 0o750)
             except OSError as error:
                 raise self._unusable_error(path, error) from error
 

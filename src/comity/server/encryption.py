@@ -11,18 +11,23 @@ from __future__ import annotations
 import asyncio
 import base64
 import binascii
+import fcntl
 import json
 import os
 import secrets
 import shlex
 import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 from comity.parsing import MAX_KEY_BYTES, read_text
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, KeyCommandError, SettingsError, StartError
-from comity.system.files import replace_file
+from comity.system.files import (
+    make_durable,
+    replace_file,
+)
 
 KEYS_FILE = "keys.json"
 NAMES_KEY_BYTES = 64
@@ -35,12 +40,16 @@ KEY_SOURCE_SYNTAX = "file:PATH, env:NAME or command:COMMAND"
 
 
 def load_master_key(source: str) -> bytes:
-    """Load the 32-byte master key, in hex or base64, from `source`. Raises `SettingsError`."""
+    """Load the 32-byte master key, in hex or base64, from `source`. Raises `SettingsError`.
+
+    A key file is synced, because data that is encrypted with a new key must not outlive it in a power cut.
+    """
     kind, _, rest = source.partition(":")
     failure = KeyCommandError if kind == "command" else SettingsError
     try:
         if kind == "file":
             text = read_text(rest, MAX_KEY_BYTES)
+            make_durable(rest)
         elif kind == "env":
             text = os.environ.get(rest, "")
         elif kind == "command" and rest.strip():
@@ -82,6 +91,8 @@ class DataKeys:
         self._source = source
         self._ciphers: list[Cipher] = []
         """The ciphers handed out so far, which receive the new keys after a rotation."""
+        self._stored = b""
+        """The contents of the key file when it was last read or written."""
         if not os.path.exists(self.path):
             if not created:
                 raise DataDirectoryError(
@@ -97,8 +108,9 @@ class DataKeys:
     def _read(self, master_key: bytes = b"") -> None:
         outer = _cipher_of(master_key or load_master_key(self._source))
         try:
-            with open(self.path, encoding="utf-8") as file:
-                found: dict[str, Any] = json.load(file)
+            self._stored = Path(self.path).read_bytes()
+            make_durable(self.path)  # A rotation may have renamed the file, and not yet synced its directory.
+            found: dict[str, Any] = json.loads(self._stored)
             opened = {
                 name: outer.decrypt(base64.b64decode(encrypted), name.encode())
                 for name, encrypted in found.items()
@@ -122,7 +134,8 @@ class DataKeys:
         encrypted = {
             name: base64.b64encode(outer.encrypt(key, name.encode())).decode() for name, key in held.items()
         }
-        replace_file(self.path, json.dumps(encrypted).encode() + b"\n")
+        self._stored = json.dumps(encrypted).encode() + b"\n"
+        replace_file(self.path, self._stored)
 
     def cipher(self) -> Cipher:
         """Return a new cipher with its own nonce prefix. It picks up rotated data keys while the key file is
@@ -143,8 +156,20 @@ class DataKeys:
                 f"{self.path} has reached the limit of {MAX_KEYS} data keys",
                 "rebuild the node from the other nodes with comity rebuild",
             )
-        self._keys[number] = secrets.token_bytes(KEY_BYTES)
-        self._write(load_master_key(to or self._source))
+        master_key = load_master_key(to or self._source)
+        if to.startswith("command:"):
+            os.sync()  # The command may have read the key from a new file.
+        lock = os.open(os.path.dirname(self.path), os.O_RDONLY)
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            if Path(self.path).read_bytes() != self._stored:  # The node may already use that rotation's key.
+                raise DataDirectoryError(
+                    f"another rotation has just changed {self.path}", "run this command again"
+                )
+            self._keys[number] = secrets.token_bytes(KEY_BYTES)
+            self._write(master_key)
+        finally:
+            os.close(lock)
         return number
 
     async def watch(self, note: Callable[..., None]) -> None:

@@ -21,7 +21,7 @@ from comity.node.control.join_tokens import key_id, key_id_in
 from comity.replica import Member
 from comity.server.cluster_key import KEY_FILE_NAME, ClusterKeyFile
 from comity.server.config import ServerConfig
-from comity.server.datadir import identity_of
+from comity.server.datadir import identity_of, is_unused
 from comity.server.errors import DataDirectoryError, SettingsError
 from comity.server.listener import split_address
 from comity.server.replacement import read_replacement
@@ -41,7 +41,8 @@ async def choose_cluster_key(settings: ServerConfig, tls: Tls | None) -> Cluster
         return secret
     wanted = key_id_in(settings.invitation)
     successor = read_replacement(settings.data) if settings.engine != "memory" else None
-    if settings.engine != "memory" and identity_of(settings.data) and (successor is None or successor.begun):
+    has_data = settings.engine != "memory" and identity_of(settings.data) and not is_unused(settings.data)
+    if has_data and (successor is None or successor.begun):
         secret.use_directory(settings.data)
         if wanted and secret.text and key_id(secret.text) != wanted:
             raise DataDirectoryError(

@@ -28,7 +28,7 @@ from comity.server.ballast import BallastFile
 from comity.server.bootstrap_wait import hold_until_members_are_known
 from comity.server.certificates import NODE, Identity
 from comity.server.config import ANY_PORT, ServerConfig
-from comity.server.datadir import Bootstrap, DataDirectory, read_bootstrap
+from comity.server.datadir import Bootstrap, DataDirectory, is_unused, read_bootstrap
 from comity.server.driver import AsyncioDriver
 from comity.server.encryption import DataKeys, is_encrypted, load_master_key
 from comity.server.errors import CorruptDataError, DataDirectoryError, SettingsError, StartError
@@ -359,7 +359,9 @@ class Node:
         master_key = load_master_key(source) if source else b""
         directory = self._directory = DataDirectory(self.settings.data, config.cluster, config.node, began)
         if source:
-            self._keys = DataKeys(directory.path, source, created=directory.created, master_key=master_key)
+            self._keys = DataKeys(
+                directory.path, source, created=is_unused(directory.path), master_key=master_key
+            )
         elif is_encrypted(directory.path):
             raise DataDirectoryError(f"{directory.path} is encrypted", "pass its key with --encryption-key")
         try:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
@@ -23,7 +23,11 @@ from comity.security.passwords import argon2_hash
 from comity.server import certificates, tls
 from comity.server.certificates import DEFAULT_VALIDITY_DAYS, NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
-from comity.system.files import hand_over, replace_file
+from comity.system.files import (
+    hand_over,
+    make_directory,
+    replace_file,
+)
 
 CA_KEY_FILE = "ca.key"
 ISSUED_FILE = "issued.json"
@@ -52,10 +56,11 @@ class IssuedCertificate(NamedTuple):
 class PkiDirectory:
     """Issues, renews and revokes certificates with the CA in a PKI directory."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, authority: CertificatePair | None = None) -> None:
+        """`authority` is the CA of a directory that is being created."""
         self.path = path
         try:
-            self.authority = CertificatePair(
+            self.authority = authority or CertificatePair(
                 read_pem(path / tls.CA_CERTIFICATE_FILE), read_pem(path / CA_KEY_FILE)
             )
             found = json.loads(read_json(path / ISSUED_FILE, MAX_LIST_FILE_BYTES))
@@ -96,24 +101,20 @@ class PkiDirectory:
     def issue_node(self, node: int, hosts: Sequence[str], days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a node's certificate, and return the directory that now holds it and the shared secrets."""
         directory = self.path / f"node-{node}"
-        directory.mkdir(mode=0o700, exist_ok=True)
+        make_directory(directory, 0o700)
         hand_over(directory, self.path)
         signed = self._sign(Identity(self.cluster, NODE, str(node)), days, hosts)
-        # Write the certificate last. A node that reloads in between finds a mismatched pair and keeps the old
-        # one.
-        replace_file(directory / tls.PRIVATE_KEY_FILE, signed.key)
-        replace_file(directory / tls.CERTIFICATE_FILE, signed.certificate)
         replace_file(directory / tls.CA_CERTIFICATE_FILE, self.authority.certificate)
         for name in (tls.CLUSTER_KEY_FILE, tls.USERS_FILE, tls.REVOCATION_LIST_FILE):
             if (self.path / name).exists():
                 replace_file(directory / name, (self.path / name).read_bytes())
+        _replace_pair(directory / tls.CERTIFICATE_FILE, signed)
         return directory
 
     def issue_user(self, name: str, days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a client certificate that authenticates as this user, and return its path."""
         signed = self._sign(Identity(self.cluster, USER, name), days, ())
-        replace_file(self.path / f"user-{name}.key", signed.key)
-        replace_file(self.path / f"user-{name}.crt", signed.certificate)
+        _replace_pair(self.path / f"user-{name}.crt", signed)
         return self.path / f"user-{name}.crt"
 
     def renew(self, within_days: int = RENEW_DAYS) -> list[IssuedCertificate]:
@@ -121,13 +122,26 @@ class PkiDirectory:
         records of the old certificates.
         """
         last = {(each.kind, each.name): each for each in self.issued if not each.revoked}
-        due = [each for each in last.values() if each.ends_s - time.time() < within_days * 86_400]
+        due = [
+            each for each in last.values() if self._installed_end_s(each) - time.time() < within_days * 86_400
+        ]
         for each in due:
             if each.kind == NODE:
                 self.issue_node(int(each.name), each.hosts)
             else:
                 self.issue_user(each.name)
         return due
+
+    def _installed_end_s(self, last: IssuedCertificate) -> int:
+        """Return when a subject's certificate expires. An interrupted renewal has recorded `last`, but left
+        an earlier one in the file.
+        """
+        name = f"node-{last.name}/{tls.CERTIFICATE_FILE}" if last.kind == NODE else f"user-{last.name}.crt"
+        try:
+            serial = certificates.describe(read_pem(self.path / name)).serial
+        except (OSError, ValueError):  # The file has been handed out.
+            return last.ends_s
+        return min(each.ends_s for each in self.issued if each.serial in (serial, last.serial))
 
     def revoke(self, which: str) -> list[IssuedCertificate]:
         """Revoke one certificate by its serial number, or all certificates of a subject such as `user ann`.
@@ -144,21 +158,36 @@ class PkiDirectory:
             raise KeyError(which)
         known = {each.serial: each for each in revoked}
         self.issued = [known.get(each.serial, each) for each in self.issued]
-        self._write_issued()
         serials = [each.serial for each in self.issued if each.revoked]
         now = datetime.fromtimestamp(time.time(), UTC)
         crl = certificates.revoke(self.authority, serials, now)
         for directory in (self.path, *self.path.glob("node-*")):
             replace_file(directory / tls.REVOCATION_LIST_FILE, crl)
+        self._write_issued()  # Last, so that an interrupted revocation can be repeated.
         return revoked
 
 
+def _replace_pair(certificate: Path, pair: CertificatePair) -> None:
+    """Replace a certificate and its key, so that `certificate_in_use` matches the key after each step."""
+    pending = Path(f"{certificate}{tls.PENDING_SUFFIX}")
+    if tls.certificate_in_use(certificate) == pending:
+        replace_file(certificate, pending.read_bytes())
+    replace_file(pending, pair.certificate)
+    replace_file(certificate.with_suffix(".key"), pair.key)
+    replace_file(certificate, pair.certificate)  # Unlike a move, this keeps the owner and the mode.
+    pending.unlink()
+
+
 def create_pki_directory(
-    path: Path, cluster: str, nodes: Mapping[int, Sequence[str]]
+    path: Path,
+    cluster: str,
+    nodes: Mapping[int, Sequence[str]],
+    keep_password: Callable[[str], None] = lambda _: None,
 ) -> tuple[PkiDirectory, str]:
     """Create a PKI directory with an admin user. Return it and that user's password.
 
-    Raises `SettingsError` if the directory already has a CA.
+    The CA's certificate is written last, after `keep_password` has returned, so that an interrupted call can
+    be repeated. Raises `SettingsError` if the directory already has that certificate.
     """
     if (path / tls.CA_CERTIFICATE_FILE).exists():
         raise SettingsError(
@@ -166,7 +195,7 @@ def create_pki_directory(
             "manage it with comity certs, or use another directory",
         )
     try:
-        path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_directory(path, 0o700)
     except OSError as error:
         raise SettingsError(f"cannot create {path}: {error.strerror}") from error
     authority = certificates.create_authority(cluster, datetime.fromtimestamp(time.time(), UTC))
@@ -179,8 +208,9 @@ def create_pki_directory(
     )
     replace_file(path / tls.CLUSTER_KEY_FILE, secrets.token_hex(32).encode() + b"\n")
     replace_file(path / tls.USERS_FILE, users.encode())
-    replace_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
-    pki = PkiDirectory(path)
+    pki = PkiDirectory(path, authority)
     for node, hosts in nodes.items():
         pki.issue_node(node, hosts)
+    keep_password(password)
+    replace_file(path / tls.CA_CERTIFICATE_FILE, authority.certificate)
     return pki, password

@@ -18,7 +18,10 @@ from comity.node.repair.hooks import RepairHistory
 from comity.node.runtime.repair_messages import RepairOrder
 from comity.server.errors import CorruptDataError
 from comity.store.engines import Engine
-from comity.system.files import replace_file, sync_directory
+from comity.system.files import (
+    move,
+    replace_file,
+)
 from comity.units import MIB
 
 REPAIR_FILE = "repair.json"
@@ -127,11 +130,9 @@ class RepairFiles:
         """Move the old engine aside and the new one into its place. This can resume after a crash."""
         if self._new_state.exists():
             if not self._evidence.exists():
-                self._state.rename(self._evidence)
-                sync_directory(self._directory)
+                move(self._state, self._evidence)
             shutil.rmtree(self._state, ignore_errors=True)  # A start recreates it empty.
-            self._new_state.rename(self._state)
-            sync_directory(self._directory)
+            move(self._new_state, self._state)
         self._complete()
 
     def _complete(self) -> None:

@@ -12,7 +12,11 @@ from pathlib import Path
 import msgspec
 
 from comity.server.errors import CorruptDataError
-from comity.system.files import replace_file, sync_directory
+from comity.system.files import (
+    make_directory,
+    move,
+    replace_file,
+)
 
 REPLACEMENT_FILE = "successor.json"
 DAMAGED_DIR_PREFIX = "damaged-"
@@ -57,17 +61,15 @@ class Replacement(msgspec.Struct, frozen=True, kw_only=True):
     def move_old_files_aside(self, directory: Path) -> None:
         """Move the damaged files to a subdirectory. This can resume after a crash. Raises `OSError`."""
         aside = directory / f"{DAMAGED_DIR_PREFIX}{self.replaces}"
-        aside.mkdir(0o750, exist_ok=True)
+        make_directory(aside, 0o750)
         for name in FILES_MOVED_ASIDE:
             if os.path.lexists(directory / name):
-                (directory / name).rename(aside / name)
+                move(directory / name, aside / name)
         # Without TLS, the cluster supplies the key again. With TLS, this may be the machine's only copy.
         if not self.invitation and (directory / "cluster.key").exists():
-            (directory / "cluster.key").rename(aside / "cluster.key")
-        sync_directory(aside)
+            move(directory / "cluster.key", aside / "cluster.key")
         if not any(aside.iterdir()):  # The disk was new.
             aside.rmdir()
-        sync_directory(directory)
         msgspec.structs.replace(self, begun=True).write(directory)
 
 

@@ -16,11 +16,13 @@ import os
 import ssl
 import time
 from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
 from typing import Any
 
 from comity.parsing import read_pem
 from comity.server import certificates
-from comity.server.certificates import NODE, USER, Identity
+from comity.server.certificates import NODE, USER, CertificatePair, Identity
 from comity.server.errors import SettingsError
 from comity.units import DAY_S
 
@@ -34,6 +36,18 @@ CLUSTER_KEY_FILE, USERS_FILE = "cluster.key", "users.acl"
 POLL_INTERVAL_S = 1.0
 EXPIRY_WARNING_S = 21 * 86_400
 """A daily warning is logged when the certificate expires within this time."""
+PENDING_SUFFIX = ".pending"
+"""A renewal keeps the new certificate under this suffix while it replaces the private key."""
+
+
+def certificate_in_use(certificate: Path) -> Path:
+    """Return `certificate`, or the pending one if an unfinished renewal has already replaced the key."""
+    pending = Path(f"{certificate}{PENDING_SUFFIX}")
+    with suppress(OSError, ValueError):
+        pair = CertificatePair(read_pem(pending), read_pem(certificate.with_suffix(".key")))
+        if certificates.is_matching(pair):
+            return pending
+    return certificate
 
 
 class Tls:
@@ -72,12 +86,15 @@ class Tls:
         """Return the path of a file in the secrets directory."""
         return os.path.join(self.directory, name)
 
+    def _certificate_path(self) -> Path:
+        return certificate_in_use(Path(self.directory, CERTIFICATE_FILE))
+
     def _load_certificates(self) -> None:
         """Load the certificate files. On `SettingsError`, the previous ones stay in use."""
         stamp = self._file_stamp()
         try:
             authority = read_pem(self.path(CA_CERTIFICATE_FILE))
-            found = certificates.describe(read_pem(self.path(CERTIFICATE_FILE)))
+            found = certificates.describe(read_pem(self._certificate_path()))
             read_pem(self.path(PRIVATE_KEY_FILE))  # OpenSSL's own error would not name the cause.
             revoked: frozenset[str] = frozenset()
             if os.path.exists(self.path(REVOCATION_LIST_FILE)):
@@ -123,7 +140,7 @@ class Tls:
         # The identity is checked by the certificate's URI instead; see `Identity`.
         context.check_hostname = False
         context.verify_mode = verify
-        context.load_cert_chain(self.path(CERTIFICATE_FILE), self.path(PRIVATE_KEY_FILE))
+        context.load_cert_chain(self._certificate_path(), self.path(PRIVATE_KEY_FILE))
         context.load_verify_locations(self.path(CA_CERTIFICATE_FILE))
         if os.path.exists(self.path(REVOCATION_LIST_FILE)):
             context.load_verify_locations(self.path(REVOCATION_LIST_FILE))

@@ -1,15 +1,19 @@
-"""Atomic, durable replacement of files that keeps them readable for the account that uses them.
+"""The rules for creating, replacing and moving files so that they survive a power cut.
 
-Operators run commands as root on the files of a service account. A file that is written beside the old one
-and renamed would then belong to root, and the service would fail at its next start.
+A file's contents are synced before it gets its name, and its directory is synced before anything relies on
+that name. A file from another process, which may not have finished these steps, goes through `make_durable`.
+
+A replaced file keeps its owner, because operators run commands as root on the files of a service account. The
+service would fail at its next start if they then belonged to root.
 """
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
@@ -18,6 +22,8 @@ from comity.system.calls import file_calls
 DRAFT_SUFFIX = ".new"
 PRIVATE_MODE = 0o600
 ROOT = 0
+_CANNOT_SYNC = frozenset({errno.EINVAL, errno.EROFS, errno.ENOTSUP, errno.EBADF})
+"""The errors of a file system that is read-only or has no fsync."""
 
 
 @contextmanager
@@ -46,17 +52,61 @@ def replacing(
             yield file
             file.flush()
             file_calls.fsync(descriptor)
-        os.replace(draft, path)
+        move(draft, path)
     except BaseException:
         draft.unlink(missing_ok=True)
         raise
-    sync_directory(path.parent)
 
 
 def replace_file(path: str | Path, data: bytes, mode: int = PRIVATE_MODE) -> None:
     """Create or replace a file with these contents, as `replacing` does. Raises `OSError`."""
     with replacing(path, mode) as file:
         file.write(data)
+
+
+def move(source: Path, destination: Path) -> None:
+    """Durably rename a file or directory whose contents are durable. Raises `OSError`."""
+    os.replace(source, destination)
+    for directory in dict.fromkeys((destination.parent, source.parent)):
+        sync_directory(directory)
+
+
+def make_directory(path: str | Path, mode: int = 0o777) -> None:
+    """Durably create a directory and its parents, as far as they are missing. Raises `OSError`."""
+    os.makedirs(path, mode, exist_ok=True)
+    make_durable(path)
+
+
+def make_durable(path: str | Path) -> None:
+    """Sync a file or directory, and the directories on its file system that lead to it. Raises `OSError`.
+
+    What cannot be synced is skipped, such as a pipe or a directory that this user may not read.
+    """
+    if not (os.path.isfile(path) or os.path.isdir(path)):
+        return
+    names: dict[Path, None] = {}
+    for name in Path(path).resolve(), Path(path).absolute():  # A symbolic link must survive too.
+        for each in name, *name.parents:
+            names[each] = None
+            if os.path.ismount(each):
+                break
+    for each in names:
+        with suppress(PermissionError, FileNotFoundError):
+            descriptor = os.open(each, os.O_RDONLY)
+            try:
+                sync_if_possible(descriptor)
+            finally:
+                os.close(descriptor)
+
+
+def sync_if_possible(descriptor: int) -> None:
+    """Sync an open file, unless it is of a kind that has no fsync. Raises `OSError`."""
+    if stat.S_IFMT(os.fstat(descriptor).st_mode) in (stat.S_IFREG, stat.S_IFDIR):
+        try:
+            file_calls.fsync(descriptor)
+        except OSError as error:
+            if error.errno not in _CANNOT_SYNC:
+                raise
 
 
 def _copy_owner_and_mode(descriptor: int, old: os.stat_result) -> None:

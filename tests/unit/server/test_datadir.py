@@ -18,10 +18,10 @@ from comity.server.node import Node
 
 def test_directory_keeps_its_identity_when_reopened(tmp_path: Path) -> None:
     first = DataDirectory(str(tmp_path / "a" / "b"), "comity", 1)
-    assert first.created
+    assert first.name
     first.close()
     again = DataDirectory(str(tmp_path / "a" / "b"), "comity", 1)
-    assert not again.created
+    assert again.name == first.name
     assert again.name == first.name != DataDirectory(str(tmp_path / "c"), "comity", 1).name
     assert again.segments() == []
     again.close()

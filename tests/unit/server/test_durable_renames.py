@@ -6,6 +6,7 @@ import os
 import pytest
 
 from comity.server.encryption import KEYS_FILE, DataKeys
+from comity.server.errors import DataDirectoryError
 from comity.system.files import replace_file
 
 
@@ -27,6 +28,24 @@ def test_new_data_keys_are_durable(tmp_path, monkeypatch, synced_listings):
     monkeypatch.setenv("MASTER_KEY", base64.b64encode(bytes(range(32))).decode())
     DataKeys(str(tmp_path), "env:MASTER_KEY", created=True)
     assert synced_listings == [[KEYS_FILE]]
+
+
+def test_keys_are_made_durable_by_whoever_reads_them(tmp_path, monkeypatch, synced_listings):
+    monkeypatch.setenv("MASTER_KEY", "ab" * 32)
+    DataKeys(str(tmp_path), "env:MASTER_KEY", created=True)
+    synced_listings.clear()
+    DataKeys(str(tmp_path), "env:MASTER_KEY", created=False)
+    assert synced_listings == [[KEYS_FILE]]
+
+
+def test_overlapping_rotation_does_not_replace_a_key_that_is_in_use(tmp_path, monkeypatch):
+    monkeypatch.setenv("MASTER_KEY", "ab" * 32)
+    first, second = (DataKeys(str(tmp_path), "env:MASTER_KEY", created=True) for _ in range(2))
+    first.rotate()
+    with pytest.raises(DataDirectoryError, match="another rotation"):
+        second.rotate()
+    reopened = DataKeys(str(tmp_path), "env:MASTER_KEY", created=False)
+    assert reopened.cipher().decrypt(first.cipher().encrypt(b"paid")) == b"paid"
 
 
 def test_private_file_is_durable(tmp_path, synced_listings):

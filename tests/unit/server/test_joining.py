@@ -50,8 +50,14 @@ def test_node_awaits_the_new_key_across_a_restart_and_then_keeps_it(tmp_path: Pa
     assert start(tmp_path, NEW_KEY).text == NEW_KEY
 
 
+def test_node_awaits_the_new_key_after_a_first_start_that_wrote_only_its_identity(tmp_path: Path) -> None:
+    DataDirectory(str(tmp_path / "data"), "comity", 1).close()
+    assert start(tmp_path, NEW_KEY).text == ""
+
+
 def test_old_directory_cannot_join_with_a_token_of_the_restored_cluster(tmp_path: Path) -> None:
     start(tmp_path, "")
+    (tmp_path / "data" / "wal" / f"{1:020}.wal").touch()
     with pytest.raises(DataDirectoryError, match="join token belong to different clusters"):
         start(tmp_path, NEW_KEY)
     assert start(tmp_path, "").text == OLD_KEY

@@ -4,7 +4,6 @@ import itertools
 from pathlib import Path
 
 from comity.node.runtime.repair_messages import RepairOrder
-from comity.server import repair_files
 from comity.server.repair_files import RepairFiles
 from comity.store.engines.memory import MemoryEngine
 
@@ -43,7 +42,6 @@ def test_crash_at_any_step_leaves_the_order_or_a_complete_repair(tmp_path, monke
                 raise CrashError
 
         with monkeypatch.context() as patch:
-            patch.setattr(repair_files, "sync_directory", sync_or_crash)
             patch.setattr("comity.system.files.sync_directory", sync_or_crash)
             try:
                 files.finish()

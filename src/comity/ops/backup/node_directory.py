@@ -13,7 +13,10 @@ from comity.server.config import ServerConfig
 from comity.server.datadir import SCRATCH_PREFIX, lock_holder
 from comity.server.encryption import load_master_key
 from comity.server.listener import split_address
-from comity.system.files import hand_over, sync_directory
+from comity.system.files import (
+    hand_over,
+    move,
+)
 
 CONNECT_TIMEOUT_S = 1.0
 
@@ -79,5 +82,4 @@ def install(staged: Path, data: Path) -> None:
     _check_empty(data, staged.parent.name)
     hand_over(staged, data)
     for each in sorted(staged.iterdir(), key=lambda each: each.name == "identity.json"):
-        each.rename(data / each.name)
-        sync_directory(data)
+        move(each, data / each.name)

@@ -25,6 +25,7 @@ from comity.node import Host
 from comity.observe.messages import shown_subject
 from comity.observe.tables import format_table
 from comity.ops.backup.common import ProgressBar, audit_records, disk_key, scratch_storage
+from comity.ops.backup.file_swap import FileSwap, undo_interrupted_swaps
 from comity.ops.redis_connection import CONNECT_TIMEOUT_S
 from comity.replica import ReplicaError
 from comity.server.config import ServerConfig
@@ -32,7 +33,7 @@ from comity.server.datadir import lock_holder
 from comity.server.errors import CorruptDataError, StartError
 from comity.server.replacement import read_replacement
 from comity.store.errors import StoreError
-from comity.system.files import hand_over, sync_directory
+from comity.system.files import hand_over
 
 CROSS_SHARD_NOTE = (
     "Each log ends at a different point, so a recent cross-shard transaction may be only partly recovered."
@@ -105,15 +106,18 @@ class Recovery:
         with bar("recovering") as advance:
             record = audit_records([f"recovered without {self.lost_label}", *self.table, *self.notes])
             keys = bootstrap_cluster(self._image, settings, record, advance)
-        old_files = self.directory / f"before-recovery-{time.strftime('%Y%m%dT%H%M%S', time.gmtime())}"
-        new_files = staged.rename(self.directory / f"new-{old_files.name}")
+        swap = FileSwap(self.directory, time.strftime("%Y%m%dT%H%M%S", time.gmtime()))
+        swap.stage(staged)
         self._stack.close()
-        _swap_files(self.directory, new_files, old_files, self._paths)
+        swap.run(self._paths)
         hand_over(self.directory, self.directory)
-        return node, keys, old_files
+        return node, keys, swap.aside
 
 
 def _survivor_directories(given: Sequence[Path]) -> list[Path]:
+    for path in given:
+        for each in path, *path.glob("node-*"):
+            undo_interrupted_swaps(each.resolve())
     found = []
     for path in given:
         inner = [each for each in sorted(path.glob("node-*")) if each.is_dir() and each.name[5:].isdigit()]
@@ -201,26 +205,3 @@ def _loss_table(groups: Sequence[SalvagedGroup], image: Image) -> list[str]:
         label = shown_subject(each.name).replace(keyspace, image.label_of(keyspace), 1)
         rows.append((label, each.replication, nodes, each.last_index or "-", made, each.lost))
     return list(format_table(rows))
-
-
-def _swap_files(home: Path, new: Path, aside: Path, paths: Sequence[Path]) -> None:
-    """Move the files of `home` into `aside` and those of `new` into `home`. Rename the other survivors'
-    directories that are siblings of `home`, unless they are mount points.
-
-    `home` itself is not renamed, because it may be a mount point. identity.json moves out first and moves in
-    last, so that no node starts on a mix of old and new files.
-    """
-    for other in paths:
-        if other != home and other.parent == home.parent and not other.is_mount():
-            other.rename(other.with_name(f"{other.name}.{aside.name}"))
-            sync_directory(home.parent)
-    old = [each for each in home.iterdir() if each != new and each.name != "lost+found"]
-    aside.mkdir(0o700)
-    for each in sorted(old, key=lambda each: each.name != "identity.json"):
-        each.rename(aside / each.name)
-    sync_directory(aside)
-    sync_directory(home)
-    for each in sorted(new.iterdir(), key=lambda each: each.name == "identity.json"):
-        each.rename(home / each.name)
-    new.rmdir()
-    sync_directory(home)

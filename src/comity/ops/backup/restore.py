@@ -39,7 +39,7 @@ from comity.replica import NEVER
 from comity.server import external as drivers
 from comity.server.config import ServerConfig
 from comity.system.calls import trim_heap
-from comity.system.files import sync_directory
+from comity.system.files import make_directory, move
 from comity.system.limits import scaled_cache_bytes
 
 SCRATCH_MEMORY_BYTES = 32 << 20
@@ -102,11 +102,11 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
         target.check_empty()
     elif request.node is not None:
         node_directory.check_destination(request.node)
-        data.mkdir(0o750, parents=True, exist_ok=True)
+        make_directory(data, 0o750)
     elif (data / "identity.json").exists() or any(each.is_dir() for each in data.glob("node-*")):
         raise BackupError(f"{data} already contains node data; choose a new directory with --data")
     else:
-        data.mkdir(parents=True, exist_ok=True)
+        make_directory(data)
     data_key = disk_key(data, request.data_key) if data else request.encryption_key
     memory_bytes = scaled_cache_bytes(SCRATCH_MEMORY_BYTES)
     with scratch_storage(data, encrypted=bool(data_key), memory_bytes=memory_bytes) as (path, engine):
@@ -137,8 +137,7 @@ def restore_backup(request: RestoreRequest, bar: ProgressBar) -> RestoreResult:
             if request.node is not None:
                 node_directory.install(path / "node", data)
             else:
-                (path / "node").rename(data / "node-1")
-            sync_directory(data)
+                move(path / "node", data / "node-1")
     return RestoreResult(image, point, keys, notes)
 
 

@@ -24,7 +24,12 @@ from comity.ops.errors import CommandError
 from comity.ops.login import current
 from comity.ops.redis_connection import resolve_url
 from comity.security.redaction import redact_url
-from comity.system.files import replace_file, state_directory, sync_directory
+from comity.system.files import (
+    make_directory,
+    replace_file,
+    state_directory,
+    sync_directory,
+)
 
 TEMPORARY_PREFIX = "comity-follow-"
 
@@ -222,7 +227,7 @@ def _markers() -> Iterator[tuple[Path, Marker]]:
 @contextmanager
 def _directory_locked() -> Iterator[None]:
     """Exclude other processes, which could mistake a test of a lock for a running follower."""
-    state_directory().mkdir(0o700, parents=True, exist_ok=True)
+    make_directory(state_directory(), 0o700)
     descriptor = os.open(state_directory(), os.O_RDONLY)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX)

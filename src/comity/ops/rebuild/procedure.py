@@ -28,6 +28,7 @@ from comity.server import pki_dir
 from comity.server.datadir import identity_of, initial_redis_addresses, lock_holder
 from comity.server.errors import StartError
 from comity.server.replacement import DAMAGED_DIR_PREFIX, REPLACEMENT_FILE, Replacement, read_replacement
+from comity.system.files import make_durable
 
 ELECTION_TIMEOUT_S = 3.0
 """How long a rebuild waits at its start for the cluster to have a reachable leader."""
@@ -186,6 +187,7 @@ def _add_replacement(
     text = ",".join(f"{each}={at['peer']}/{at['redis']}" for each, at in members.items())
     successor = Replacement(place=place, node=node, replaces=lineage[-1], members=text, invitation=invitation)
     directory.mkdir(0o750, exist_ok=True)
+    make_durable(directory)
     successor.write(directory)
     return successor
 
