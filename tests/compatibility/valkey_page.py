@@ -29,7 +29,7 @@ The runner calls `./runtest --host --port` with the tags
 | Reason | Tests | Units |
 |---|--:|---|
 """
-SKIPPING = "\n## Skipped tests\n\nThese tests cannot pass, and could disturb later tests.\n\n"
+SKIPPING = "\n## Skipped tests\n\nA failure of these tests could disturb later ones.\n\n"
 CLIENTS = """
 ## Client libraries
 
