@@ -147,7 +147,7 @@ def test_restore_covers_every_mode_and_type_and_a_drop(tmp_path, monkeypatch):
         output_of(*restore, 1, "--yes")
         assert read_all(call) == wanted
         again = json.loads(output_of(*restore, 1, "--yes", "--json"))
-        assert [part["name"] for part in again["parts"] if part["changed"]] == ["keyspace gossip"]
+        assert [part["name"] for part in again["parts"] if part["changed"]] == []
 
         assert call("SET", "orders:last", "v") == b"OK"
         assert call("KEYSPACE", "DROP", "orders", "DELETE") == b"OK"

@@ -12,7 +12,7 @@ from comity.backup.errors import format_time
 from comity.cli.backup_options import exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.progress import pluralize
-from comity.ops.backup.undo import Part, Undo, plan_undo
+from comity.ops.backup.undo import Part, Undo, index_name, plan_undo
 
 SHOWN_KEYS = 10
 """The number of later writes of each kind that the preview names. `--json` has all of them."""
@@ -37,7 +37,7 @@ def restore_before(
         typer.echo(_preview(undo), err=as_json)
         refusal = ""
         if not partial and any(part.gap for part in undo.parts):
-            refusal = "the backup does not cover all of it; pass --partial to restore what it has"
+            refusal = "not all of it can be restored; pass --partial to restore the rest"
         elif not (yes or (sys.stdin.isatty() and typer.confirm("Restore?", err=True))):
             refusal = "pass --yes to restore"
         else:
@@ -45,10 +45,14 @@ def restore_before(
     is_restored = not refusal and all(part.is_restored for part in undo.parts)
     if as_json:
         parts = [_as_json(part) for part in undo.parts]
-        typer.echo(json.dumps({"restored": is_restored, "parts": parts, "notes": undo.notes}))
+        typer.echo(
+            json.dumps(
+                {"restored": is_restored, "parts": parts, "notes": undo.notes, "changes": undo.changes}
+            )
+        )
     if refusal:
         fail("restore", f"nothing was changed: {refusal}", 1)
-    typer.echo("\n".join(map(_result, undo.parts)), err=as_json)
+    typer.echo("\n".join([*undo.changes, *map(_result, undo.parts)]), err=as_json)
     if not is_restored:
         fail("restore", "the restore is incomplete", 1)
     typer.echo(f"restored to just before event {number}", err=as_json)
@@ -62,6 +66,8 @@ def _names(keys: Collection[bytes]) -> str:
 def _preview(undo: Undo) -> str:
     event = undo.event
     lines = [f"event {event.number}: {event.command} by {event.user} at {format_time(event.at_ms)} UTC"]
+    if undo.swaps_back:
+        lines.append("the two databases will be swapped back")
     for part in undo.parts:
         if not part.is_in_backup:
             lines.append(f"{part.label}: CANNOT be restored: {part.gap}")
@@ -73,6 +79,11 @@ def _preview(undo: Undo) -> str:
             )
         if part.deleted:
             lines.append(f"  {pluralize(len(part.deleted), 'later key')} to delete: {_names(part.deleted)}")
+        for name, is_taken in part.indexes.items():
+            lines.append(
+                f"  {'later index to replace' if is_taken else 'index to restore'}: {index_name(name)}"
+            )
+        lines += [f"  setting to restore: {name} {value}" for name, value in part.settings.items()]
         if part.gap:
             lines.append(f"  INCOMPLETE: {part.gap}")
     return "\n".join([*lines, *undo.notes])
@@ -84,6 +95,8 @@ def _result(part: Part) -> str:
     ]
     if part.skipped:
         lines.append(f"  written since the preview, and left alone: {_names(part.skipped)}")
+    if part.differing:
+        lines.append(f"  evicted, lost or written during the restore: {_names(part.differing)}")
     return "\n".join([*lines, *(f"  {warning}" for warning in part.warnings)])
 
 
@@ -92,6 +105,7 @@ def _as_json(part: Part) -> dict[str, object]:
         "replace": part.replaced,
         "delete": part.deleted,
         "skipped": part.skipped,
+        "differing": part.differing,
     }
     return {
         "name": part.label,

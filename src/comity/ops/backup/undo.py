@@ -1,16 +1,18 @@
 """Restores databases and keyspaces of a running cluster in place, to just before a destructive command.
 
 The restore writes only the keys that differ, with ordinary commands. So it needs no spare database, and it
-can be repeated after an interruption.
+can be repeated after an interruption. It succeeds only if a last comparison finds no difference.
 """
 
 from __future__ import annotations
 
 import time
-from collections.abc import Collection, Iterator
+from collections import deque
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 from typing import Any
 
 import msgspec
@@ -21,21 +23,36 @@ from comity.backup.before_event import EventImage, replay_before
 from comity.backup.errors import BackupError, format_time
 from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
-from comity.backup.restore_online import definition_of, source_keyspaces
-from comity.formats.keyspace_names import database_keyspace, key_prefix
+from comity.backup.restore_online import definition_of, index_commands, source_keyspaces
+from comity.formats.keyspace_names import key_prefix
 from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces import databases
-from comity.keyspaces.catalogue import DestructiveEvent
-from comity.keyspaces.destructive_events import label_of
+from comity.keyspaces.catalogue import DEFAULT, DestructiveEvent
+from comity.keyspaces.destructive_events import affected_text, find, index_of, label_of, log_of
+from comity.keyspaces.indexes import UNKNOWN_INDEX, all_indexes
+from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
 from comity.ops.backup.control import backup_progress
-from comity.ops.backup.differences import Comparison, Difference
-from comity.ops.backup.live_target import open_database, restore_indexes
+from comity.ops.backup.differences import Comparison, Difference, differing
+from comity.ops.backup.live_target import open_database
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
+from comity.ops.backup.undo_claim import claim_cluster
+from comity.ops.backup.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
 from comity.ops.errors import CommandError
-from comity.ops.node_status import keyspaces_by_database, query_members
+from comity.ops.importer.index_info import create_arguments
+from comity.ops.importer.indexes import meaning
+from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
+from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.destination import members_url
+from comity.ops.transfer.evictions import CLOCK_MARGIN_MS
+from comity.ops.transfer.target import Target
+from comity.store.engines.layout import Cell
+from comity.store.errors import StoreError
+from comity.store.search.deletion import is_document
+from comity.store.state.index_definition import Definition
+from comity.store.values.field_ttl import has_expired
 from comity.system.limits import scaled_cache_bytes
 
 CATCH_UP_TIMEOUT_S = 15.0
@@ -44,12 +61,19 @@ UPLOAD_MARGIN_MS = 10_000
 """A backup that is this far past an event has all of it."""
 KEYSPACE_TIMEOUT_S = 60.0
 """How long a restore waits for a keyspace that is being dropped or created."""
+WATCH_KEYS = 200
+"""After writing this many keys, a restore checks that no other destructive command has intervened."""
+SETTLE_S = 1.0
+"""The time allowed for eviction to begin, and for replicas that serve weak reads to catch up."""
 
 
-def recorded_events(url: str) -> list[DestructiveEvent]:
-    """Return the cluster's destructive commands, oldest first."""
+def recorded_events(url: str, target: Target | None = None) -> list[DestructiveEvent]:
+    """Return the cluster's destructive commands, oldest first. With `target`, ask on its connection."""
     try:
-        return msgspec.json.decode(execute(url, "COMITY.DESTRUCTIVE"), type=list[DestructiveEvent])
+        reply = target.call(0, b"COMITY.DESTRUCTIVE") if target else execute(url, "COMITY.DESTRUCTIVE")
+        if is_error(reply):
+            raise reply
+        return msgspec.json.decode(reply, type=list[DestructiveEvent])
     except CommandError as error:
         if REQUIRES_FINALIZE not in str(error):
             raise
@@ -69,8 +93,15 @@ class Part:
     """Its keyspace in the image."""
     database: int
     gap: str = ""
-    """Why the backup cannot restore it exactly, or an empty string."""
+    """Why it cannot be restored exactly, or an empty string."""
     is_in_backup: bool = True
+    stored_in: str = ""
+    """Its keyspace in the cluster. That is another one only if one side of a SWAPDB is restored."""
+    settings: dict[str, str] = field(default_factory=dict)
+    """The settings to restore."""
+    memory_limit: int = 0
+    indexes: dict[bytes, bool] = field(default_factory=dict)
+    """The names of the search indexes to restore, each with whether it replaces a later one."""
     missing: int = 0
     """The number of keys that only the backup has."""
     replaced: set[bytes] = field(default_factory=set)
@@ -80,13 +111,15 @@ class Part:
     written: int = 0
     skipped: list[bytes] = field(default_factory=list)
     """The keys that clients wrote after the comparison, so that nobody has agreed to replace them."""
+    differing: list[bytes] = field(default_factory=list)
+    """The other keys that differed in the last comparison."""
     warnings: list[str] = field(default_factory=list)
     """One for each of its search indexes that could not be created again."""
 
     @property
     def is_restored(self) -> bool:
         """After `Undo.apply`, whether the part is as it was before the event."""
-        return not (self.gap or self.skipped or self.warnings)
+        return not (self.gap or self.skipped or self.differing or self.warnings)
 
 
 @dataclass(eq=False)
@@ -98,47 +131,247 @@ class Undo:
     image: Image
     parts: list[Part]
     notes: list[str]
+    index: Definition | None = None
+    """The index of an FT.DROPINDEX DD. Only it and its documents are restored."""
+    swaps_back: bool = False
+    """Whether the restore begins with a SWAPDB, which also returns the indexes, settings and modes."""
+    changes: list[str] = field(default_factory=list)
+    """What `apply` has changed, apart from keys."""
+    _last_event: int = 0
+    """The number of the newest event that the plan allows for."""
 
-    def compare(self) -> None:
-        """Count the differences of each part."""
-        for part in self._parts_in_backup():
-            with self._comparison(part, "nothing was changed") as comparison:
-                for key, wanted, is_later_write in comparison.differences():
-                    if is_later_write:
-                        (part.deleted if wanted is None else part.replaced).add(key)
-                    else:
-                        part.missing += 1
+    # -- planning
+
+    def compare(self, *, is_selected: bool = False) -> None:
+        """Find the differences of each part. `is_selected` says that the operator has named the parts."""
+        with _reporting(lambda: "nothing was changed"):
+            events, settings = recorded_events(self.url), live_settings(self.url)
+            self._last_event = max((each.number for each in events), default=0)
+            self._plan_swap()
+            self._require_places(is_swapped=self.swaps_back)
+            for part in self._parts_in_backup():
+                drops = [
+                    each.number
+                    for each in events
+                    if each.number >= self.event.number
+                    and each.command.startswith("KEYSPACE DROP")
+                    and part.keyspace in dict(each.keyspaces)
+                ]
+                self._compare_contents(part)
+                if (
+                    drops
+                    and drops[-1] > self.event.number
+                    and (part.deleted or part.replaced)
+                    and not is_selected
+                ):
+                    raise CommandError(
+                        f"{part.label} was dropped by event {drops[-1]}, and has other data now; to replace "
+                        "that, select it with --database or --keyspace",
+                        1,
+                    )
+                exists = part.stored_in in self._keyspace_states()
+                if drops and exists:
+                    self.notes.append(f"{part.label} exists again, and keeps its replication mode and shards")
+                if drops or not exists:
+                    part.settings = dropped_settings(self.image, part.stored_in, settings)
+                self._check_memory(part, settings | part.settings)
+
+    def _plan_swap(self) -> None:
+        """Set `swaps_back` and `Part.stored_in`."""
+        live, names = keyspaces_by_database(query_members(self.url)), dict(self.event.keyspaces)
+        swapped = [
+            part
+            for part in self._parts_in_backup()
+            if self.event.command == "SWAPDB"
+            and part.keyspace in names
+            and live.get(part.database) in names.keys() - {part.keyspace}
+        ]
+        self.swaps_back = len(swapped) == 2
+        for part in self.parts:
+            part.stored_in = live[part.database] if swapped == [part] else part.keyspace
+
+    def _compare_contents(self, part: Part) -> None:
+        with open_database(self.url, self._database_of(part, self.swaps_back)) as target:
+            for key, wanted, is_later_write in self._differences(part, target):
+                if is_later_write:
+                    (part.deleted if wanted is None else part.replaced).add(key)
+                else:
+                    part.missing += 1
+            part.indexes = self._differing_indexes(part, target)
+
+    def _check_memory(self, part: Part, settings: Mapping[str, str]) -> None:
+        groups = _groups_of(self.image, part)
+        limit = memory_limit(settings, part.stored_in, has_log=not self.image.groups[groups[0]].holders)
+        part.memory_limit = limit
+        if limit and (needed := needed_bytes(self.image, groups, self._cells(part))) > limit:
+            part.gap = (
+                part.gap or f"it needs {needed:,} bytes, but its maxmemory is {limit:,}; raise that first"
+            )
+
+    # -- restoring
 
     def apply(self) -> None:
-        """Restore the keys and indexes. Of the later writes, replace only those that `compare` has found."""
-        for part in self._parts_in_backup():
-            self._create_if_dropped(part)
-            with self._comparison(part, "it is partly restored; run the same command again") as comparison:
-                agreed = filter(partial(_is_agreed, part), comparison.differences())
-                part.written = sum(1 for _ in comparison.apply(agreed))
-                part.warnings = restore_indexes(self.url, part.database, self.image, part.keyspace)
+        """Restore the parts. Of the later writes, replace only those that `compare` has found."""
+        with _reporting(lambda: "nothing was changed"):
+            self._require_no_new_event()
+            self._require_places(is_swapped=self.swaps_back)
+        with _reporting(self._progress):
+            if self.swaps_back:
+                self._swap_back()
+            parts = self._parts_in_backup()
+            for part in parts:
+                self._create_if_dropped(part)
+            for part in parts:
+                self._require_places(is_swapped=False)
+                with open_database(self.url, part.database) as target:
+                    self._restore_keys(part, target)
+                    self._restore_indexes(part, target)
+            if any(part.memory_limit for part in parts):
+                time.sleep(SETTLE_S)
+            for part in parts:
+                if not self._verify(part):
+                    time.sleep(SETTLE_S)
+                    self._verify(part)
+            self._require_no_new_event()
+            self._require_places(is_swapped=False)
+
+    def _progress(self) -> str:
+        keys = [f"{part.label}: up to {part.written:,} keys changed" for part in self.parts]
+        return "\n  ".join(["it is partly restored; run the same command again", *self.changes, *keys])
+
+    def _change(self, *words: str) -> None:
+        self.changes.append(f"sent {' '.join(words)}")
+        execute(self.url, *words)
+        self.changes[-1] = f"ran {' '.join(words)}"
+
+    def _swap_back(self) -> None:
+        self._change("SWAPDB", *(str(part.database) for part in self._affected_parts()))
+        self.swaps_back = False
+        own = (each.number for each in self._new_events() if each.command == "SWAPDB")
+        self._last_event = next(own, self._last_event)
+
+    def _create_if_dropped(self, part: Part) -> None:
+        name, deadline_s = part.stored_in, time.monotonic() + KEYSPACE_TIMEOUT_S
+        while (state := self._keyspace_states().get(name)) in (None, "dropping", "creating", "waiting"):
+            if time.monotonic() > deadline_s:
+                raise CommandError(f"{part.label} is still {state}", 1)
+            if state is None:
+                self._change("KEYSPACE", "CREATE", name, *definition_of(self.image, part.keyspace))
+                # If the drop was still running during the comparison, it has removed the settings since.
+                part.settings = dropped_settings(self.image, name, live_settings(self.url))
+            time.sleep(0.1)
+        if part.settings:
+            self._change("CONFIG", "SET", *chain.from_iterable(part.settings.items()))
+
+    def _restore_keys(self, part: Part, target: Target) -> None:
+        def agreed() -> Iterator[Difference]:
+            for each in filter(partial(_is_agreed, part), self._differences(part, target)):
+                if not part.written % WATCH_KEYS:
+                    self._require_no_new_event(target)
+                part.written += 1
+                yield each
+
+        deque(self._comparison(part, target).apply(agreed()), maxlen=0)
+
+    def _restore_indexes(self, part: Part, target: Target) -> None:
+        for name, is_taken in self._differing_indexes(part, target).items():
+            if is_taken and not part.indexes.get(name):
+                continue
+            self._require_no_new_event(target)
+            create = [b"FT.CREATE", name, *self._indexes(part)[name]]
+            for args in [[b"FT.DROPINDEX", name], create] if is_taken else [create]:
+                self.changes.append(f"sent {args[0].decode()} {index_name(name)} to database {part.database}")
+                if is_error(reply := target.call(part.database, *args)):
+                    self.changes[-1] += f", which answered: {reply}"
+
+    def _verify(self, part: Part) -> bool:
+        """Compare a part again, and return whether that has found nothing new."""
+        with open_database(self.url, part.database) as target:
+            keys = {each.key for each in self._differences(part, target) if not _may_have_expired(each)}
+            names = self._differing_indexes(part, target)
+        part.differing = sorted(keys.difference(part.skipped))
+        part.warnings = [f"index {index_name(name)} was not restored" for name in names]
+        return not (part.differing or part.warnings)
+
+    # -- the cluster's keyspaces
 
     def _parts_in_backup(self) -> list[Part]:
         return [part for part in self.parts if part.is_in_backup]
 
+    def _affected_parts(self) -> list[Part]:
+        return [part for part in self.parts if part.keyspace in dict(self.event.keyspaces)]
+
     def _keyspace_states(self) -> dict[str, str]:
         return {row[0]: row[3] for row in execute(self.url, "KEYSPACE", "LIST")}
 
-    def _create_if_dropped(self, part: Part) -> None:
-        name = part.keyspace
-        if not key_prefix(name):
-            name = keyspaces_by_database(query_members(self.url)).get(part.database, "")
-            name = name or database_keyspace(part.database)
-        deadline_s = time.monotonic() + KEYSPACE_TIMEOUT_S
-        while (state := self._keyspace_states().get(name)) in (None, "dropping", "creating", "waiting"):
-            if time.monotonic() > deadline_s:
-                raise CommandError(f"{part.label} is still {state}; run the same command again later", 1)
-            if state is None:
-                execute(self.url, "KEYSPACE", "CREATE", name, *definition_of(self.image, part.keyspace))
-            time.sleep(0.1)
+    def _database_of(self, part: Part, is_swapped: bool) -> int:
+        """Return the database that has a part's keys, before or after the event's SWAPDB is reversed."""
+        if is_swapped and part in (pair := self._affected_parts()):
+            return next(other.database for other in pair if other is not part)
+        return part.database
 
-    @contextmanager
-    def _comparison(self, part: Part, advice: str) -> Iterator[Comparison]:
+    def _require_places(self, *, is_swapped: bool) -> None:
+        """Raise `CommandError` if the number of a database has come to mean other data."""
+        live = keyspaces_by_database(query_members(self.url))
+        numbers = {name: database for database, name in live.items()}
+        for part in self._parts_in_backup():
+            # Named keyspaces need `default` to be database 0.
+            name = DEFAULT if key_prefix(part.stored_in) else part.stored_in
+            database = self._database_of(part, is_swapped)
+            if live.get(database, name) != name or numbers.get(name, database) != database:
+                advice = f"run SWAPDB {database} {numbers[name]}" if name in numbers else "swap it back"
+                raise CommandError(
+                    f"database {database} has been swapped since event {self.event.number}, and holds other "
+                    f"data; {advice} first",
+                    1,
+                )
+
+    def _new_events(self, target: Target | None = None) -> list[DestructiveEvent]:
+        names = {part.stored_in for part in self.parts}
+        new = (each for each in recorded_events(self.url, target) if each.number > self._last_event)
+        return [each for each in new if not names.isdisjoint(dict(each.keyspaces))]
+
+    def _require_no_new_event(self, target: Target | None = None) -> None:
+        for each in self._new_events(target):
+            text = f"event {each.number} ({each.command} of {affected_text(each)}) has happened meanwhile"
+            if each.command == "SWAPDB" and any(part.written for part in self.parts):
+                text += ", so the last changes may have gone to the other database"
+            raise CommandError(text, 1)
+
+    # -- what a part consists of
+
+    def _only_index(self, part: Part) -> Definition | None:
+        return self.index if part in self._affected_parts() else None
+
+    def _cells(self, part: Part) -> Iterator[tuple[bytes, Cell]]:
+        index, sources = self._only_index(part), source_keyspaces(self.image, part.keyspace)
+        for machine, key, cell in chain.from_iterable(map(self.image.cells, sources)):
+            if index is None or is_document(index, key, cell[0], machine.context.now_ms):
+                yield key, cell
+
+    def _indexes(self, part: Part) -> dict[bytes, tuple[bytes, ...]]:
+        if index := self._only_index(part):
+            return {index.name: index.arguments}
+        return {args[1]: tuple(args[2:]) for args in index_commands(self.image, part.keyspace)}
+
+    def _differing_indexes(self, part: Part, target: Target) -> dict[bytes, bool]:
+        """Return the names of the indexes that the cluster lacks, each with whether another has that name."""
+        found = {}
+        for name, arguments in self._indexes(part).items():
+            if is_error(info := target.call(target.only_database, b"FT.INFO", name)):
+                if UNKNOWN_INDEX not in str(info):
+                    raise info
+                found[name] = False
+            elif meaning(create_arguments(info)) != meaning(arguments):
+                found[name] = True
+        return found
+
+    def _differences(self, part: Part, target: Target) -> Iterator[Difference]:
+        if self._only_index(part):
+            return differing(target, self._cells(part))
+        return self._comparison(part, target).differences()
+
+    def _comparison(self, part: Part, target: Target) -> Comparison:
         image, sources = self.image, source_keyspaces(self.image, part.keyspace)
         others = {key_prefix(name) for name in self._keyspace_states() if name != part.keyspace} - {b""}
 
@@ -149,13 +382,30 @@ class Undo:
             keyspace = image.keyspace_of(key)
             return keyspace if keyspace in sources and name + colon not in others else None
 
-        try:
-            with open_database(self.url, part.database) as client:
-                yield Comparison(image, sources, client, key_prefix(part.keyspace), owns)
-        except redis.RedisError as error:
-            raise CommandError(f"{part.label}: {str(error)[-300:]}; {advice}", 1) from None
-        except KeyboardInterrupt:
-            raise CommandError(f"{part.label}: interrupted; {advice}", 130) from None
+        return Comparison(image, sources, target, key_prefix(part.keyspace), owns)
+
+
+def index_name(name: bytes) -> str:
+    """Return the name of a search index in text for people."""
+    return repr(name.decode(errors="backslashreplace"))
+
+
+@contextmanager
+def _reporting(changes: Callable[[], str]) -> Iterator[None]:
+    """Turn any failure into a `CommandError` that says what has been changed."""
+    try:
+        yield
+    except (redis.RedisError, CommandError, NoNodeReachableError, BackupError, StoreError, OSError) as error:
+        raise CommandError(f"{str(error)[-300:]}; {changes()}", 1) from None
+    except KeyboardInterrupt:
+        raise CommandError(f"interrupted; {changes()}", 130) from None
+
+
+def _may_have_expired(difference: Difference) -> bool:
+    """Return whether a key may be missing only because the cluster's clock is ahead."""
+    horizon_ms = time.time_ns() // 1_000_000 + CLOCK_MARGIN_MS
+    wanted = difference.wanted
+    return wanted is not None and not difference.is_later_write and has_expired(wanted, horizon_ms)
 
 
 def _is_agreed(part: Part, difference: Difference) -> bool:
@@ -182,6 +432,7 @@ def plan_undo(
     event = next((each for each in recorded_events(url) if each.number == number), None)
     if event is None:
         raise BackupError(f"there is no event {number}; `comity backup events` lists them")
+    url = members_url(url)
     archive = archive_at(backup_url, encryption_key)
     _await_upload(url, archive, event)
     listing = archive.list_packs()
@@ -201,8 +452,9 @@ def plan_undo(
             )
         found.image.release_memory()
         parts = _parts(found, event, selected)
-        undo = Undo(url, event, found.image, parts, _notes(found, event, parts))
-        undo.compare()
+        undo = Undo(url, event, found.image, parts, _notes(found, event, parts), _dropped_index(found, event))
+        stack.enter_context(claim_cluster(url))
+        undo.compare(is_selected=bool(selected))
         yield undo
 
 
@@ -218,13 +470,24 @@ def _await_upload(url: str, archive: Archive, event: DestructiveEvent) -> None:
         time.sleep(0.1)
 
 
+def _dropped_index(found: EventImage, event: DestructiveEvent) -> Definition | None:
+    if event.command != DROP_WITH_DOCUMENTS:
+        return None
+    for _, definition in all_indexes(found.image.catalogue):
+        if definition.number == found.dropped_index:
+            return definition
+    raise BackupError(f"the backup does not show the index of event {event.number}; nothing was changed")
+
+
 def _parts(found: EventImage, event: DestructiveEvent, selected: Collection[int | str]) -> list[Part]:
     image = found.image
     known = {name: databases.database_of(image.catalogue, name) for name in image.shard_maps}
     known |= dict.fromkeys(image.external_keyspaces, 0)
     for name in image.catalogue.dropped_with_keys:  # They are part of database 0.
         known.pop(name, None)
-    known |= dict(event.keyspaces)
+    # A SWAPDB may have finished while the event was being recorded.
+    is_exact = find(image.catalogue, event.token) is not None
+    known = dict(event.keyspaces) | known if is_exact else known | dict(event.keyspaces)
     by_choice: dict[int | str, str] = {
         name if key_prefix(name) else database: name for name, database in known.items()
     }
@@ -272,16 +535,15 @@ def _notes(found: EventImage, event: DestructiveEvent, parts: list[Part]) -> lis
         notes.append("the outcome of this command is unknown: it may have had no effect")
     if event.command == "SWAPDB":
         swap = " ".join(map(str, sorted(database for _, database in event.keyspaces)))
-        notes.append(
-            f"swapped keys count as later writes; to keep real ones, run SWAPDB {swap} again instead"
-        )
+        notes.append(f"to keep the later writes, run SWAPDB {swap} again instead")
+    notes += [
+        f"event {earlier.number} began to delete these documents; undo it to get all of them"
+        for earlier in log_of(image.catalogue).events
+        if earlier.number < event.number and 0 < index_of(earlier) == found.dropped_index
+    ]
     for part in (each for each in parts if each.is_in_backup):
         shares: list[Any] = [point.groups.get(number) for number in _groups_of(image, part)]
         if any(share and share.group.holders for share in shares):
             notes.append(f"{part.label} is leaderless: its keys were read at {format_time(point.at_ms)} UTC")
-            if image.groups[_groups_of(image, part)[0]].replication == "gossip":
-                notes.append(
-                    f"{part.label}: existing collections cannot be compared, and count as later writes"
-                )
             notes += restore_notes(part.keyspace, [*filter(None, shares)])
     return notes

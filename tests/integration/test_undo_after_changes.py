@@ -1,0 +1,163 @@
+"""`comity restore --before` after and during other changes, on an in-memory node behind a socket."""
+
+from __future__ import annotations
+
+import socketserver
+import threading
+from contextlib import nullcontext, suppress
+from unittest.mock import patch
+
+import pytest
+from tests.support.backed_up_events import backed_up
+from tests.support.cli_output import output_of
+from tests.support.replies import INCOMPLETE, ReplyParser, parse_replies
+
+from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
+from comity.ops.backup import undo as undo_module
+from comity.ops.backup.differences import Comparison
+from comity.ops.errors import CommandError
+
+
+class Relay(socketserver.BaseRequestHandler):
+    """Passes the commands of one socket to the node."""
+
+    def handle(self):
+        cluster, lock, parser = self.server.backup.cluster, self.server.lock, ReplyParser()
+        with lock:
+            connection = cluster.connect(1)
+        with suppress(OSError):
+            while data := self.request.recv(1 << 16):
+                parser.feed(data)
+                commands, replies = list(iter(parser.take, INCOMPLETE)), b""
+                with lock:
+                    cluster.send(1, connection, *map(tuple, commands))
+                    for _ in range(10_000):
+                        cluster.run(1)
+                        replies += cluster.received(1, connection)
+                        if len(parse_replies(replies)) >= len(commands):
+                            break
+                self.request.sendall(replies)
+        with lock:
+            cluster.hosts[1].client_input.on_disconnect(connection)
+
+
+class Operator(socketserver.ThreadingTCPServer):
+    """A node with a backup, and the commands of its operator."""
+
+    daemon_threads = True
+
+    def __init__(self) -> None:
+        super().__init__(("127.0.0.1", 0), Relay)
+        self.url, self.lock = f"127.0.0.1:{self.server_address[1]}", threading.Lock()
+        self.backup, self.client = backed_up(f"CONFIG SET {CLUSTER_ID_SETTING} cluster")
+
+    def run(self, *commands):
+        """Return the reply to the last command."""
+        with self.lock:
+            replies = self.client.pipeline(*commands)
+        assert [isinstance(each, str) for each in replies] == [False] * len(commands), replies
+        return replies[-1]
+
+    def event(self, *commands) -> int:
+        """Run commands, and return the event of the last one once the backup has it."""
+        self.run("PING", *commands[:-1])
+        with self.lock:
+            self.client.send(commands[-1])
+            self.backup.moment()
+            assert self.client.receive() == [b"OK"]
+            self.backup.moment()
+            return self.backup.cluster.events()[-1].number
+
+    def undo(self, event: int, *options, code: int = 0) -> str:
+        return output_of("restore", "file:///unused", "--before", event, "--yes", *options, code=code)
+
+    def plan(self, event: int):
+        return undo_module.plan_undo(self.url, "", "", event, [], lambda _: nullcontext(lambda *_: None))
+
+
+@pytest.fixture
+def operator(monkeypatch):
+    with Operator() as server:
+        addresses = {1: {"redis": server.url, "peer": "", "admin": ""}}
+        monkeypatch.setattr(type(server.backup.cluster.hosts[1].peers), "addresses", lambda _: addresses)
+        monkeypatch.setenv("COMITY_URL", server.url)
+        monkeypatch.setattr(undo_module, "archive_at", lambda *_: server.backup.archive)
+        monkeypatch.setattr(undo_module, "_await_upload", lambda *_: None)
+        monkeypatch.setattr(undo_module, "SETTLE_S", 0)
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def test_undo_of_dd_restores_only_its_index_and_documents(operator):
+    run = operator.run
+    run("SELECT 1", "FT.CREATE other SCHEMA m TAG", "HSET d:1 n 1", "HSET d:bad n x", "SET session v")
+    schema = "n NUMERIC SORTABLE t AS u TEXT WEIGHT 0.3 NOSTEM g TAG SEPARATOR ; CASESENSITIVE"
+    vector = "v VECTOR HNSW 8 m 4 DIM 2 TYPE FLOAT32 DISTANCE_METRIC L2"
+    event = operator.event(
+        f"FT.CREATE i PREFIX 1 d: STOPWORDS 2 z A SCHEMA {schema} {vector}", "FT.DROPINDEX i DD"
+    )
+    run("DEL session d:bad", "SET new v", "FT.DROPINDEX other", "FT.CREATE i SCHEMA m TAG")
+    assert "later index to replace: 'i'" in operator.undo(event)
+    assert (sorted(run("KEYS *")), run("FT._LIST")) == ([b"d:1", b"new"], [b"i"])
+    assert run(["FT.SEARCH", "i", "@n:[1 1]", "NOCONTENT"]) == [1, b"d:1"]
+
+
+def test_flush_is_undone_only_after_a_later_swap(operator):
+    run = operator.run
+    run("SELECT 3", "SET three v", "FT.CREATE i SCHEMA n TAG", "SELECT 2", "SET two v")
+    flush, swap = operator.event("FLUSHDB"), operator.event("SWAPDB 2 3")
+    assert "run SWAPDB 2 3 first; nothing was changed" in operator.undo(flush, code=1)
+    run("SET later v")
+    operator.undo(swap, "--database", 3)
+    assert (run("DBSIZE"), run("SELECT 3", "KEYS *")) == (2, [b"three"])
+    run("FT.DROPINDEX i")
+    assert ["ran SWAPDB 2 3" in operator.undo(swap) for _ in range(2)] == [True, False]
+    operator.undo(flush)
+    assert (run("KEYS *"), run("FT._LIST")) == ([b"three"], [b"i"])
+    assert (run("SELECT 2", "KEYS *"), run("FT._LIST")) == ([b"two"], [])
+
+
+def test_dropped_database_gets_its_settings_back_and_must_fit_its_limit(operator):
+    run = operator.run
+    run("SELECT 4", "SET k " + "x" * 50_000, "CONFIG SET :db4:maxmemory-policy allkeys-lru")
+    flush = operator.event("FLUSHDB")
+    operator.undo(flush)
+    drop = operator.event("KEYSPACE DROP :db4 DELETE")
+    run("SET new v", "CONFIG SET :db4:maxmemory 20000")
+    assert "has other data now" in operator.undo(flush, code=1)
+    assert "its maxmemory is 20,000" in operator.undo(drop, code=1)
+    assert run("CONFIG SET :db4:maxmemory 90000", "KEYS *") == [b"new"]
+    operator.undo(drop)
+    assert (run("KEYS *"), run("CONFIG GET :db4:maxmemory-policy")[1]) == ([b"k"], b"allkeys-lru")
+
+
+def test_undo_notices_what_happens_while_it_runs(operator):
+    run, write = operator.run, Comparison.apply
+    event = operator.event("SELECT 5", "SET k v", "FLUSHDB")
+
+    def write_and_lose(*args):
+        yield from write(*args)
+        run("DEL k")
+
+    with operator.plan(event) as undo, patch.object(Comparison, "apply", write_and_lose):
+        assert "another `restore --before` is running" in operator.undo(event, code=1)
+        undo.apply()
+    assert (undo.parts[0].differing, undo.parts[0].is_restored) == ([b"k"], False)
+    with operator.plan(event) as undo:
+        run("SWAPDB 5 6")
+        with pytest.raises(CommandError, match="has happened meanwhile; nothing was changed"):
+            undo.apply()
+    assert run("DBSIZE") == 0
+
+
+def test_failed_undo_lists_its_changes_and_a_repeat_finishes(operator):
+    run = operator.run
+    run("CONFIG SET maxmemory 20000 maxmemory-policy allkeys-lru :db1:maxmemory 0", "SELECT 1")
+    event = operator.event("SET k " + "x" * 50_000, "KEYSPACE DROP :db1 DELETE")
+    with patch.object(Comparison, "apply", side_effect=KeyboardInterrupt):
+        output = operator.undo(event, code=130)
+    assert "ran KEYSPACE CREATE :db1" in output
+    assert "ran CONFIG SET :db1:maxmemory 0" in output
+    operator.undo(event)
+    assert run("STRLEN k") == 50_000
