@@ -80,7 +80,7 @@ class ReplicatedLimits(msgspec.Struct, frozen=True, kw_only=True):
     clients: int = 10_000
     """The number of client sessions. The least recently used one is evicted first."""
     clients_answer_bytes: int = 32 << 20
-    """The bytes of replies stored for all clients together."""
+    """The bytes of replies stored for all clients together. The tickets of each proxy have as much again."""
     client_id_bytes: int = 128
     """The longest client id."""
     forgotten_ms: int = 24 * 3600 * 1000

@@ -25,6 +25,7 @@ from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.internal_requests import are_valid_group_commands, submit
+from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED, REPLICA_BEHIND, TIMEOUT_PREFIXES
 from comity.node.runtime.spans import parse_traceparent
@@ -32,7 +33,7 @@ from comity.node.runtime.timers import TimerId
 from comity.replica import LINEARIZABLE, NEVER
 from comity.store.commands.transactions import decode_exec
 from comity.store.commands.two_phase import REFUSED
-from comity.store.sessions.tickets import FENCED
+from comity.store.sessions.tickets import FENCED, NO_ROOM, has_room, recorded_attempt
 
 DUPLICATE_WINDOW_REQUESTS = 4096
 """The number of request IDs remembered for each peer. One group's requests are not reordered that far."""
@@ -239,6 +240,13 @@ class ProxyServer(Commands):
             # The later writes were refused too, so the later reads have run too early.
             done, ticket.is_refused = replies.index(FENCED), True
             replies = replies[:done] + [MOVED] * (len(replies) - done)
+        if ticket is not None and ticket.is_refused and isinstance(group, LogReplicaBase):
+            table = group.machine.context.clients
+            attempt = recorded_attempt(table, ticket.channel, ticket.sequence)
+            if attempt is not None and attempt.is_fenced:  # The channel was not evicted, so it stays in use.
+                ticket.is_refused = replies[-1] == MOVED and not has_room(table, ticket.channel)
+                if ticket.is_refused:
+                    replies = [*replies[:-1], NO_ROOM]
         answer = messages.Relayed(
             relay.incarnation,
             relay.request,

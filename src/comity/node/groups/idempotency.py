@@ -28,6 +28,8 @@ UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 """The flags of the commands that cannot be wrapped in CLIENT ONCE."""
 NODE_CLIENT_PREFIX = b"node:"
 """The prefix of the client IDs that nodes generate."""
+MAX_DISCARDED_TICKETS = 10_000
+"""The most tickets of discarded channels that are remembered. A group keeps no more channels than this."""
 MAX_WRAPPED_WRITES = 16
 """The maximum number of writes in a proxied batch for them to be wrapped in CLIENT ONCE. Wrapping larger
 batches would cost too much, so they are not retried.
@@ -97,11 +99,14 @@ class ProxyRequestIds:
         self._ids_created = 0
         self._used_tickets: list[tuple[bytes, int]] = []
         """The last ticket of each channel that has no request."""
+        self._unreleased: dict[bytes, int] = {}
+        """By channel, the sequence of each finished ticket whose replies the group may still keep."""
 
     def next_ticket(self) -> tuple[bytes, int]:
         """Return a ticket in a free channel."""
         if self._used_tickets:
             channel, sequence = self._used_tickets.pop()
+            self._unreleased.pop(channel, None)
             return channel, sequence + 1
         self._ids_created += 1
         node, incarnation = self.context.node, self.context.incarnation
@@ -110,10 +115,22 @@ class ProxyRequestIds:
     def free_channel(self, ticket: tuple[bytes, int]) -> None:
         """Reuse a ticket's channel. If the attempt is still under way, the next ticket fences it."""
         self._used_tickets.append(ticket)
+        self._unreleased[ticket[0]] = ticket[1]
+
+    def unreleased_tickets(self) -> list[tuple[bytes, int]]:
+        """Return the finished tickets that may take up room in the group, oldest first."""
+        return list(self._unreleased.items())
+
+    def on_ticket_released(self, channel: bytes, sequence: int) -> None:
+        """Note that the group has dropped a ticket's replies."""
+        if self._unreleased.get(channel) == sequence:
+            del self._unreleased[channel]
 
     def discard_channels(self) -> None:
         """Stop using the free channels, because the group may have evicted them."""
         self._used_tickets.clear()
+        while len(self._unreleased) > MAX_DISCARDED_TICKETS:
+            del self._unreleased[next(iter(self._unreleased))]
 
     def build_request(self, request: ClientRequest, target: int, logged: bool) -> InflightRequest:
         """Build the request for a batch, and decide how it can be retried."""

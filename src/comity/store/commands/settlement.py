@@ -4,22 +4,29 @@ from __future__ import annotations
 
 import msgspec
 
+from comity.formats.resp import OK
 from comity.formats.versions import WITH_TICKETS
 from comity.store.command import command
 from comity.store.compat.arguments import integer
 from comity.store.compat.replies import bulk
-from comity.store.sessions.tickets import find_attempt, store_attempt
+from comity.store.sessions.tickets import find_attempt, release_ticket, store_attempt
 from comity.store.state.context import CommandContext
 
 SETTLE = b"COMITY.SETTLE"
+RELEASE = b"RELEASE"
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes] | None).decode
 
 
 def settle(ctx: CommandContext, args: list[bytes]) -> bytes:
-    """COMITY.SETTLE channel sequence: fence a ticket, and return its replies. It may be repeated."""
+    """COMITY.SETTLE channel sequence [RELEASE]: fence a ticket, and return or drop its replies. It may be
+    repeated.
+    """
     channel, sequence = args[1], integer(args[2])
+    if args[3:] == [RELEASE]:
+        release_ticket(ctx.clients, channel, sequence, ctx.now_ms)
+        return OK
     attempt = find_attempt(ctx.clients, channel, sequence, ctx.now_ms)
     if attempt is not None and not attempt.is_fenced:
         attempt.is_fenced = True
@@ -36,7 +43,7 @@ def settled_replies(reply: bytes) -> list[bytes] | None:
 # fmt: off
 COMMANDS = (
     command(
-        "COMITY.SETTLE channel sequence", 3, "write internal", settle, "comity", "7.0.0",
+        "COMITY.SETTLE channel sequence [RELEASE]", -3, "write internal", settle, "comity", "7.0.0",
         "End an attempt of a proxied request, and return its replies", min_format=WITH_TICKETS,
     ),
 )

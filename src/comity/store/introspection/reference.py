@@ -90,7 +90,7 @@ The commands of a pipeline go to all shards in parallel. Commands on the same ke
 - Such a collection is listed in Redis's order: by insertion, ascending for a set of integers, and by score in
   `ZSCAN`. `gossip` keyspaces and data from before format 10 have no order of insertion.
 - `KEYS`, `SCAN`, `DBSIZE` and `RANDOMKEY` cover all keyspaces, but not as one snapshot. Inside `MULTI`, they
-  cover only `default`, which must then have one shard.
+  cover only `default`, unless the transaction spans shards.
 - A pattern that starts with a keyspace name and a colon, such as `carts:*`, queries only that keyspace. Use
   the same pattern for every `SCAN` of an iteration.
 - `SCAN` can miss keys while their keyspace changes its replication mode. `DBSIZE` can count keys twice just

@@ -8,7 +8,15 @@ from comity.formats.resp import OK
 from comity.formats.versions import WITH_WHOLE_REQUESTS
 from comity.store.execution import FailureHandler, execute_batch
 from comity.store.payloads.batches import Batch, Claim
-from comity.store.sessions.tickets import FENCED, UNKNOWN_REPLY, find_attempt, store_attempt
+from comity.store.sessions.tickets import (
+    FENCED,
+    UNKNOWN_REPLY,
+    find_attempt,
+    has_room,
+    max_recorded_bytes,
+    store_attempt,
+    within,
+)
 from comity.store.state.context import CommandContext
 
 
@@ -47,6 +55,12 @@ def _execute_claimed(
     if len(attempts) < len(claims):
         replies += [FENCED] * len(commands)
         return
+    if not all(has_room(ctx.clients, claim.channel) for claim in claims):
+        for claim, attempt in zip(claims, attempts, strict=True):
+            attempt.is_fenced = True  # Otherwise later commands could find room, and overtake these.
+            store_attempt(ctx.clients, claim.channel, claim.sequence, attempt, ctx.now_ms)
+        replies += [FENCED] * len(commands)
+        return
     recorded = []
     for args in commands:
         ctx.has_local_reply = ctx.format < WITH_WHOLE_REQUESTS
@@ -57,4 +71,5 @@ def _execute_claimed(
     for claim, attempt in zip(claims, attempts, strict=True):
         if claim.count or replies[-1] == OK:
             attempt.add(claim.position, claim.replies + recorded[: claim.count])
+            attempt.replies = within(attempt.replies, max_recorded_bytes(ctx.limits))
             store_attempt(ctx.clients, claim.channel, claim.sequence, attempt, ctx.now_ms)

@@ -11,14 +11,16 @@ earlier have no digest. They stay beside the receipts and are matched by sequenc
 
 from __future__ import annotations
 
+import sys
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
-from itertools import takewhile
+from collections.abc import Iterable, Iterator
+from itertools import filterfalse, takewhile
 
 import msgspec
 
 from comity.store.errors import CommandError
 from comity.store.limits import ReplicatedLimits
+from comity.store.sessions.channels import SMALL_CHANNEL_BYTES, TICKET_PROTOCOL, Channels, newest_ticket
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.sessions.receipts import BELOW_WINDOW, Receipt, Receipts, StoredReceipts, scope_of
 
@@ -83,13 +85,14 @@ _decode = msgspec.msgpack.Decoder(ClientRecord).decode
 class SessionTable:
     """The exactly-once client sessions of one group, least recently used first."""
 
-    __slots__ = ("changed_clients", "expired", "limits", "lru_clock", "reply_bytes", "rows")
+    __slots__ = ("changed_clients", "channels", "expired", "limits", "lru_clock", "reply_bytes", "rows")
 
     def __init__(self, limits: ReplicatedLimits, forgotten: ExpiredSessions) -> None:
         self.limits = limits
         self.expired = forgotten
         """The tombstones of evicted sessions."""
         self.rows: OrderedDict[bytes, ClientRow] = OrderedDict()
+        self.channels = Channels()
         self.lru_clock = 0
         """A logical clock that advances with each use of a session, and defines the LRU order."""
         self.reply_bytes = 0
@@ -178,19 +181,20 @@ class SessionTable:
         self.reply_bytes += size - receipts.reply_bytes
         receipts.own_receipts, receipts.reply_bytes = {(receipt.sequence, receipt.scope): receipt}, size
         receipts.inherited_receipts.clear()
+        self._count_if_channel(client)
         self._enforce_limits(now_ms)
 
-    def drop_replies_if(self, is_unneeded: Callable[[Receipt], bool]) -> None:
-        """Drop the replies of each client that needs none of them and has over a quarter of an equal share of
-        the table. Its receipts stay.
-        """
-        min_bytes = self.limits.clients_answer_bytes // (4 * self.limits.clients)
-        for client, row in self.rows.items():
-            receipts = row.receipts
-            if receipts is not None and receipts.reply_bytes > min_bytes and all(map(is_unneeded, receipts)):
-                self.reply_bytes -= receipts.reply_bytes
-                receipts.drop_replies(0)
-                self.changed_clients[client] = None
+    def _count_if_channel(self, client: bytes) -> None:
+        row = self.rows[client]
+        if row.receipts is not None and not row.last_sequence and _are_tickets(row.receipts):
+            self.channels.add(client, row.receipts.reply_bytes)
+
+    def drop_replies(self, channel: bytes) -> None:
+        """Drop the replies of a channel. Its receipts stay."""
+        receipts = self._touch_and_get_receipts(channel)
+        self.reply_bytes -= receipts.reply_bytes
+        receipts.drop_replies(0)
+        self._count_if_channel(channel)
 
     def _touch_and_get_receipts(self, client: bytes) -> Receipts:
         row = self._touch_session(client)
@@ -203,6 +207,8 @@ class SessionTable:
             row = self.rows[client] = ClientRow()
         else:
             self.rows.move_to_end(client)
+            if client in self.channels.sizes:
+                self.channels.discard(client)  # The caller counts it again if it remains a channel.
         row.last_used_tick = self.lru_clock = self.lru_clock + 1
         self.changed_clients[client] = None
         return row
@@ -237,11 +243,15 @@ class SessionTable:
         self._enforce_limits(now_ms)
 
     def _enforce_limits(self, now_ms: int) -> None:
-        limits = self.limits
-        while len(self.rows) > limits.clients or (
-            self.reply_bytes > limits.clients_answer_bytes and len(self.rows) > 1
+        """Evict the least recently used rows. The replies in channels displace no client."""
+        limits, channels = self.limits, self.channels.sizes
+        while len(self.rows) > limits.clients:
+            self._evict_client(next(iter(self.rows)), now_ms)
+        while (
+            self.reply_bytes - self.channels.reply_bytes > limits.clients_answer_bytes
+            and len(self.rows) - len(channels) > 1
         ):
-            self._evict_client(now_ms)
+            self._evict_client(next(filterfalse(channels.__contains__, self.rows)), now_ms)
 
     def merge(self, client: bytes, record: ClientRecord, now_ms: int) -> None:
         """Merge a client's session from a migration source into this table."""
@@ -260,8 +270,13 @@ class SessionTable:
         if record.receipts is not None:
             receipts = self._touch_and_get_receipts(client)
             before = receipts.reply_bytes
-            receipts.inherit(record.receipts, self.limits.client_answers, self.limits.client_answer_bytes)
+            is_channel = _are_tickets([*receipts, *record.receipts.own, *record.receipts.inherited])
+            max_bytes = sys.maxsize if is_channel else self.limits.client_answer_bytes
+            receipts.inherit(record.receipts, self.limits.client_answers, max_bytes)
+            if is_channel and receipts.reply_bytes > SMALL_CHANNEL_BYTES:
+                receipts.drop_replies(0, spared=newest_ticket(receipts))
             self.reply_bytes += receipts.reply_bytes - before
+            self._count_if_channel(client)
             self._enforce_limits(now_ms)
 
     def sessions_used_since(self, used: int) -> list[tuple[bytes, ClientRecord]]:
@@ -296,8 +311,9 @@ class SessionTable:
                 if row.reply_bytes <= self.limits.client_answer_bytes:
                     return
 
-    def _evict_client(self, now_ms: int) -> None:
-        client, row = self.rows.popitem(last=False)
+    def _evict_client(self, client: bytes, now_ms: int) -> None:
+        row = self.rows.pop(client)
+        self.channels.discard(client)
         self.reply_bytes -= row.reply_bytes + (0 if row.receipts is None else row.receipts.reply_bytes)
         self.changed_clients[client] = None
         self.expired.add(client, now_ms)
@@ -325,11 +341,16 @@ class SessionTable:
             if record.receipts is not None:
                 row.receipts = Receipts(record.receipts)
                 self.reply_bytes += row.receipts.reply_bytes
+                self._count_if_channel(client)
 
     def records(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield (client ID, encoded record) for every session, least recently used first."""
         for client, row in self.rows.items():
             yield client, encode_record(row.record())
+
+
+def _are_tickets(receipts: Iterable[Receipt]) -> bool:
+    return {receipt.protocol for receipt in receipts} == {TICKET_PROTOCOL}
 
 
 def encode_record(record: ClientRecord) -> bytes:

@@ -187,15 +187,15 @@ class Receipts:
             lowest = min((each for each in floors if each != ANY_SCOPE), key=floors.__getitem__)
             floors[ANY_SCOPE] = max(floors.pop(lowest), floors.get(ANY_SCOPE, 0))
 
-    def drop_replies(self, max_bytes: int) -> None:
-        """Drop the oldest replies, but keep their receipts."""
-        self._drop_replies_of(self.inherited_receipts, max_bytes)
-        self._drop_replies_of(self.own_receipts, max_bytes)
+    def drop_replies(self, max_bytes: int, spared: Receipt | None = None) -> None:
+        """Drop the oldest replies other than that of `spared`, but keep their receipts."""
+        self._drop_replies_of(self.inherited_receipts, max_bytes, spared)
+        self._drop_replies_of(self.own_receipts, max_bytes, spared)
 
-    def _drop_replies_of(self, receipts: dict[_Key, Receipt], max_bytes: int) -> None:
+    def _drop_replies_of(self, receipts: dict[_Key, Receipt], max_bytes: int, spared: Receipt | None) -> None:
         for key, receipt in receipts.items():
             if self.reply_bytes <= max_bytes:
                 return
-            if receipt.reply is not None:
+            if receipt.reply is not None and receipt is not spared:
                 self.reply_bytes -= len(receipt.reply)
                 receipts[key] = msgspec.structs.replace(receipt, reply=None)

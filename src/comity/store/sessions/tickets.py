@@ -5,15 +5,19 @@ The log records the attempt's replies under it. COMITY.SETTLE returns them and f
 further command of the attempt is executed. The sender may then send the other commands anywhere.
 
 A channel is stored as a client session with one receipt, so snapshots and migrations carry it along.
+
+Replies stay until the channel's next ticket. Once those of one proxy fill its room, its further tickets are
+fenced before they execute anything more. It then releases the tickets that it has finished, and tries again.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 
 import msgspec
 
+from comity.store.limits import ReplicatedLimits
+from comity.store.sessions.channels import TICKET_PROTOCOL, newest_ticket
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.receipts import ANY_SCOPE, DIGEST_BYTES, Receipt
 
@@ -21,14 +25,11 @@ FENCED = b"-TRYAGAIN the sender has withdrawn this request: nothing was done\r\n
 """The reply to a logged command whose ticket is fenced. No client sees it."""
 UNKNOWN_REPLY = b""
 """Stands for a reply that was not kept."""
-MAX_RECORDED_BYTES = 1 << 20
-"""The most bytes of replies that are kept for a ticket. While the session table is over half full, the limit
-is that of any session. Part of cluster format 11.
-"""
+NO_ROOM = b"-TRYAGAIN the sender must release its finished tickets: nothing was done\r\n"
+"""A replica's last reply to a request whose ticket was refused for lack of room. No client sees it."""
 MIN_KEPT_MINUTES = 5
 """After this time nobody waits for a ticket's replies, so they make room for others. Part of format 11."""
-_TICKET_PROTOCOL = 0
-"""The `Receipt.protocol` that tells a ticket from a client's request."""
+_FRAMING_BYTES = 64 << 10
 _MINUTE_MS = 60_000
 _PROGRESS_BYTES = 3
 
@@ -51,8 +52,7 @@ class Attempt(msgspec.Struct):
 
 def recorded_attempt(table: SessionTable, channel: bytes, sequence: int) -> Attempt | None:
     """Return what is recorded for a ticket, or None if its channel has moved on. This changes nothing."""
-    # A migration may have copied several states of the channel.
-    newest = max(table.receipts(channel) or (), key=lambda each: (each.sequence, each.digest), default=None)
+    newest = newest_ticket(table.receipts(channel) or ())
     if newest is None or newest.sequence < sequence:
         return Attempt()
     if newest.sequence > sequence or newest.reply is None:
@@ -73,28 +73,42 @@ def find_attempt(table: SessionTable, channel: bytes, sequence: int, now_ms: int
 
 def store_attempt(table: SessionTable, channel: bytes, sequence: int, attempt: Attempt, now_ms: int) -> None:
     """Make a ticket the current one of its channel, which fences the earlier ones."""
-    minute, replies = now_ms // _MINUTE_MS, attempt.replies
-    if sum(map(len, replies)) > (max_bytes := table.limits.client_answer_bytes):
-        if not _has_room(table, channel):
-            table.drop_replies_if(partial(_is_ticket_before, minute - MIN_KEPT_MINUTES))
-        replies = within(replies, MAX_RECORDED_BYTES if _has_room(table, channel) else max_bytes)
     # In place of a digest, the receipt has a number that grows with each change, and then the time.
-    progress = (2 * len(replies) + attempt.is_fenced).to_bytes(_PROGRESS_BYTES, "big")
-    stamp = minute.to_bytes(DIGEST_BYTES - _PROGRESS_BYTES, "big")
-    receipt = Receipt(sequence, ANY_SCOPE, progress + stamp, _TICKET_PROTOCOL, _encode(replies))
+    progress = (2 * len(attempt.replies) + attempt.is_fenced).to_bytes(_PROGRESS_BYTES, "big")
+    stamp = (now_ms // _MINUTE_MS).to_bytes(DIGEST_BYTES - _PROGRESS_BYTES, "big")
+    receipt = Receipt(sequence, ANY_SCOPE, progress + stamp, TICKET_PROTOCOL, _encode(attempt.replies))
     table.replace_receipts(channel, receipt, now_ms)
+    _drop_abandoned_replies(table, now_ms)
 
 
-def _has_room(table: SessionTable, channel: bytes) -> bool:
-    """Return whether the table would be at most half full if a channel had `MAX_RECORDED_BYTES`."""
-    replaced = table.receipts(channel)
-    other_bytes = table.reply_bytes - (0 if replaced is None else replaced.reply_bytes)
-    return 2 * (other_bytes + MAX_RECORDED_BYTES) <= table.limits.clients_answer_bytes
+def release_ticket(table: SessionTable, channel: bytes, sequence: int, now_ms: int) -> None:
+    """Fence a ticket and drop its replies, unless its channel has moved on."""
+    if find_attempt(table, channel, sequence, now_ms) is not None:
+        last_state = Receipt(sequence, ANY_SCOPE, b"\xff" * DIGEST_BYTES, TICKET_PROTOCOL, None)
+        table.replace_receipts(channel, last_state, now_ms)
 
 
-def _is_ticket_before(minute: int, receipt: Receipt) -> bool:
-    stored_minute = int.from_bytes(receipt.digest[_PROGRESS_BYTES:], "big")
-    return receipt.protocol == _TICKET_PROTOCOL and stored_minute < minute
+def has_room(table: SessionTable, channel: bytes) -> bool:
+    """Return whether a channel may record more. Each proxy has its own room, so that one that has crashed
+    holds up nobody.
+    """
+    return table.channels.bytes_beside(channel) < table.limits.clients_answer_bytes
+
+
+def _drop_abandoned_replies(table: SessionTable, now_ms: int) -> None:
+    channels, oldest_minute = table.channels, now_ms // _MINUTE_MS - MIN_KEPT_MINUTES
+    while channels.large and channels.reply_bytes >= table.limits.clients_answer_bytes:
+        channel = next(iter(channels.large))
+        newest = newest_ticket(table.receipts(channel) or ())
+        assert newest is not None
+        if int.from_bytes(newest.digest[_PROGRESS_BYTES:], "big") >= oldest_minute:
+            return
+        table.drop_replies(channel)
+
+
+def max_recorded_bytes(limits: ReplicatedLimits) -> int:
+    """Return the most bytes of replies that a ticket keeps, which is enough for the largest value."""
+    return limits.answer_bytes + _FRAMING_BYTES
 
 
 def within(replies: list[bytes], max_bytes: int) -> list[bytes]:

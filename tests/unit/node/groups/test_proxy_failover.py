@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
-import pytest
-from tests.support.memory_cluster import Cluster
+import re
+from collections import Counter
 
+import pytest
+from tests.support.backup_cluster import BackupHarness
+from tests.support.feed_consumer import Consumer
+from tests.support.memory_cluster import Cluster, encode
+
+from comity.backup.restore_online import restore_commands
+from comity.node.groups.idempotency import InflightRequest
+from comity.node.groups.proxy import GroupProxy
 from comity.node.runtime import messages
 from comity.node.runtime.turn import Turn
 from comity.store.limits import ReplicatedLimits, StoreLimits
@@ -179,7 +187,7 @@ def test_requests_that_arrive_after_a_cutover_run_in_the_new_shards() -> None:
 
 
 def test_replies_in_unused_channels_make_room_for_a_large_job() -> None:
-    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=3 << 20)))
+    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=500_000)))
     job = "x" * 600_000
     cluster.ask("RPUSH", "o:large", job, job)
     first_reply = cluster.ask("RPOP", "o:large")
@@ -191,7 +199,7 @@ def test_replies_in_unused_channels_make_room_for_a_large_job() -> None:
 
 
 def test_large_reply_does_not_take_the_room_of_the_next_in_its_channel() -> None:
-    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=3 << 20)))
+    cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=500_000)))
     job = "x" * 600_000
     cluster.ask("RPUSH", "o:large", job, job)
     check_pop_survives_failover(cluster, cluster.ask("RPOP", "o:large"))
@@ -207,3 +215,109 @@ def check_pop_survives_failover(cluster: Shard, expected: bytes) -> None:
     cluster.run(3000)
     reply = cluster.received(GATEWAY, worker)
     assert (reply[:50], len(reply)) == (expected[:50], len(expected))
+
+
+POP = ("RPOP", "o:large")
+POP_SCRIPT = ("EVAL", "return redis.call('RPOP', KEYS[1])", 1, "o:large")
+POPS: dict[str, list[Command]] = {
+    "plain": [POP],
+    "blocking": [("BRPOP", "o:large", 0)],
+    "script": [POP_SCRIPT],
+    "multi": [("MULTI",), POP, ("EXEC",)],
+    "pipeline": [POP, ("LLEN", "o:large"), POP],
+    "scripts": [POP_SCRIPT, POP_SCRIPT],
+}
+SMALL_TABLE = StoreLimits(replicated=ReplicatedLimits(clients_answer_bytes=100_000))
+
+
+def start_workers(cluster: Shard, requests: list[list[Command]], jobs: int, job_bytes: int) -> list[int]:
+    for number in range(jobs):
+        push = ("LPUSH", "o:large", f"<{number}{'x' * job_bytes}>")
+        assert cluster.call(LEADER, push, within_ms=4000)[:1] == b":"
+    workers = [cluster.connect(GATEWAY) for _ in requests]
+    for worker, commands in zip(workers, requests, strict=True):
+        cluster.hosts[GATEWAY].client_input.on_data(worker, b"".join(map(encode, commands)))
+    cluster.turn(GATEWAY)
+    return workers
+
+
+def check_jobs_arrived_once(cluster: Shard, workers: list[int], jobs: int) -> None:
+    received = [[*map(int, re.findall(rb"<(\d+)x+>", cluster.received(GATEWAY, each)))] for each in workers]
+    assert sorted(number for numbers in received for number in numbers) == [*range(jobs)]
+    assert all(numbers == sorted(numbers) for numbers in received)
+
+
+@pytest.mark.parametrize("fault", ["kill", "reshard"])
+def test_large_jobs_survive_the_loss_of_their_replies(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("comity.node.control.migration.coordinator.CLEANUP_GRACE_NS", 0)
+    cluster = Shard()
+    on_replies = GroupProxy._on_replies
+
+    def lose_reply(proxy: GroupProxy, inflight: InflightRequest, relayed: messages.Relayed) -> None:
+        if inflight.ticket is None:
+            on_replies(proxy, inflight, relayed)
+
+    with monkeypatch.context() as patch:  # `held_kind` misses large messages.
+        patch.setattr(GroupProxy, "_on_replies", lose_reply)
+        workers = start_workers(cluster, [*POPS.values()][:4], 4, 3 << 20)
+        cluster.run(200)
+    assert sum(len(proxy.requests) for proxy in cluster.hosts[GATEWAY].router.proxies.values()) == 4
+    assert cluster.call(LEADER, ("LLEN", "o:large")) == b":0\r\n"
+    if fault == "kill":
+        cluster.kill(LEADER)
+    else:
+        cluster.send(2, cluster.connect(2), ("KEYSPACE", "ALTER", "o", "SHARDS", 2))
+    cluster.run(4500)
+    check_jobs_arrived_once(cluster, workers, 4)
+
+
+@pytest.mark.parametrize("form", POPS)
+def test_pops_wait_while_lost_replies_fill_the_room(form: str) -> None:
+    cluster, jobs = Shard(limits=SMALL_TABLE), 32 if form in ("pipeline", "scripts") else 20
+    cluster.held_kind = messages.KIND_RELAYED
+    workers = start_workers(cluster, [[POP]] * 8, jobs, 15_000)
+    cluster.run(20)
+    cluster.held_kind = -1
+    workers += start_workers(cluster, [POPS[form]] * 12, 0, 0)
+    cluster.run(30)
+    assert cluster.call(LEADER, ("LLEN", "o:large")) == b":%d\r\n" % (jobs - 7)
+    cluster.kill(LEADER)
+    cluster.run(3000)
+    check_jobs_arrived_once(cluster, workers, jobs)
+    assert cluster.ask("INCR", "o:a") == b":1\r\n"
+
+
+def test_replies_of_tickets_do_not_evict_client_sessions() -> None:
+    cluster, once = Shard(limits=SMALL_TABLE), ("CLIENT", "ONCE", "me", 1, "INCR", "o:a")
+    assert cluster.call(LEADER, once) == b":1\r\n"
+    workers = start_workers(cluster, [POPS["multi"]] * 12, 12, 60_000)
+    cluster.run(500)
+    check_jobs_arrived_once(cluster, workers, 12)
+    assert cluster.call(LEADER, once) == b":1\r\n"
+
+
+def test_backup_and_change_feed_have_each_write_once_despite_fenced_tickets() -> None:
+    cluster = Shard()
+    assert cluster.ask("CONFIG", "SET", "o:comity-changes", "yes") == b"+OK\r\n"
+    backup, consumer = BackupHarness(cluster), Consumer(cluster)
+    backup.moment()  # The writes must be replayed from the log.
+    clients = cluster.begin(messages.KIND_RELAY)
+    cluster.cut.add((LEADER, GATEWAY))
+    cluster.run(2500)
+    machine = cluster.hosts[LEADER].router.replicas[cluster.held[0][0]].machine
+    applied = machine.applied
+    cluster.release()
+    cluster.run(50)
+    assert machine.applied > applied, "the fenced writes must be in the log"
+    cluster.cut.clear()
+    cluster.run(1500)
+    cluster.check_executed_once(clients)
+
+    counts = {b"o:%c" % name: 1 for name in b"abcdefgh"} | {b"o:many": 200}
+    assert Counter(event[b"key"] for event in consumer.drain()) == counts | {b"o:jobs": 1}
+    for commands in restore_commands(backup.image(backup.moment()), "o", "copy"):
+        for args in commands:
+            backup.do(*args)
+    assert len(backup.do("KEYS", "copy:*")) == len(counts) + 1
+    assert {key: int(backup.do("GET", b"copy" + key[1:])) for key in counts} == counts
+    assert backup.do("LRANGE", "copy:jobs", 0, -1) == [b"2"]

@@ -19,6 +19,8 @@ from comity.store.sessions.client_sessions import (
 
 CLIENTS_PER_COMMAND = 256
 EXPIRED_SESSIONS_PER_COMMAND = 5000
+TICKET_BYTES_PER_COMMAND = 4 << 20
+"""A command ends once the replies of its tickets exceed this size."""
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -48,10 +50,17 @@ class ClientExport:
             clients.sessions_used_since(self._exported_use_count),
             clients.lru_clock,
         )
+        sizes = clients.channels.large.copy()
         traces = [*forgotten, *clients.expired.unflushed_tombstones()]
         for at in range(0, max(len(records), len(traces)), CLIENTS_PER_COMMAND):
             end = at + CLIENTS_PER_COMMAND
-            yield self._command(records[at:end], traces[at:end])
+            start, size = at, 0
+            for position, (client, _) in enumerate(records[at:end], at):
+                if size > TICKET_BYTES_PER_COMMAND:
+                    yield self._command(records[start:position], [])
+                    start, size = position, 0
+                size += sizes.get(client, 0)
+            yield self._command(records[start:end], traces[at:end])
         place = b""
         while first and (
             found := list(islice(clients.expired.flushed_tombstones(place), EXPIRED_SESSIONS_PER_COMMAND))

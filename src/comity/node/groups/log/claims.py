@@ -8,16 +8,16 @@ from msgspec.structs import replace
 
 from comity.node.clients.request import ClientRequest
 from comity.store.payloads.batches import Claim
-from comity.store.sessions.client_sessions import SessionTable
-from comity.store.sessions.tickets import MAX_RECORDED_BYTES, recorded_attempt, within
+from comity.store.sessions.tickets import max_recorded_bytes, recorded_attempt, within
+from comity.store.state.context import CommandContext
 
 
 class ClaimBuilder:
     """The claims of one batch, or of one commit of scripts."""
 
-    def __init__(self, table: SessionTable) -> None:
-        self._table = table
-        self._bytes_left = MAX_RECORDED_BYTES
+    def __init__(self, state: CommandContext) -> None:
+        self._table = state.clients
+        self._bytes_left = max_recorded_bytes(state.limits)
         self.claims: list[Claim] = []
 
     def add_requests(self, requests: Iterable[ClientRequest]) -> None:

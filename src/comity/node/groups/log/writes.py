@@ -309,7 +309,7 @@ class WritePipeline:
         )
 
     def _claims_of(self, builder: BatchBuilder) -> list[Claim]:
-        found = ClaimBuilder(self.replica.machine.context.clients)
+        found = ClaimBuilder(self.replica.machine.context)
         found.add_requests(builder.requests)
         return found.claims
 

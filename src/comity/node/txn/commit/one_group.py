@@ -85,7 +85,7 @@ class ConflictSet(msgspec.Struct, eq=False):
         for position in sorted(self.items):
             if (request := self.items[position].request).session.ticket is not None:
                 by_sender.setdefault(request.sender, []).append(position)
-        found = ClaimBuilder(group.machine.context.clients)
+        found = ClaimBuilder(group.machine.context)
         for positions in by_sender.values():
             if any(self.effects[position] for position in positions):
                 txns = [self.items[position] for position in positions]

@@ -1,0 +1,54 @@
+"""Accounts for the rows of a session table that are channels of `tickets`, which have room of their own."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from comity.store.sessions.receipts import Receipt
+
+TICKET_PROTOCOL = 0
+"""The `Receipt.protocol` that tells a ticket from a client's request."""
+SMALL_CHANNEL_BYTES = 1024
+"""Channels with at most this many bytes of replies are limited only in number. Part of cluster format 11."""
+
+
+def newest_ticket(receipts: Iterable[Receipt]) -> Receipt | None:
+    """Return the current state of a channel. A migration may have copied several."""
+    return max(receipts, key=lambda each: (each.sequence, each.digest), default=None)
+
+
+def _proxy_of(channel: bytes) -> bytes:
+    return channel.rpartition(b":")[0]
+
+
+class Channels:
+    """The sizes of one group's channels. They are derived from the rows, and not stored."""
+
+    def __init__(self) -> None:
+        self.sizes: dict[bytes, int] = {}
+        """The bytes of replies in each channel."""
+        self.large: OrderedDict[bytes, int] = OrderedDict()
+        """The same for the channels over `SMALL_CHANNEL_BYTES`, least recently used first."""
+        self.reply_bytes = 0
+        self._large_bytes_by_proxy: dict[bytes, int] = {}
+
+    def add(self, channel: bytes, size: int) -> None:
+        """Count a channel that is not counted at present."""
+        self.sizes[channel] = size
+        self.reply_bytes += size
+        if size > SMALL_CHANNEL_BYTES:
+            self._large_bytes_by_proxy[_proxy_of(channel)] = self.bytes_beside(channel) + size
+            self.large[channel] = size
+
+    def discard(self, channel: bytes) -> None:
+        """Stop counting a row, if it is a channel."""
+        self.reply_bytes -= self.sizes.pop(channel, 0)
+        if size := self.large.pop(channel, 0):
+            proxy = _proxy_of(channel)
+            if left := self._large_bytes_by_proxy.pop(proxy) - size:
+                self._large_bytes_by_proxy[proxy] = left
+
+    def bytes_beside(self, channel: bytes) -> int:
+        """Return the size of the other large channels of the same proxy."""
+        return self._large_bytes_by_proxy.get(_proxy_of(channel), 0) - self.large.get(channel, 0)
