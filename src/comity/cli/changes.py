@@ -11,7 +11,6 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from enum import StrEnum
-from io import UnsupportedOperation
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -92,7 +91,7 @@ def _print_pages(pages: Iterable[Page], cursor_file: Path | None, saved: str | N
         sys.stdout.write("".join(json.dumps(_json_fields(change)) + "\n" for change in page.changes))
         sys.stdout.flush()
         if cursor_file is not None and page.cursor != saved:
-            with suppress(UnsupportedOperation):
+            with suppress(io.UnsupportedOperation):
                 sync_if_possible(sys.stdout.fileno())  # A power cut must not keep the cursor but lose lines.
             try:
                 replace_file(cursor_file, f"{page.cursor}\n".encode())
