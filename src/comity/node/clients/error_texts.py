@@ -571,6 +571,7 @@ ERROR_TEXTS = (
     "TRYAGAIN the script kept conflicting with concurrent writes to its keys: nothing was done; try again",
     "TRYAGAIN the script needs data from the disk",
     "TRYAGAIN the sender has withdrawn this request: nothing was done",
+    "TRYAGAIN the sender must release its finished tickets: nothing was done",
     "TRYAGAIN the transaction kept conflicting with other transactions: nothing was done; try again later",
     "TRYAGAIN the value changed while the command was running: nothing was done; try again",
     "TRYAGAIN these keys are on their way to another group: nothing was done; try again",
