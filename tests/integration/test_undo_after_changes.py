@@ -161,3 +161,11 @@ def test_failed_undo_lists_its_changes_and_a_repeat_finishes(operator):
     assert "ran CONFIG SET :db1:maxmemory 0" in output
     operator.undo(event)
     assert run("STRLEN k") == 50_000
+
+
+def test_newer_keyspace_is_replaced_whole_on_request_or_left_alone(operator):
+    event = operator.event("SET a:old v", "FLUSHDB")
+    operator.run("KEYSPACE CREATE a", "KEYSPACE CREATE b", "SET a:new v", "SET b:new v")
+    assert "'a', which was created since" in operator.undo(event, code=1)
+    assert "'b' is newer, and is left alone" in operator.undo(event, "--database", 0)
+    assert sorted(operator.run("KEYS *")) == [b"a:old", b"b:new"]

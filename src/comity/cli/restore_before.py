@@ -12,7 +12,7 @@ from comity.backup.errors import format_time
 from comity.cli.backup_options import exit_on_backup_error, progress_bar
 from comity.cli.errors import fail
 from comity.cli.progress import pluralize
-from comity.ops.backup.undo import Part, Undo, index_name, plan_undo
+from comity.ops.backup.undo import Part, Undo, plan_undo, quoted
 
 SHOWN_KEYS = 10
 """The number of later writes of each kind that the preview names. `--json` has all of them."""
@@ -80,9 +80,7 @@ def _preview(undo: Undo) -> str:
         if part.deleted:
             lines.append(f"  {pluralize(len(part.deleted), 'later key')} to delete: {_names(part.deleted)}")
         for name, is_taken in part.indexes.items():
-            lines.append(
-                f"  {'later index to replace' if is_taken else 'index to restore'}: {index_name(name)}"
-            )
+            lines.append(f"  {'later index to replace' if is_taken else 'index to restore'}: {quoted(name)}")
         lines += [f"  setting to restore: {name} {value}" for name, value in part.settings.items()]
         if part.gap:
             lines.append(f"  INCOMPLETE: {part.gap}")

@@ -99,6 +99,8 @@ class Part:
     """Its keyspace in the cluster. That is another one only if one side of a SWAPDB is restored."""
     settings: dict[str, str] = field(default_factory=dict)
     """The settings to restore."""
+    spared: set[bytes] = field(default_factory=set)
+    """The prefixes of the keyspaces that have been created since, and have none of its keys."""
     memory_limit: int = 0
     indexes: dict[bytes, bool] = field(default_factory=dict)
     """The names of the search indexes to restore, each with whether it replaces a later one."""
@@ -157,24 +159,43 @@ class Undo:
                     and each.command.startswith("KEYSPACE DROP")
                     and part.keyspace in dict(each.keyspaces)
                 ]
+                shared = self._plan_later_keyspaces(part)
                 self._compare_contents(part)
-                if (
-                    drops
-                    and drops[-1] > self.event.number
-                    and (part.deleted or part.replaced)
-                    and not is_selected
-                ):
-                    raise CommandError(
-                        f"{part.label} was dropped by event {drops[-1]}, and has other data now; to replace "
-                        "that, select it with --database or --keyspace",
-                        1,
-                    )
+                if not is_selected:
+                    self._require_no_other_data(part, max(drops, default=0), shared)
                 exists = part.stored_in in self._keyspace_states()
                 if drops and exists:
                     self.notes.append(f"{part.label} exists again, and keeps its replication mode and shards")
                 if drops or not exists:
                     part.settings = dropped_settings(self.image, part.stored_in, settings)
                 self._check_memory(part, settings | part.settings)
+
+    def _plan_later_keyspaces(self, part: Part) -> set[bytes]:
+        """Set `Part.spared`. Return the prefixes of the other new keyspaces, which take some of its keys."""
+        if part.keyspace != DEFAULT or self._only_index(part):
+            return set()
+        sources, prefixes = source_keyspaces(self.image, DEFAULT), map(key_prefix, self._keyspace_states())
+        new = {prefix for prefix in prefixes if prefix and self.image.keyspace_of(prefix) in sources}
+        shared = new.intersection(_prefix_of(key) for key, _ in self._cells(part)) if new else new
+        part.spared = new - shared
+        self.notes += [
+            f"keyspace {quoted(each[:-1])} is newer, and is left alone" for each in sorted(part.spared)
+        ]
+        return shared
+
+    def _require_no_other_data(self, part: Part, last_drop: int, shared: set[bytes]) -> None:
+        """Raise `CommandError` if a part's later writes are in a keyspace that the event did not affect."""
+        later = part.deleted | part.replaced
+        if later and last_drop > self.event.number:
+            reason = f"it was dropped by event {last_drop}"
+        elif written := shared.intersection(map(_prefix_of, later)):
+            reason = f"it had keys of keyspace {quoted(min(written)[:-1])}, which was created since"
+        else:
+            return
+        advice = "to replace that, select it with " + (
+            "--keyspace" if key_prefix(part.keyspace) else "--database"
+        )
+        raise CommandError(f"{part.label}: {reason}, and has other data now; {advice}", 1)
 
     def _plan_swap(self) -> None:
         """Set `swaps_back` and `Part.stored_in`."""
@@ -280,7 +301,7 @@ class Undo:
             self._require_no_new_event(target)
             create = [b"FT.CREATE", name, *self._indexes(part)[name]]
             for args in [[b"FT.DROPINDEX", name], create] if is_taken else [create]:
-                self.changes.append(f"sent {args[0].decode()} {index_name(name)} to database {part.database}")
+                self.changes.append(f"sent {args[0].decode()} {quoted(name)} to database {part.database}")
                 if is_error(reply := target.call(part.database, *args)):
                     self.changes[-1] += f", which answered: {reply}"
 
@@ -290,7 +311,7 @@ class Undo:
             keys = {each.key for each in self._differences(part, target) if not _may_have_expired(each)}
             names = self._differing_indexes(part, target)
         part.differing = sorted(keys.difference(part.skipped))
-        part.warnings = [f"index {index_name(name)} was not restored" for name in names]
+        part.warnings = [f"index {quoted(name)} was not restored" for name in names]
         return not (part.differing or part.warnings)
 
     # -- the cluster's keyspaces
@@ -373,20 +394,22 @@ class Undo:
 
     def _comparison(self, part: Part, target: Target) -> Comparison:
         image, sources = self.image, source_keyspaces(self.image, part.keyspace)
-        others = {key_prefix(name) for name in self._keyspace_states() if name != part.keyspace} - {b""}
 
         def owns(key: bytes) -> str | None:
             if part.database:
                 return part.keyspace
-            name, colon, _ = key.partition(b":")
             keyspace = image.keyspace_of(key)
-            return keyspace if keyspace in sources and name + colon not in others else None
+            return keyspace if keyspace in sources and _prefix_of(key) not in part.spared else None
 
         return Comparison(image, sources, target, key_prefix(part.keyspace), owns)
 
 
-def index_name(name: bytes) -> str:
-    """Return the name of a search index in text for people."""
+def _prefix_of(key: bytes) -> bytes:
+    return key[: key.find(b":") + 1]
+
+
+def quoted(name: bytes) -> str:
+    """Return the name of a search index or a keyspace in text for people."""
     return repr(name.decode(errors="backslashreplace"))
 
 
