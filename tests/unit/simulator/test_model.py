@@ -89,6 +89,13 @@ def test_transaction_with_unknown_outcome_happens_later_or_never_but_whole() -> 
     assert [fits(clients, after, allowed.FAULTS) for after in endings] == [True, True, False]
 
 
+@pytest.mark.parametrize(("reply", "end_ns"), [(UNKNOWN, 2), (UNKNOWN, 4), (None, 0)])
+def test_unknown_writes_keep_their_order_if_they_were_pipelined(reply: bytes | None, end_ns: int) -> None:
+    clients = [[("APPEND a x", reply, 0, end_ns), ("APPEND a y", reply, 3, 5)]]
+    assert fits(clients, {"a": "xy"}, allowed.FAULTS)
+    assert fits(clients, {"a": "yx"}, allowed.FAULTS) == (end_ns == 2)
+
+
 @pytest.mark.parametrize("key", ["a", "b"])
 def test_exec_fails_exactly_if_the_watched_key_was_written(key: str) -> None:
     def ends_with(reply: bytes) -> bool:

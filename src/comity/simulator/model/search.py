@@ -140,9 +140,13 @@ class _Search:
                     self._parts[number] |= bit
                 elif other.connection is action.connection and position[other] < position[action]:
                     is_parallel = None not in (action.shard, other.shard) and action.shard != other.shard
+                    earlier = other.exchange
+                    is_pipelined = earlier.reply is None or action.exchange.sent_ns < earlier.replied_ns
                     if other.reply is None:
-                        self._rules_out[number] |= bit if conflicts and action.reply is None else 0
-                    elif not is_parallel or other.exchange.replied_ns <= action.exchange.sent_ns:
+                        # A request may take effect after its INDETERMINATE, and so after later requests.
+                        if conflicts and is_pipelined and action.reply is None:
+                            self._rules_out[number] |= bit
+                    elif not (is_parallel and is_pipelined):
                         self._earlier[number] |= bit
                 elif other.reply is not None and other.exchange.replied_ns <= action.exchange.sent_ns:
                     self._earlier[number] |= bit
