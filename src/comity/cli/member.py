@@ -98,7 +98,7 @@ def add(
 ) -> None:
     """Add a node as a learner (non-voting member).
 
-    The learner receives the log but does not vote until you promote it. On a TLS cluster, this command
+    The learner receives the log but does not vote until you promote it. With TLS or users, this command
     prints the join token for the new node.
 
     \b
@@ -107,14 +107,13 @@ def add(
     """
     leader = _leader(url, keyspace)
     known = leader.addresses.get(node)
+    needs_token = current().secure or leader.needs_join_token
     is_awaited = (
-        current().secure
-        and node in _membership(leader, keyspace, "learners")
-        and not _is_linked(leader, node)
+        needs_token and node in _membership(leader, keyspace, "learners") and not _is_linked(leader, node)
     )
     if new_token:
         if known is None or not is_awaited:
-            fail("member", "--new-token is only for a learner of a TLS cluster that is not connected", 2)
+            fail("member", "--new-token is only for a learner that needs a token and is not connected", 2)
         token = execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node))
         typer.echo(_start_hint(leader, node, known["peer"], known["redis"], token))
         return
@@ -125,9 +124,7 @@ def add(
             else "choose another ID for a new node, or change its address with `comity member update`"
         )
         fail("member", f"node {node} is already a member, at {known['peer']}; {advice}", 1)
-    invitation = (
-        execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if current().secure else ""
-    )
+    invitation = execute_or_exit("member", url, "COMITY.TOKEN", "INVITE", str(node)) if needs_token else ""
     body = {"action": "add", "node": node, "peer": peer, "redis": redis, "keyspace": keyspace}
     _send_change(leader, body, f"node {node} was added as a learner")
     if not redis:
@@ -147,7 +144,8 @@ def _start_hint(leader: NodeStatus, node: int, peer: str, redis: str, token: str
     others = sorted((each, at["peer"]) for each, at in leader.addresses.items() if each != node)
     members = ",".join(f"{each}={address}" for each, address in others)
     listen = f"--peer {peer}" + (f" --redis {redis}" if redis else "") + " --admin HOST:PORT"
-    join, secrets = (f"--join-token {token}", " --secrets DIR") if token else ("--joining", "")
+    join = f"--join-token {token}" if token else "--joining"
+    secrets = " --secrets DIR" if current().secure else ""
     if leader.status and leader.status.get("encrypted"):
         secrets += " --encryption-key file:KEY_FILE"
     return (

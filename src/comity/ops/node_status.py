@@ -33,6 +33,11 @@ class NodeStatus:
     """The reply to COMITY.STATUS, or None if the node did not respond."""
 
     @property
+    def needs_join_token(self) -> bool:
+        """Whether the cluster admits a new node only with a join token, as it does once it has users."""
+        return bool(self.status and self.status.get("needs_join_token"))
+
+    @property
     def keyspaces(self) -> dict[str, dict[str, Any]]:
         """The node's status for each keyspace, by name, including keyspaces of which it holds no replica."""
         return {} if self.status is None else {**self.status.get("elsewhere", {}), **self.status["groups"]}

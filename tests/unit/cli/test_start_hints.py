@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
+from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
 
 from comity.cli import certs, member, restore
+from comity.ops.login import Login
 from comity.ops.node_status import NodeStatus
 from comity.server.pki_dir import create_pki_directory
 
@@ -40,3 +44,20 @@ def test_certs_issue_says_that_the_node_also_needs_the_encryption_key(
 def test_member_add_hint_has_an_encryption_key_if_the_leader_has_one(encrypted, token):
     leader = NodeStatus(1, "h1:1", {"addresses": {}, "encrypted": encrypted})
     assert ("--encryption-key" in member._start_hint(leader, 4, "h4:2", "h4:1", token)) == encrypted
+
+
+@pytest.mark.parametrize("has_users", [False, True])
+def test_member_add_without_tls_prints_a_token_if_the_cluster_has_users(monkeypatch, capsys, has_users):
+    cluster = Cluster(1)
+    cluster.elect()
+    cluster.run(3000)
+    if has_users:
+        assert cluster.call(1, ("ACL", "SETUSER", "reader", "on"), within_ms=10_000) == b"+OK\r\n"
+        cluster.run(10_000)
+    status = json.loads(parse_reply(cluster.call(1, ("COMITY.STATUS",))))
+    monkeypatch.setattr(member, "_leader", lambda *_: NodeStatus(1, "h1:1", status))
+    monkeypatch.setattr(member, "_send_change", lambda *_: None)
+    monkeypatch.setattr(member, "execute_or_exit", lambda *_: "T")
+    monkeypatch.setattr(member, "current", Login)
+    member.add(4, "h4:2", "h4:1")
+    assert ("--join-token T" in capsys.readouterr().out) == has_users

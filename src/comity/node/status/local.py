@@ -121,6 +121,7 @@ class LocalStatus:
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,
             "encrypted": wal.cipher is not None,
+            "needs_join_token": self.reconciler.metadata.catalogue.acl_enforced,
             "stopping": context.stopping,
             "links": {peer: peer in self.peers.up for peer in sorted(self.peers.links)},
             "addresses": self.peers.addresses(),

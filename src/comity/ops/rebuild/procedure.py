@@ -171,7 +171,7 @@ def _add_replacement(
     while node in leader.addresses:
         node += REBUILD_ID_STEP
     invitation = ""
-    if current().secure or current().password:
+    if current().secure or current().password or leader.needs_join_token:
         invitation = execute(current().url(leader.redis), "COMITY.TOKEN", "INVITE", str(node))
     # `comity up` may have changed its ports while the node was down.
     moved = [each for each in lineage if leader.addresses[each]["peer"] != where["peer"]]
