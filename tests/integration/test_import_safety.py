@@ -346,3 +346,15 @@ def test_acl_rules_may_name_every_command_of_the_source(program):
     assert not DROPPED_FROM_RULES & ALL_ACL_NAMES.union(f"@{name}" for name in CATEGORIES)
     with pytest.raises(users.RuleError):
         users.read(b"-module|laod")
+
+
+def test_import_that_fails_after_its_first_key_says_so(run_import, monkeypatch):
+    def fail(_target):
+        raise redis.ConnectionError("lost")
+
+    monkeypatch.setattr("comity.ops.transfer.target.Target.verify", fail)
+    with source_server(REDIS) as port:
+        assert "partly imported" not in run_import(url(port))[1]
+        raw_client(port=port).set("key", 1)
+        code, err = run_import(url(port))
+        assert (code, "partly imported" in err) == (2, True)

@@ -7,7 +7,8 @@ import re
 import sqlite3
 import sys
 import time
-from contextlib import closing
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -120,7 +121,7 @@ def import_(
             raise typer.Exit(0 if follow_until_finished(wanted, servers, as_json) else 1)
         pattern = match.encode(errors="surrogateescape")
         target = open_target(url, master=url_master, match=pattern, databases=databases, dry_run=dry_run)
-        with exit_on_termination(), closing(target):
+        with exit_on_termination(), closing(target), _noting_partial_import(target):
             if servers is None:
                 _copy_file(Path(source), target)
             else:
@@ -137,6 +138,17 @@ def import_(
             servers.close()
     if not is_complete:
         raise typer.Exit(1)
+
+
+@contextmanager
+def _noting_partial_import(target: Target) -> Iterator[None]:
+    """Say so if an error or a signal ends an import that has begun to write."""
+    try:
+        yield
+    except BaseException:
+        if target.may_have_written:
+            typer.echo("the data is partly imported, and a value may be incomplete; import again", err=True)
+        raise
 
 
 def _require_file(source: str) -> None:

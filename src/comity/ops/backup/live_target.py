@@ -114,12 +114,6 @@ class LiveTarget:
         return any(row[0] == name for row in execute(self.url, "KEYSPACE", "LIST"))
 
 
-def restore_indexes(url: str, database: int, image: Image, keyspace: str) -> list[str]:
-    """Like `create_indexes`, on a new connection."""
-    with open_database(url, database) as target:
-        return create_indexes(target, image, keyspace)
-
-
 def create_indexes(target: Target, image: Image, keyspace: str) -> list[str]:
     """Create a keyspace's search indexes in a database, unless their names are taken. Return a warning for
     each one that the cluster rejects. Raises `redis.RedisError`.

@@ -75,6 +75,8 @@ class Target:
         """
         self.match, self.dry_run = match, dry_run
         self.report = ImportReport()
+        self.may_have_written = False
+        """Whether any key has been accepted for writing."""
         self._databases, self._matches = databases, matcher(match)
         self._links = TargetLinks(
             [options] if isinstance(options, Mapping) else options, master_name, waiting
@@ -430,6 +432,7 @@ class Target:
         if error := self._database_error(database):
             self._record(database, key, error)
         else:
+            self.may_have_written = not self.dry_run
             self._evictions.expect(self._number(database), key, expires_ms)
         return not error
 
