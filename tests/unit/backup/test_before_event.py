@@ -75,12 +75,12 @@ def test_replay_under_load_ends_at_one_instant_in_all_shards(skew_ms, monkeypatc
         Host, "set_time", lambda host, ns, ms: set_time(host, ns, ms + skew_ms * host.context.node)
     )
     counter, *movers = (Client(cluster, 1 + number % 3, 1) for number in range(4))
-    for flush in [["FLUSHDB"]] * 2 + [["MULTI", "INCR k0", "FLUSHDB", "EXEC"]]:
+    for flush in [["FLUSHDB"]] * 4 + [["MULTI", "INCR k0", "FLUSHDB", "EXEC"]]:
         assert client.pipeline("SELECT 1", "FLUSHDB") == [OK, OK]
         fill(client, 100, 1)
         owed, counted = dict.fromkeys([client, counter, *movers], 0), 0
         for step in range(5000):
-            idle = [each for each in owed if not owed[each]] if step < 32 else []
+            idle = [each for each in owed if not owed[each]] if step < 45 else []
             for each in idle:
                 if each is client:
                     commands = flush if step == 12 else []
