@@ -16,7 +16,9 @@ if ROOT not in sys.path:
 pytest_plugins = ["pytester", "tests.skip_policy"]
 
 # Tests in these folders start processes or simulate whole clusters. They are slow unless marked `smoke`.
-SLOW_FOLDERS = [Path(ROOT, "tests", name) for name in ("attacks", "chaos", "integration", "simulation")]
+SLOW_FOLDERS = [
+    Path(ROOT, "tests", name) for name in ("attacks", "chaos", "integration", "power_cuts", "simulation")
+]
 
 settings.register_profile(
     "comity", derandomize=True, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
