@@ -100,7 +100,8 @@ def submit(
     run = ClientRequest(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
     if group.validates_commands:
         run.commands = []
-        for args in commands:
+        for words in commands:
+            args = words if words[0].isupper() else [words[0].upper(), *words[1:]]
             error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is OVERLOADED and run.commands:
                 group.submit(run)  # This batch is full.

@@ -169,3 +169,14 @@ def test_range_in_a_transaction_covers_all_shards():
     client.cluster.run(4000)
     assert len(client.cluster.hosts[1].router.groups()) == 3
     assert client.pipeline(*pipeline) == expected
+
+
+def test_lower_case_transactions_work_at_nodes_without_a_replica():
+    cluster = started(3)
+    assert Client(cluster)("KEYSPACE CREATE k REPLICATION raft SHARDS 8 REPLICAS 1") == OK
+    cluster.run(1000)
+    keys = [f"k:{letter}" for letter in "abcdef"]
+    for node in cluster.hosts:
+        client = Client(cluster, node)
+        assert client.pipeline("multi", *[f"incr {key}" for key in keys], "exec")[-1] == [node] * 6
+        assert client.pipeline("multi", *[f"get {key}" for key in keys], "exec")[-1] == [b"%d" % node] * 6
