@@ -5,6 +5,7 @@ from __future__ import annotations
 import socketserver
 import threading
 from contextlib import nullcontext, suppress
+from itertools import count
 from unittest.mock import patch
 
 import pytest
@@ -13,9 +14,12 @@ from tests.support.cli_output import output_of
 from tests.support.replies import INCOMPLETE, ReplyParser, parse_replies
 
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
+from comity.ops.backup import differences
 from comity.ops.backup import undo as undo_module
 from comity.ops.backup.differences import Comparison
+from comity.ops.backup.live_target import LiveTarget
 from comity.ops.errors import CommandError
+from comity.ops.transfer.target import Target
 
 
 class Relay(socketserver.BaseRequestHandler):
@@ -169,3 +173,48 @@ def test_newer_keyspace_is_replaced_whole_on_request_or_left_alone(operator):
     assert "'a', which was created since" in operator.undo(event, code=1)
     assert "'b' is newer, and is left alone" in operator.undo(event, "--database", 0)
     assert sorted(operator.run("KEYS *")) == [b"a:old", b"b:new"]
+
+
+def before_call(method: str, number: int, action):
+    """Return a patch that runs `action` before a call of the bulk writer, once its writes are done."""
+    original, calls = getattr(Target, method), count(1)
+
+    def replacement(target, *args):
+        if next(calls) == number:
+            target.flush()
+            action()
+        return original(target, *args)
+
+    return patch.object(Target, method, replacement)
+
+
+def test_undo_writes_nothing_that_it_has_compared_after_a_swap(operator, monkeypatch):
+    monkeypatch.setattr(differences, "COMPARED_KEYS", 1)
+    event = operator.event("SELECT 6", "SET other v", "SELECT 5", "MSET a 1 b 2 c 3", "FLUSHDB")
+    swap = before_call("read", 2, lambda: operator.run("SWAPDB 5 6"))
+    with operator.plan(event) as undo, swap, pytest.raises(CommandError, match="has happened meanwhile"):
+        undo.apply()
+    assert operator.run("KEYS *") == [b"other"]
+
+
+def test_undo_says_how_to_revert_a_write_that_a_swap_has_overtaken(operator):
+    event = operator.event("SELECT 6", "SET k six", "SELECT 5", "SET k five", "FLUSHDB")
+    swap = before_call("put_cell", 1, lambda: operator.event("SWAPDB 5 6"))
+    with operator.plan(event) as undo, swap, pytest.raises(CommandError, match=f"undo event {event + 1} "):
+        undo.apply()
+    operator.undo(event + 1)
+    operator.undo(event)
+    assert (operator.run("GET k"), operator.run("SELECT 6", "GET k")) == (b"five", b"six")
+
+
+@pytest.mark.parametrize("command", ["FLUSHALL", "SWAPDB 5 9"])
+def test_restore_as_a_database_fails_if_that_is_flushed_or_swapped_meanwhile(operator, command):
+    event = operator.event("SELECT 5", "MSET a 1 b 2", "FLUSHDB")
+    with operator.plan(event) as undo:
+        source = undo.image, ":db5", lambda _: nullcontext(lambda *_: None)
+        with before_call("put_cell", 2, lambda: operator.run("FLUSHDB")):
+            assert LiveTarget(operator.url, "", 8).restore(*source) == ({":db8": 2}, [])
+        change = before_call("put_cell", 2, lambda: operator.run(command))
+        with change, pytest.raises(CommandError, match="only partly restored") as raised:
+            LiveTarget(operator.url, "", 9).restore(*source)
+    assert ("run FLUSHDB" in str(raised.value)) == (command == "FLUSHALL")

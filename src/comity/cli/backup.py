@@ -226,7 +226,7 @@ def events(url: Url = "", as_json: AsJson = False) -> None:
     Example:
         comity backup events
     """
-    from comity.ops.backup.undo import recorded_events
+    from comity.ops.backup.events import recorded_events
 
     with exit_on_error("backup events"):
         found = recorded_events(url)

@@ -26,6 +26,11 @@ from comity.ops.follow.requests import Status
 LINE_EVERY_S = 5.0
 PROBLEM_TIMEOUT_S = 60.0
 """A cutover is given up if the follower cannot reach one of its sides for this long."""
+FORCED_WARNING = (
+    "warning: the data may not be that of any one instant. A transaction, value or database that the import "
+    "was changing may be incomplete, and may lack older data too. The primary's maxmemory and client limits "
+    "were not copied. For consistent data, restore the primary's backup."
+)
 
 Destination = Annotated[
     str,
@@ -118,9 +123,10 @@ def _force_promotion(url: str, as_json: bool) -> None:
             as_of_ms = standby.promote(partial(target.call, 0))
     except (redis.RedisError, OSError, ValueError, standby.StandbyError) as error:
         raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None
-    held = f"has every write that was acknowledged before {_utc(as_of_ms)}, and maybe parts of later ones"
+    held = f"had caught up to {_utc(as_of_ms)}, and may have parts of later changes"
     text = f"promoted the standby; it {held if as_of_ms else 'had not finished its first copy'}"
     typer.echo(json.dumps({"as_of_ms": as_of_ms}) if as_json else text)
+    typer.echo(FORCED_WARNING, err=True)
 
 
 def _utc(time_ms: int) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from functools import partial
@@ -14,10 +14,11 @@ from comity.backup.errors import BackupError
 from comity.backup.image import Image
 from comity.backup.restore_online import definition_of, index_commands, restored_cells
 from comity.formats.keyspace_names import database_keyspace, key_prefix
-from comity.keyspaces.catalogue import KeyspaceError, check_name
+from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.backup.common import ProgressBar
 from comity.ops.backup.differences import Difference, differing, live_keys, write
+from comity.ops.backup.events import interference_text, recorded_events
 from comity.ops.errors import CommandError
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
@@ -27,6 +28,8 @@ from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetUnreachableError
 
 PROGRESS_KEYS = 200
+WATCH_KEYS = 5000
+"""After this many keys, a restore checks that no destructive command has affected its target."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,6 +70,8 @@ class LiveTarget:
     def restore(self, image: Image, keyspace: str, bar: ProgressBar) -> tuple[dict[str, int], list[str]]:
         """Copy a keyspace of the image. Return the number of keys by keyspace name, and any warnings."""
         target, notes = self.name, []
+        with open_database(self.url, self.database) as cluster:
+            last_event = max((each.number for each in self._events(cluster)), default=0)
         if not target:
             self.check_empty()  # Again, because replaying the backup takes time.
             existing = keyspaces_by_database(query_members(self.url))
@@ -77,8 +82,11 @@ class LiveTarget:
             notes.append(f"database {self.database} existed, and keeps its replication mode and shards")
         try:
             with open_database(self.url, self.database) as cluster:
-                count = self._copy(cluster, image, keyspace, bar)
-                return {target: count}, notes + self._copy_indexes(cluster, image, keyspace)
+                watch = partial(self._require_no_event, cluster, target, last_event)
+                count = self._copy(cluster, image, keyspace, bar, watch)
+                notes += self._copy_indexes(cluster, image, keyspace)
+                watch()
+                return {target: count}, notes
         except (redis.RedisError, BackupError) as error:
             what = self.name or f"database {self.database}"
             undo = f"KEYSPACE DROP {self.name} DELETE" if self.name else "FLUSHDB in it"
@@ -86,7 +94,30 @@ class LiveTarget:
                 f"{what} was only partly restored: {str(error)[-300:]}; run {undo} and try again", 1
             ) from None
 
-    def _copy(self, target: Target, image: Image, keyspace: str, bar: ProgressBar) -> int:
+    def _events(self, target: Target) -> list[DestructiveEvent]:
+        try:
+            return recorded_events(self.url, target)
+        except redis.ResponseError:  # An older cluster records none, and a user may not be allowed to ask.
+            return []
+
+    def _require_no_event(self, target: Target, keyspace: str, last_event: int) -> None:
+        later = (each for each in self._events(target) if each.number > last_event)
+        events = [each for each in later if keyspace in dict(each.keyspaces)]
+        for each in events:
+            if each.command == "SWAPDB":  # The usual advice would flush the other database's data.
+                text = interference_text(each, has_written=True)
+                raise CommandError(f"database {self.database} was only partly restored: {text}", 1)
+        if events:
+            raise BackupError(interference_text(events[0], has_written=True))
+
+    def _copy(
+        self,
+        target: Target,
+        image: Image,
+        keyspace: str,
+        bar: ProgressBar,
+        watch: Callable[[], None] = lambda: None,
+    ) -> int:
         count, total = 0, image.count_keys(keyspace)
         cells = partial(restored_cells, image, keyspace, self.name)
         with bar("restoring") as advance:
@@ -94,6 +125,9 @@ class LiveTarget:
                 count += 1
                 if not count % PROGRESS_KEYS:
                     advance(count, total)
+                if not count % WATCH_KEYS:
+                    watch()
+        watch()
         if has_lost_writes := target.has_lost_writes():
             deque(write(target, differing(target, cells())), maxlen=0)
         may_differ = has_lost_writes or target.limits.has_memory_limit()

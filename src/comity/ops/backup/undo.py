@@ -15,7 +15,6 @@ from functools import partial
 from itertools import chain
 from typing import Any
 
-import msgspec
 import redis
 
 from comity.backup.archive import Archive
@@ -25,16 +24,16 @@ from comity.backup.gaps import restore_notes
 from comity.backup.image import Image
 from comity.backup.restore_online import definition_of, index_commands, source_keyspaces
 from comity.formats.keyspace_names import key_prefix
-from comity.formats.versions import REQUIRES_FINALIZE
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import DEFAULT, DestructiveEvent
-from comity.keyspaces.destructive_events import affected_text, find, index_of, label_of, log_of
+from comity.keyspaces.destructive_events import find, index_of, label_of, log_of
 from comity.keyspaces.indexes import UNKNOWN_INDEX, all_indexes
 from comity.node.dispatch.destructive import DROP_WITH_DOCUMENTS
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
 from comity.ops.backup.control import backup_progress
 from comity.ops.backup.differences import Comparison, Difference, differing
+from comity.ops.backup.events import interference_text, recorded_events
 from comity.ops.backup.live_target import open_database
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.backup.undo_claim import claim_cluster
@@ -62,26 +61,9 @@ UPLOAD_MARGIN_MS = 10_000
 KEYSPACE_TIMEOUT_S = 60.0
 """How long a restore waits for a keyspace that is being dropped or created."""
 WATCH_KEYS = 200
-"""After writing this many keys, a restore checks that no other destructive command has intervened."""
+"""Before each batch of at most this many writes, a restore checks for other destructive commands."""
 SETTLE_S = 1.0
 """The time allowed for eviction to begin, and for replicas that serve weak reads to catch up."""
-
-
-def recorded_events(url: str, target: Target | None = None) -> list[DestructiveEvent]:
-    """Return the cluster's destructive commands, oldest first. With `target`, ask on its connection."""
-    try:
-        reply = target.call(0, b"COMITY.DESTRUCTIVE") if target else execute(url, "COMITY.DESTRUCTIVE")
-        if is_error(reply):
-            raise reply
-        return msgspec.json.decode(reply, type=list[DestructiveEvent])
-    except CommandError as error:
-        if REQUIRES_FINALIZE not in str(error):
-            raise
-        raise CommandError(
-            "events are recorded only after `comity upgrade finalize`; find the time of an earlier one in "
-            'the nodes\' logs ("destructive command"), and use `comity restore --at`',
-            error.exit_code,
-        ) from None
 
 
 @dataclass(eq=False)
@@ -287,12 +269,13 @@ class Undo:
     def _restore_keys(self, part: Part, target: Target) -> None:
         def agreed() -> Iterator[Difference]:
             for each in filter(partial(_is_agreed, part), self._differences(part, target)):
-                if not part.written % WATCH_KEYS:
+                if not (target.has_queued_writes and part.written % WATCH_KEYS):
                     self._require_no_new_event(target)
                 part.written += 1
                 yield each
 
         deque(self._comparison(part, target).apply(agreed()), maxlen=0)
+        self._require_no_new_event(target)
 
     def _restore_indexes(self, part: Part, target: Target) -> None:
         for name, is_taken in self._differing_indexes(part, target).items():
@@ -354,10 +337,8 @@ class Undo:
 
     def _require_no_new_event(self, target: Target | None = None) -> None:
         for each in self._new_events(target):
-            text = f"event {each.number} ({each.command} of {affected_text(each)}) has happened meanwhile"
-            if each.command == "SWAPDB" and any(part.written for part in self.parts):
-                text += ", so the last changes may have gone to the other database"
-            raise CommandError(text, 1)
+            has_written = any(part.written for part in self.parts)
+            raise CommandError(interference_text(each, has_written=has_written), 1)
 
     # -- what a part consists of
 

@@ -156,9 +156,9 @@ class Standby:
 
 
 def promote(call: Call) -> int:
-    """Promote a standby without its follower, and return the Unix time up to which it has the data.
+    """Promote a standby without its follower, and return the Unix time to which it had caught up.
 
-    It may also have parts of later transactions.
+    A transaction, value or database that the follower was changing may be incomplete.
     """
     _require(call(WRITES, b"PROMOTE"))
     return write_state(call).as_of_ms

@@ -252,6 +252,11 @@ class Target:
         for key in [value[1] for value in self._sample if value[0] == database]:
             self._sample.discard(database, key)
 
+    @property
+    def has_queued_writes(self) -> bool:
+        """Whether a batch has been begun, and not yet sent. Every read sends it."""
+        return self._writer.has_queued_writes
+
     def flush(self) -> None:
         """Wait until all writes are done."""
         self._writer.flush()

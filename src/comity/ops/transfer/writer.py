@@ -64,6 +64,11 @@ class PipelinedWriter:
         if self._commands >= BATCH_COMMANDS or self._bytes >= BATCH_BYTES:
             self._send()
 
+    @property
+    def has_queued_writes(self) -> bool:
+        """Whether a batch has been begun, and not yet sent."""
+        return bool(self._batch)
+
     def flush(self) -> None:
         """Wait until all queued writes are done."""
         self._send()

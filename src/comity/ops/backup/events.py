@@ -1,0 +1,41 @@
+"""Reads a cluster's destructive commands, so that a restore notices those that run beside it."""
+
+from __future__ import annotations
+
+import msgspec
+
+from comity.formats.versions import REQUIRES_FINALIZE
+from comity.keyspaces.catalogue import DestructiveEvent
+from comity.keyspaces.destructive_events import affected_text
+from comity.ops.errors import CommandError
+from comity.ops.redis_connection import execute
+from comity.ops.transfer.connection import is_error
+from comity.ops.transfer.target import Target
+
+
+def recorded_events(url: str, target: Target | None = None) -> list[DestructiveEvent]:
+    """Return the cluster's destructive commands, oldest first. With `target`, ask on its connection."""
+    try:
+        reply = target.call(0, b"COMITY.DESTRUCTIVE") if target else execute(url, "COMITY.DESTRUCTIVE")
+        if is_error(reply):
+            raise reply
+        return msgspec.json.decode(reply, type=list[DestructiveEvent])
+    except CommandError as error:
+        if REQUIRES_FINALIZE not in str(error):
+            raise
+        raise CommandError(
+            "events are recorded only after `comity upgrade finalize`; find the time of an earlier one in "
+            'the nodes\' logs ("destructive command"), and use `comity restore --at`',
+            error.exit_code,
+        ) from None
+
+
+def interference_text(event: DestructiveEvent, *, has_written: bool) -> str:
+    """Say that an event has happened during a restore, and how to revert writes that it may have diverted."""
+    text = f"event {event.number} ({event.command} of {affected_text(event)}) has happened meanwhile"
+    if event.command == "SWAPDB" and has_written:
+        text += (
+            ", so the last changes may have gone to the other database; "
+            f"to revert them, first undo event {event.number} with `comity restore --before`"
+        )
+    return text
