@@ -128,4 +128,5 @@ nav:
   - Contributing:
       - Life of a command: contributing/life-of-a-command.md
       - Source guide: contributing/source-guide.md
+      - Generated operator: contributing/generated-operator.md
       - Design decisions: decisions/README.md

@@ -13,6 +13,7 @@ from rich.progress import Progress
 from comity.backup.errors import BackupError, DamageError, TargetError
 from comity.backup.replay import ProgressCallback
 from comity.cli.errors import exit_on_error, fail
+from comity.ops.node_status import NoNodeReachableError
 from comity.server.encryption import KEY_SOURCE_SYNTAX
 from comity.server.errors import StartError
 from comity.store.errors import StoreError
@@ -49,7 +50,7 @@ def exit_on_backup_error(command: str) -> Iterator[None]:
     try:
         with exit_on_error(command):
             yield
-    except (DamageError, TargetError, StoreError, OSError) as error:
+    except (DamageError, TargetError, StoreError, OSError, NoNodeReachableError) as error:
         fail(command, str(error), 1)
     except (BackupError, StartError) as error:
         fail(command, str(error), 2)

@@ -64,8 +64,11 @@ class LiveTarget:
             raise BackupError(f"keys with the prefix '{name}:' already exist; choose another name with --as")
 
     def _has_keys(self, prefix: bytes) -> bool:
-        with closing(open_cluster(self.url, self.database)) as target:
-            return next(live_keys(target, prefix), None) is not None
+        try:
+            with closing(open_cluster(self.url, self.database)) as target:
+                return next(live_keys(target, prefix), None) is not None
+        except (TargetUnreachableError, NoNodeReachableError) as error:
+            raise CommandError(f"{error}; nothing was changed", 1) from None
 
     def restore(self, image: Image, keyspace: str, bar: ProgressBar) -> tuple[dict[str, int], list[str]]:
         """Copy a keyspace of the image. Return the number of keys by keyspace name, and any warnings."""

@@ -1,0 +1,1 @@
+"""The generated operator. See docs/contributing/generated-operator.md."""

@@ -1,0 +1,140 @@
+"""A cluster of supervised nodes, and plain connections to it."""
+
+import itertools
+import shutil
+import signal
+import threading
+from collections import defaultdict
+from pathlib import Path
+from random import Random
+
+from tests.operations.processes import KILLED, RESTARTS, Process, Service
+from tests.support.memory_cluster import encode
+from tests.support.real_nodes import RespConnection
+from tests.support.waiting import until
+
+from comity.chaos.cluster import serve_command
+from comity.chaos.network import Endpoint
+from comity.chaos.ports import free_ports
+
+PATIENCE_S = 60.0
+TRANSIENT = ("TRYAGAIN", "LOADING", "CLUSTERDOWN", "INDETERMINATE", "READONLY", "NOTLEADER", "NOREPLICAS")
+SETTINGS = 'reserve_bytes = 0\nlog_format = "json"\n[bounds]\nlog_bytes = "4mb"\nsegment_bytes = "1mb"\n'
+"""The log is small, so that nodes truncate it within a run."""
+_PORTS_LOCK = threading.Lock()
+
+
+class Unavailable(Exception):
+    """A request has failed for the moment, and may or may not have taken effect."""
+
+
+class Refused(Exception):
+    """A command has declined to do its job."""
+
+
+def patiently(what: str, call):
+    """Repeat `call` while it raises `Unavailable`, and return its result."""
+    return until(what, lambda: [call()], PATIENCE_S, retry_on=Unavailable, pause_s=0.15)[0]
+
+
+class Link(RespConnection):
+    def pipeline(self, commands) -> list:
+        self.socket.sendall(b"".join(map(encode, commands)))
+        replies = []
+        while len(replies) < len(commands):
+            if not (data := self.socket.recv(1 << 18)):
+                raise ConnectionResetError
+            replies += self.reader.feed(data)
+        return replies
+
+
+class Node:
+    def __init__(self, site: "Site", number: int) -> None:
+        with _PORTS_LOCK:
+            self.endpoint = Endpoint(number, "127.0.0.1", *free_ports(3))
+        self.site, self.number, self.is_old = site, number, False
+        self.name, self.data = f"{site.path.name}-{number}", site.path / f"node-{number}"
+        self.key = self._key_at_start = ""
+        """The source of its master key, if its data is encrypted."""
+        self.key_lock = threading.Lock()
+        """Held during a rotation, when nobody knows which key a start would need."""
+        self.service: Service | None = None
+
+    def start(self, *flags: str) -> None:
+        site = self.site
+        members = [each.endpoint for each in site.nodes]
+        words = serve_command(self.endpoint, members, self.data, "rocksdb")[3:]
+
+        def start(mishap):
+            with self.key_lock:
+                self._key_at_start = self.key
+                key = ("--encryption-key", self.key) if self.key else ()
+            options = "--config", "node.toml", *key, *flags
+            return Process(site.path.parent, self.name, [*words, *options], mishap, self.is_old)
+
+        self.service = Service(Random(site.random.random()), start, self._on_exit, most_steps=25)
+
+    def _on_exit(self, process: Process) -> bool:
+        result = process.result()
+        with self.key_lock:
+            had_old_key = self.key != self._key_at_start
+        if result.code not in (0, RESTARTS, KILLED, -signal.SIGTERM) and not had_old_key:
+            self.site.report(f"{process.log.name} exited with {result.code}: {result.errors[-600:]}")
+        return True
+
+    def await_service(self) -> None:
+        patiently(f"{self.name} serves", lambda: self.site.send(0, [("DBSIZE",)], self))
+
+
+class Site:
+    """Nodes 1 to `count`, with their data in `path`. `report` receives each failure of a node."""
+
+    def __init__(self, path: Path, count: int, random: Random, report) -> None:
+        self.path, self.random, self.report = path, random, report
+        if not (settings := path.parent / "node.toml").exists():
+            settings.write_text(SETTINGS)
+        self.nodes = [Node(self, number + 1) for number in range(count)]
+        self.founders = list(self.nodes)
+        self.url = "redis://" + ",".join(each.endpoint.redis_address for each in self.nodes)
+        self._turns = itertools.cycle(self.founders)
+        self._idle: dict[Node, list[Link]] = defaultdict(list)
+
+    def start(self) -> None:
+        for node in self.nodes:
+            node.start()
+        for node in self.nodes:
+            node.await_service()
+
+    def close(self, keeps_data: bool = False) -> None:
+        for node in self.nodes:
+            if node.service:
+                node.service.stop()
+            for link in self._idle.pop(node, ()):
+                link.close()
+        if not keeps_data:
+            shutil.rmtree(self.path, ignore_errors=True)
+
+    def send(self, database: int, commands, node: Node | None = None) -> list:
+        """Send a pipeline once, by default to the next node. Errors that will last are returned as `str`."""
+        node = node or next(self._turns)
+        try:
+            try:
+                link = self._idle[node].pop()
+            except IndexError:
+                link = Link(node.endpoint.redis_port)
+            replies = link.pipeline([("SELECT", database), *commands])
+        except OSError as error:
+            self._idle.pop(node, None)
+            raise Unavailable(f"{node.name}: {error!r}") from None
+        self._idle[node].append(link)
+        for reply in replies:
+            if isinstance(reply, str) and reply.split("discarded because of: ")[-1].startswith(TRANSIENT):
+                raise Unavailable(reply)
+        return replies[1:]
+
+    def call(self, *words, database: int = 0, done: str = "\0"):
+        """Repeat a command until it has an outcome. An error that contains `done` counts as success."""
+        (reply,) = patiently(f"{words[:3]} succeeds", lambda: self.send(database, [words]))
+        if isinstance(reply, str) and done not in reply.lower():
+            raise Refused(reply)
+        return reply
