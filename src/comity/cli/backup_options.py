@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Annotated
 
+import redis
 import typer
 from rich.console import Console
 from rich.progress import Progress
@@ -50,7 +51,7 @@ def exit_on_backup_error(command: str) -> Iterator[None]:
     try:
         with exit_on_error(command):
             yield
-    except (DamageError, TargetError, StoreError, OSError, NoNodeReachableError) as error:
+    except (DamageError, TargetError, StoreError, OSError, NoNodeReachableError, redis.RedisError) as error:
         fail(command, str(error), 1)
     except (BackupError, StartError) as error:
         fail(command, str(error), 2)

@@ -12,10 +12,16 @@ def lose_cluster(*_):
     raise NoNodeReachableError("no node answers")
 
 
+def connect():
+    with live_target.open_database("", 8):
+        pass
+
+
 @pytest.mark.parametrize(
     ("step", "text"),
     [
         (lose_cluster, "no node answers"),
+        (connect, "no node answers"),
         (live_target.LiveTarget("", "", 8).check_empty, "nothing was changed"),
     ],
 )
