@@ -125,24 +125,27 @@ class Run:
                 self._perform(action)
 
     def _choose(self):
-        """Draw an action, and prefer one that is new, or new beside the running ones."""
-        running = [each.__name__ for each in self._running]
+        """Start each action as soon as it is first possible. Otherwise draw one, and prefer new pairs."""
+        random, running = self._random, [each.__name__ for each in self._running]
 
-        def weight(action) -> float:
-            name = action.__name__
-            is_new_pair = any(frozenset((name, other)) not in self.tally.overlaps for other in running)
-            return WEIGHTS[action] * (1 + is_new_pair) if name in self._tried else 30
+        def pairs(action) -> set:
+            return {frozenset((action.__name__, other)) for other in running}
 
-        (chosen,) = self._random.choices(self._actions, [*map(weight, self._actions)])
-        action = chosen(self.world, Random(self._random.random()))
-        needs = next(action, None)
-        if needs is None or any(each.intersection(needs) for each in self._running.values()):
-            return None
-        self._left -= 1
-        self._tried.add(action.__name__)
-        self.tally.overlaps |= {frozenset((action.__name__, other)) for other in running}
-        self._running[action] = set(needs)
-        return action
+        def possible(kinds) -> list:
+            actions = [kind(self.world, Random(random.random())) for kind in kinds]
+            return [(each, set(needs)) for each in actions if (needs := next(each, None)) is not None]
+
+        new = [each for each in self._actions if each.__name__ not in self._tried]
+        random.shuffle(new)
+        weights = [WEIGHTS[each] * (2 - (pairs(each) <= self.tally.overlaps)) for each in self._actions]
+        for action, needs in possible(new) or possible(random.choices(self._actions, weights)):
+            if all(map(needs.isdisjoint, self._running.values())):
+                self._left -= 1
+                self._tried.add(action.__name__)
+                self.tally.overlaps |= pairs(action)
+                self._running[action] = needs
+                return action
+        return None
 
     def _perform(self, action) -> None:
         world, name, outcome, reason = self.world, action.__name__, "failed", ""
