@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Any
 
 import msgspec
 
 from comity.formats.resp import RequestParser
 from comity.node.runtime.spans import ActiveSpan, SpanContext
 from comity.security.rights import Permissions
-
-if TYPE_CHECKING:
-    from comity.node.clients.connection import Connection
 
 
 class Input(msgspec.Struct, eq=False):
@@ -107,8 +104,8 @@ class Tracking(msgspec.Struct, eq=False):
 class Subscriber(msgspec.Struct, eq=False):
     """The push messages that the client has asked for. Pub/sub and client tracking own it."""
 
-    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
-    """The subscriptions as (kind, channel), each with the subscriber table that it is registered in.
+    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Any]]] = {}
+    """The subscriptions as (kind, channel), each with the table of connections that it is registered in.
 
     The kind is `p` for a pattern and `s` for a shard channel.
     """
