@@ -38,7 +38,7 @@ def _define_keyspace(world, random, verb: str, area) -> None:
     command = "KEYSPACE", verb, name, "REPLICATION", mode, "SHARDS", random.choice((1, 1, 2, 3))
     world.note(str(command))
     with world.defining(f"keyspace {name}", mode) if area.keyspace else nullcontext():
-        world.primary.call(*command, done="already")
+        world.primary.call(*command, done="already" if verb == "CREATE" else "")
         await_keyspace(world.primary, name, mode)
     area.verify()
 

@@ -42,7 +42,7 @@ def _events(world) -> list[dict]:
     return json.loads(world.primary.call("COMITY.DESTRUCTIVE"))
 
 
-def _destroy(world, random, changes, command, database=0, done="\0", send=None, setting=()) -> None:
+def _destroy(world, random, changes, command, database=0, done="", send=None, setting=()) -> None:
     """Send a command amid a burst of writes, and remember its first event."""
     world.note(f"database {database}: {command}")
     stores, began_ms = dict(world.stores), int(time.time() * 1000)
