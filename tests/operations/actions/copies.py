@@ -6,7 +6,7 @@ import time
 from contextlib import closing
 from functools import partial
 
-from tests.operations.actions.definitions import is_in_default
+from tests.operations.actions.definitions import await_keyspace, is_in_default
 from tests.operations.history import Finding, require_equal, views
 from tests.operations.reading import INDEX, UNTRACKED, read_area, read_modes
 from tests.operations.sites import PATIENCE_S
@@ -93,6 +93,8 @@ def restore_part(world, random):
             area.matching(found, *period, ignored={INDEX} if area.keyspace else set())
     finally:
         if area.keyspace:
+            if name in read_modes(site):  # Its creation may still wait for another migration.
+                await_keyspace(site, name)
             site.call("KEYSPACE", "DROP", name, "DELETE", done="no keyspace")
             until(f"{name} is dropped", lambda: name not in read_modes(site), PATIENCE_S, pause_s=0.2)
         else:
