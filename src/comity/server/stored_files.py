@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 PROGRESS_FILE = "scrub"
 READ_BYTES = 1 << 20
 NEWEST_TABLES = 32
-"""So many tables are looked up in the MANIFEST, because compactions append to it beyond its mark."""
+"""How many tables are looked up in the MANIFEST, because compactions append to it beyond its mark."""
 _DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 _ALL_GROUPS = range(1 << 32)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from operator import attrgetter
-from typing import TYPE_CHECKING, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import msgspec
 
@@ -24,9 +24,6 @@ from comity.node.clients.client_state import Input, Login, Options, Pace, Subscr
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.multi import Multi
 from comity.node.clients.session import Session
-
-if TYPE_CHECKING:
-    from comity.node.clients.request import ClientRequest
 
 EXACT_SIZE_THRESHOLD_BYTES = 64 << 10
 """If a connection's queue holds more bytes than this, the size of a `ClientRequest` that takes only part of
@@ -79,6 +76,18 @@ class Checkpoint(NamedTuple):
     command: list[bytes]
     multi: Multi | None
     """The open transaction as it was before the command."""
+
+
+class Request(Protocol):
+    """The fields of a `ClientRequest` that its connection uses."""
+
+    connection: Connection
+    info: CommandInfo
+    commands: list[list[bytes]]
+    size: int
+    count: int
+    done: bool
+    is_uniform: bool
 
 
 class Connection(msgspec.Struct, eq=False):
@@ -167,7 +176,7 @@ class Connection(msgspec.Struct, eq=False):
     """The ID of the replication group that all outstanding commands belong to."""
     runs_alone: bool = False
     """Whether the last request went to an executor other than a group. See `can_pipeline`."""
-    pending_reads: ClientRequest | None = None
+    pending_reads: Request | None = None
     """The reads whose ReadIndex round has not started yet, so that more reads can join them."""
 
     # -- retries
@@ -213,7 +222,7 @@ class Connection(msgspec.Struct, eq=False):
     """The number of upcoming replies to discard, see CLIENT REPLY."""
     pushes_after_reply: list[bytes] = []
     """Push messages that the client's own command caused. They are sent after its reply."""
-    reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None = None
+    reply_filter: Callable[[Any, bytes], bytes | None] | None = None
     """While EXEC is outstanding, an optional callback that receives each reply. It returns the reply for the
     client, or None to withhold it.
     """
@@ -310,7 +319,7 @@ class Connection(msgspec.Struct, eq=False):
         self.runs_alone = True
         return self.queue.popleft()
 
-    def on_dequeued(self, request: ClientRequest, total: int) -> None:
+    def on_dequeued(self, request: Request, total: int) -> None:
         """Set the size of a request that was made from the first of `total` queued commands."""
         if not self.queue:
             request.size, self.queue_bytes = self.queue_bytes, 0
@@ -434,12 +443,12 @@ class Connection(msgspec.Struct, eq=False):
         """Record which group serves the current commands."""
         self.group_id = group_id
 
-    def await_round(self, request: ClientRequest, group_id: int) -> None:
+    def await_round(self, request: Request, group_id: int) -> None:
         """Count reads as outstanding, and let later ones join them until their ReadIndex round starts."""
         self.add_outstanding(READ, group_id, request.count)
         self.pending_reads = request if request.info.kind == READ else None
 
-    def join_pending_reads(self, request: ClientRequest) -> bool:
+    def join_pending_reads(self, request: Request) -> bool:
         """Add reads of any level to `pending_reads` and return True, if there are such."""
         if not self.outstanding or (joined := self.pending_reads) is None:
             return False
@@ -635,7 +644,7 @@ class Connection(msgspec.Struct, eq=False):
         commands, self.executing_commands = self.executing_commands, ()
         return commands
 
-    def filter_replies(self, reply_filter: Callable[[ClientRequest, bytes], bytes | None] | None) -> None:
+    def filter_replies(self, reply_filter: Callable[[Any, bytes], bytes | None] | None) -> None:
         """Install or remove the `reply_filter`."""
         self.reply_filter, self.is_plain = reply_filter, False
 
@@ -805,7 +814,7 @@ class Connection(msgspec.Struct, eq=False):
 # -- the same transitions for many plain connections, without a call for each
 
 
-def begin_writes(requests: Iterable[ClientRequest], group_id: int) -> None:
+def begin_writes(requests: Iterable[Request], group_id: int) -> None:
     """Make each sender wait for its only command on a group's write path."""
     for connection in map(_connection, requests):
         connection.mode = LOG
@@ -813,7 +822,7 @@ def begin_writes(requests: Iterable[ClientRequest], group_id: int) -> None:
         connection.outstanding = 1
 
 
-def begin_reads(requests: Iterable[ClientRequest], group_id: int) -> None:
+def begin_reads(requests: Iterable[Request], group_id: int) -> None:
     """Make each sender wait for its only command in a group's next ReadIndex round."""
     for request in requests:
         connection = request.connection
@@ -823,14 +832,14 @@ def begin_reads(requests: Iterable[ClientRequest], group_id: int) -> None:
         connection.pending_reads = request
 
 
-def seal_reads(requests: Iterable[ClientRequest]) -> None:
+def seal_reads(requests: Iterable[Request]) -> None:
     """Let no more reads join these, whose round starts. Reads that arrive from now on need a later one."""
     for connection in map(_connection, requests):
         connection.pending_reads = None
 
 
 def answer_at_once(
-    requests: Iterable[ClientRequest],
+    requests: Iterable[Request],
     replies: list[bytes],
     output: list[tuple[int, bytes]],
     due: list[Connection],
@@ -846,7 +855,7 @@ def answer_at_once(
             connection.schedule_flush(due)
 
 
-def answer_plain(request: ClientRequest, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
+def answer_plain(request: Request, reply: bytes, output: list[tuple[int, bytes]]) -> bool:
     """Answer a request unless its connection is not plain or has other output pending."""
     connection = request.connection
     if not connection.is_plain or request.done or connection.flush_scheduled:
