@@ -9,7 +9,7 @@ from tests.support.recording_cluster import started
 
 from comity.backup.before_event import replay_before
 from comity.formats.versions import Formats
-from comity.ops.backup import undo
+from comity.ops.backup import events, undo
 from comity.ops.errors import CommandError
 from comity.store.engines.memory import MemoryEngine
 
@@ -39,6 +39,6 @@ def test_listing_before_the_upgrade_says_that_finalizing_brings_no_event_back(mo
     def execute(url, command):
         raise CommandError(str(client(command)), 2)
 
-    monkeypatch.setattr(undo, "execute", execute)
+    monkeypatch.setattr(events, "execute", execute)
     with pytest.raises(CommandError, match=r"recorded only after .* restore --at"):
-        undo.recorded_events("")
+        events.recorded_events("")
