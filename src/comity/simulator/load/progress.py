@@ -134,6 +134,12 @@ class ProgressChecks:
     def _is_being_balanced(self, name: str) -> bool:
         """Return whether a shard's leader is handing over, as leaders do to spread over the nodes."""
         since_ns = self._cluster.handovers_ns.get(name, -HANDOVER_NS)
+        # The successor raises its term before the end of its turn logs the handover.
+        cores = [each.core for host in self._hosts() for each in _replicas_of(host) if each.name == name]
+        if name not in self._cluster.handovers_ns and any(
+            isinstance(core, RaftCore) and core.transferring for core in cores
+        ):
+            since_ns = self._world.now_ns
         return self._load.shards > 1 and name != "default" and self._world.now_ns - since_ns < HANDOVER_NS
 
     def _straggler(self, lag_ns: int) -> str:
