@@ -36,7 +36,7 @@ def test_first_burst_on_several_shards_starves_no_client(seed: int) -> None:
 
 
 @pytest.mark.parametrize(
-    ("protocol", "seed"), [("raft", 119), ("raft", 154), ("chain", 35), ("primary-backup", 154)]
+    ("protocol", "seed"), [("raft", 119), ("raft", 154), ("chain", 7), ("chain", 35), ("primary-backup", 154)]
 )
 def test_short_partition_starves_no_client(protocol: str, seed: int) -> None:
     case = load_case(seed, protocol)

@@ -108,6 +108,8 @@ class Controller:
     """When this node last handed over its leaderships because of a gray failure."""
     _last_join_ns: int = -NEVER
     """When a group last began to add replicas."""
+    _cut_off_ns: int = -NEVER
+    """When a removal was last put off because most voters were silent."""
     _proposal_deadline_ns: int = 0
     """No catalogue change is proposed before this time, because the previous proposal is unanswered."""
     _grace_until_ns: int = 0
@@ -557,7 +559,11 @@ class Controller:
             if 2 * sum(map(self._reported_recently, self.metadata.members.voters)) <= len(
                 self.metadata.members.voters
             ):
+                self._cut_off_ns = self.context.now_ns
                 return None  # We may be partitioned, and a stale decision could commit on reconnection.
+            has_reconnected = self.peers.up.issuperset(set(view.nodes) - set(alive))
+            if has_reconnected and self.context.now_ns - self._cut_off_ns < STARTUP_GRACE_NS:
+                return None  # Their first reports since the partition are still to come.
             if alive[0] != view.nodes[0] and keyspace.options.get("mode") == "async":
                 alive = self._most_up_to_date_first(keyspace, alive)
             return View(view.epoch + 1, tuple(alive), joining)
