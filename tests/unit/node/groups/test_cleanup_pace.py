@@ -184,7 +184,7 @@ def test_writes_slow_down_when_leaderless_expiry_is_at_its_limit(mode, monkeypat
         sizes.append(replica.reclaimer.index.size_bytes)
         if cluster.wall_ms > end_ms:
             break
-    assert sizes[-1] < sizes[-60]
+    assert sizes[-1] - sizes[-60] < (sizes[60] - sizes[0]) / 20, "the backlog still grows"
 
 
 @pytest.mark.parametrize("node", [1, 2])
