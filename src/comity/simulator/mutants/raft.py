@@ -81,9 +81,14 @@ split_leaders = world(Settings(), LEADERS_CUT_OFF)
 """A scenario in which the leader is repeatedly isolated, crashed or replaced."""
 
 voter_and_leader_crashes = world(
-    Settings(options={"pre_vote": False}),
+    Settings(
+        jitter_us=30_000,
+        fsync_us=(150, 500),
+        options={"pre_vote": False, "heartbeat_ns": 20 * MS, "election_ns": 60 * MS},
+    ),
     often("freeze-links", 700, 1000, 2000),
-    often("crash-voters crash-leader", 200, 300, 700),
+    often("crash-voters", 300, 1000),
+    often("crash-leader", 200, 5, 20),
 )
 """A scenario in which two nodes cannot reach each other, while voters and leaders crash and restart."""
 
