@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 
 from comity.formats.resp import RequestParser
@@ -99,20 +97,6 @@ class Tracking(msgspec.Struct, eq=False):
     """Whether the redirect target has disconnected."""
     has_stale_reply: bool = False
     """Whether the keys of the reply that is being delivered have changed since they were read."""
-
-
-class Subscriber(msgspec.Struct, eq=False):
-    """The push messages that the client has asked for. Pub/sub and client tracking own it."""
-
-    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Any]]] = {}
-    """The subscriptions as (kind, channel), each with the table of connections that it is registered in.
-
-    The kind is `p` for a pattern and `s` for a shard channel.
-    """
-    counts: dict[str, int] = {}
-    """The number of `subscriptions` of each kind that the connection has used."""
-    tracking: Tracking | None = None
-    """The CLIENT TRACKING state, or None if tracking is off."""
 
 
 class Pace(msgspec.Struct, eq=False):

@@ -15,12 +15,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from copy import copy
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple, Protocol
 
 import msgspec
 
 from comity.formats.resp import RequestParser
-from comity.node.clients.client_state import Input, Login, Options, Pace, Subscriber, Tracing
+from comity.node.clients.client_state import Input, Login, Options, Pace, Tracing, Tracking
 from comity.node.clients.command_info import LOCAL, LOG, READ, CommandInfo
 from comity.node.clients.multi import Multi
 from comity.node.clients.session import Session
@@ -76,6 +76,20 @@ class Checkpoint(NamedTuple):
     command: list[bytes]
     multi: Multi | None
     """The open transaction as it was before the command."""
+
+
+class Subscriber(msgspec.Struct, eq=False):
+    """The push messages that the client has asked for. Pub/sub and client tracking own it."""
+
+    subscriptions: dict[tuple[str, bytes], dict[bytes, dict[int, Connection]]] = {}
+    """The subscriptions as (kind, channel), each with the table of connections that it is registered in.
+
+    The kind is `p` for a pattern and `s` for a shard channel.
+    """
+    counts: dict[str, int] = {}
+    """The number of `subscriptions` of each kind that the connection has used."""
+    tracking: Tracking | None = None
+    """The CLIENT TRACKING state, or None if tracking is off."""
 
 
 class Request(Protocol):
@@ -222,7 +236,7 @@ class Connection(msgspec.Struct, eq=False):
     """The number of upcoming replies to discard, see CLIENT REPLY."""
     pushes_after_reply: list[bytes] = []
     """Push messages that the client's own command caused. They are sent after its reply."""
-    reply_filter: Callable[[Any, bytes], bytes | None] | None = None
+    reply_filter: Callable[[Request, bytes], bytes | None] | None = None
     """While EXEC is outstanding, an optional callback that receives each reply. It returns the reply for the
     client, or None to withhold it.
     """
@@ -644,7 +658,7 @@ class Connection(msgspec.Struct, eq=False):
         commands, self.executing_commands = self.executing_commands, ()
         return commands
 
-    def filter_replies(self, reply_filter: Callable[[Any, bytes], bytes | None] | None) -> None:
+    def filter_replies(self, reply_filter: Callable[[Request, bytes], bytes | None] | None) -> None:
         """Install or remove the `reply_filter`."""
         self.reply_filter, self.is_plain = reply_filter, False
 

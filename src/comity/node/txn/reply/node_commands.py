@@ -15,8 +15,7 @@ from comity.formats import resp
 from comity.formats.reply_arrays import split_array
 from comity.node.auth.acl import AWAITS_LEASE
 from comity.node.clients.command_info import LOCAL, CommandInfo
-from comity.node.clients.connection import Connection
-from comity.node.clients.request import ClientRequest
+from comity.node.clients.connection import Connection, Request
 from comity.node.dispatch.local import Commands, entry_of, subcommand_error
 from comity.node.groups.internal_requests import anonymous_session
 from comity.node.runtime.errors import HELD, PARK_TIMEOUT
@@ -126,7 +125,7 @@ class _AfterCommit:
         self._reply_bytes = 0
         self._is_running = False
 
-    def on_reply(self, request: ClientRequest, reply: bytes) -> bytes | None:
+    def on_reply(self, request: Request, reply: bytes) -> bytes | None:
         """Handle the reply to EXEC, or the late reply of a node command. Return the reply for the client, or
         None while a command is outstanding.
         """
