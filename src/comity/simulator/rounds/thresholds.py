@@ -127,6 +127,10 @@ SLOW_HARDWARE_THRESHOLDS: dict[str, tuple[int, ...]] = {
 }
 """The thresholds that every seed with slow hardware shrinks."""
 
+_MOVED = {
+    "node.dispatch.admission.EXACT_SIZE_THRESHOLD_BYTES": "node.clients.connection.EXACT_SIZE_THRESHOLD_BYTES"
+}
+"""The present names of the thresholds in cases that earlier releases have saved."""
 _NODE_PACKAGES = ("comity.node", "comity.store", "comity.replica", "comity.protocols")
 _SCRIPT_LIMITS = {"short scripts": "SHORT_SCRIPT_LIMITS", "long scripts": "LONG_SCRIPT_LIMITS"}
 
@@ -149,7 +153,7 @@ def replacements_for(thresholds: Mapping[str, int]) -> tuple[Replacement, ...]:
         limits = getattr(lua, constant)._replace(slice_seconds=math.inf, **fields)
         found += _everywhere("store.scripts.lua", constant, limits)
     for name, value in thresholds.items():
-        module, _, constant = name.rpartition(".")
+        module, _, constant = _MOVED.get(name, name).rpartition(".")
         if constant.isupper():
             found += _everywhere(module, constant, value)
     return tuple(found)
