@@ -751,6 +751,9 @@ class ClientManager:
         for connection in self.connections.values():
             if connection.maybe_executed and connection.database in databases and not connection.outstanding:
                 while connection.queue and connection.may_have_executed(connection.queue[0]):
+                    args, flush = connection.queue[0], connection.partial_flush
+                    if flush is not None and flush[0] is args and args[0].upper() == b"FLUSHALL":
+                        break  # It covers the same groups as before, and knows which it has emptied.
                     connection.queue.popleft()
                     self.answer(connection, INDETERMINATE)
 
