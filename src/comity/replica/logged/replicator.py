@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 from comity.replica.core import never_in_transit
@@ -44,7 +45,7 @@ class Replicator:
         """See `CoreContext.in_transit`."""
         self.node = node
         self.log = log
-        self.backlog = Backlog(log, lambda: log.disk.effects)
+        self.backlog = Backlog(log, partial(getattr, log.disk, "effects"))  # A lambda cannot be pickled.
         self.disk = log.disk
         self.options = options
         self.append, self.install = append, install
