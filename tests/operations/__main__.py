@@ -18,7 +18,7 @@ def main() -> int:
     parser.add_argument("--actions", type=int, default=100, help="the number of actions in each seed")
     parser.add_argument("--jobs", type=int, default=1, help="how many seeds run at once")
     parser.add_argument("--only", nargs="+", choices=NAMES, default=NAMES, metavar="ACTION")
-    parser.add_argument("--keep-going", action="store_true", help="go on after a seed's first finding")
+    parser.add_argument("--keep-going", action="store_true", help="continue after a seed's first finding")
     options = parser.parse_args()
 
     def run_seed(seed: int) -> Run:

@@ -10,7 +10,7 @@ CLOCK_SLACK_S = 0.002
 
 
 class Finding(Exception):
-    """A broken promise, after which the run can go on."""
+    """A broken promise, after which the run can continue."""
 
 
 class Entry(NamedTuple):

@@ -89,7 +89,7 @@ class Process:
 class Service:
     """A process that is started again when it ends, as under systemd. Some restarts have a mishap.
 
-    `start` takes that mishap and returns a `Process`. `on_exit` takes it, and returns whether to go on.
+    `start` takes that mishap and returns a `Process`. `on_exit` takes it, and returns whether to continue.
     """
 
     def __init__(self, random: Random, start, on_exit, most_steps: int) -> None:

@@ -57,7 +57,7 @@ class Node:
         self.key = self._key_at_start = ""
         """The source of its master key, if its data is encrypted."""
         self.key_lock = threading.Lock()
-        """Held during a rotation, when nobody knows which key a start would need."""
+        """Held during a rotation, when it is unknown which key a start would need."""
         self.service: Service | None = None
 
     def start(self, *flags: str) -> None:

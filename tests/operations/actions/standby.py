@@ -1,4 +1,4 @@
-"""Following, cutting over and promoting. A promoted standby is checked and discarded; the primary goes on."""
+"""Following, cutting over and promoting. A promoted standby is checked and discarded; the primary stays."""
 
 import json
 import re
@@ -37,7 +37,7 @@ class Standby:
         until(what, lambda: self.as_of_s() > now_s, PATIENCE_S, retry_on=Unavailable, pause_s=0.25)
 
     def _read(self) -> None:
-        """Check that a large value which nobody changes is always whole."""
+        """Check that an unchanged large value is always whole."""
         while not self._closed.wait(0.3):
             with suppress(Unavailable):
                 for area in self._world.areas:

@@ -19,7 +19,7 @@ class Input(msgspec.Struct, eq=False):
     """Input that is parsed only when the queue runs low. The connection is paused meanwhile."""
     refill_commands: int = 0
     """The length of the queue at which it runs low."""
-    # Whether the I/O driver has been told to stop reading from the socket.
+    # Whether reading from the socket is paused.
     paused: bool = False
     unpaused_ns: int = 0
     """When reading from the socket was last resumed."""
@@ -40,7 +40,7 @@ class Input(msgspec.Struct, eq=False):
 
 
 class Login(msgspec.Struct, eq=False):
-    """Who the client is. `AccessControl` owns it."""
+    """The client's identity. `AccessControl` owns it."""
 
     permissions: Permissions | None = None
     """The permissions of the authenticated user, or None before authentication."""

@@ -3,7 +3,7 @@
 While a client listens, the node tells all peers. Every replica then sends the changes of each log entry
 (`event_source`), and this node passes on the first copy, in log order. That costs a message per replica, but
 needs no buffer and no failover: as long as one replica works, nothing is lost or late. If none fills a gap,
-the clients are told as they would be by a local replica.
+the clients are notified as they would be by a local replica.
 """
 
 from __future__ import annotations

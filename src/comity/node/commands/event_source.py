@@ -27,7 +27,7 @@ class _Receiver:
     interest: EventInterest
     expires_ns: int
     positions: dict[LogReplicaBase, int]
-    """For each replica whose changes the peer gets, the last log index that it has been told of."""
+    """For each replica whose changes the peer gets, the last log index that was sent to it."""
 
 
 @dataclass(eq=False)

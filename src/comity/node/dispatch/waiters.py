@@ -56,7 +56,7 @@ class Waiter(msgspec.Struct, eq=False):
     is_outstanding: bool = False
     """Whether the connection counts the command as outstanding, as it does from the first attempt on."""
     changes_seen: int = 0
-    """The number of changes that this node had been told of when the latest attempt began."""
+    """The number of change notices that this node had received when the latest attempt began."""
     has_missed_changes: bool = False
     """Whether a subscription was interrupted during the latest attempt."""
     in_flight: bool = False

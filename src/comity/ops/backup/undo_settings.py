@@ -23,7 +23,7 @@ def live_settings(url: str) -> dict[str, str]:
 
 
 def dropped_settings(image: Image, keyspace: str, live: Mapping[str, str]) -> dict[str, str]:
-    """Return the settings that a drop of a keyspace has removed, and that nobody has set since."""
+    """Return the settings that a drop of a keyspace has removed, and that are still unset."""
     stored = image.catalogue.settings
     return {name: stored[name] for name in stored if name.rpartition(":")[0] == keyspace and name not in live}
 

@@ -28,7 +28,7 @@ UNKNOWN_REPLY = b""
 NO_ROOM = b"-TRYAGAIN the sender must release its finished tickets: nothing was done\r\n"
 """A replica's last reply to a request whose ticket was refused for lack of room. No client sees it."""
 MIN_KEPT_MINUTES = 5
-"""After this time nobody waits for a ticket's replies, so they make room for others. Part of format 11."""
+"""After this time a ticket's replies are no longer awaited, and can be evicted. Part of format 11."""
 _FRAMING_BYTES = 64 << 10
 _MINUTE_MS = 60_000
 _PROGRESS_BYTES = 3
@@ -90,7 +90,7 @@ def release_ticket(table: SessionTable, channel: bytes, sequence: int, now_ms: i
 
 def has_room(table: SessionTable, channel: bytes) -> bool:
     """Return whether a channel may record more. Each proxy has its own room, so that one that has crashed
-    holds up nobody.
+    blocks no other.
     """
     return table.channels.bytes_beside(channel) < table.limits.clients_answer_bytes
 

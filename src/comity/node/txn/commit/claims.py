@@ -2,7 +2,7 @@
 
 Every transaction takes a ticket from a Lamport clock. One that meets a conflict claims its keys: its node
 announces them with the ticket, and other nodes keep their later tickets away from them. The oldest ticket
-waits for nobody, so there is no deadlock (Lamport's bakery, without its wait for acknowledgements).
+never waits, so there is no deadlock (Lamport's bakery, without its wait for acknowledgements).
 
 Safety does not depend on claims, because the groups still validate and lock. A claim is a lease, so that of a
 failed node ends by itself.

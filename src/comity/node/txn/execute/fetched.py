@@ -346,7 +346,7 @@ class FetchedKeysExecutor(Stage):
             return
         txn.is_long = True
         if not txn.conflicts:
-            self.coordinator.release_keys(txn)  # Others need not wait for so long, unless they starve it.
+            self.coordinator.release_keys(txn)  # Let other transactions run, unless they starve this one.
         runs: list[Run] = []
 
         def on_finished(interruption: bytes) -> None:
