@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 from tests.support.found_cases import without_server_switches
 
+from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.runtime.interruptions import Interruption, Interruptions
 from comity.simulator.generate import case_of, run_case
 from comity.simulator.settings import Fault, Settings
@@ -27,6 +28,22 @@ def ignore(monkeypatch, ignored):
     monkeypatch.setattr(
         Interruptions, "report", lambda self, group, cause: cause is ignored or report(self, group, cause)
     )
+
+
+def delay_catalogues(monkeypatch, node, delay_ns):
+    """Make a node adopt new catalogues late while a migration is in progress."""
+    tick, due_ns = CatalogueReconciler.tick, {}
+
+    def late_tick(self):
+        context, version = self.context, self.metadata.version
+        is_behind = self.router.default.machine.catalogue[0] != version
+        is_delayed = context.node == node and is_behind and self.metadata.catalogue.migrations
+        if is_delayed and context.now_ns < due_ns.setdefault((self, version), context.now_ns + delay_ns):
+            context.reconcile_due = True
+        else:
+            tick(self)
+
+    monkeypatch.setattr(CatalogueReconciler, "tick", late_tick)
 
 
 @pytest.mark.slow
@@ -52,8 +69,9 @@ def test_snapshot_that_skips_notifications_silently_is_caught(monkeypatch):
 @pytest.mark.slow
 def test_subscriber_is_disconnected_if_its_node_adopts_a_cutover_late(monkeypatch):
     case = without_server_switches(case_of(19, nodes=3, protocol="chain", per_second=15))
-    case = replace(case, seed=27)  # With this timing, another node writes before this one adopts the cutover.
-    case = replace(case, settings=replace(case.settings, waiters=True, waiting_clients=True, listeners=False))
+    case = replace(case, faults=(Fault(at_ms=1500, kind="reshape", nodes=(2,), amount=425),))
+    delay_catalogues(monkeypatch, node=3, delay_ns=DEADLINE_NS // 2)
+    case = replace(case, settings=Settings(waiters=True, waiting_clients=True, listeners=False))
     assert run_case(case).violation is None
     ignore(monkeypatch, Interruption.SKIPPED)
     assert "missed write" in run_case(case).violation.detail
