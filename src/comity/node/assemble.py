@@ -98,6 +98,7 @@ from comity.node.runtime.context import NodeContext
 from comity.node.runtime.event_messages import KIND_ENTRY_EVENTS, KIND_EVENT_INTEREST, EventInterest
 from comity.node.runtime.export_messages import ExportLauncher
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.process_info import ProcessInfo
 from comity.node.scrub.files import StoredFiles
 from comity.node.scrub.scrubber import Scrubber
@@ -116,6 +117,7 @@ from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
 from comity.node.txn.commit.claims import Claims
 from comity.node.txn.commit.coordinator import TxnCoordinator
+from comity.node.txn.commit.missed_outcomes import MissedOutcomes
 from comity.node.txn.commit.one_group import GroupCommitter
 from comity.node.txn.execute.fetched import FetchedKeysExecutor
 from comity.node.txn.execute.replica import ReplicaExecutor
@@ -315,7 +317,8 @@ class Components:
         committer = GroupCommitter(*stage, nested)
         statuses = ScriptStatuses(self.context, self.clients, self.router, self.peers)
         claims = Claims(self.context, self.peers, statuses.hold_for_transactions)
-        self.coordinator = TxnCoordinator(*stage, control.was_dropped, self.waves.writes, claims)
+        missed = MissedOutcomes(self.context, self.peers)
+        self.coordinator = TxnCoordinator(*stage, control.was_dropped, self.waves.writes, claims, missed)
         lock_free = LockFreeReads(*stage, self.coordinator)
         self.long_scripts = LongScripts(self.context, statuses)
         self.scripts = runner = ScriptRunner(
@@ -569,6 +572,8 @@ class Components:
             ),
             messages.KIND_SCRIPT: decoding_handler(messages.Script, self.scripts.cache.on_script),
             messages.KIND_KEY_CLAIMS: decoding_handler(messages.KeyClaims, self.coordinator.on_claims),
+            messages.KIND_OUTCOME_QUERY: decoding_handler(OutcomeQuery, self.coordinator.missed.on_query),
+            messages.KIND_OUTCOME_REPORT: decoding_handler(OutcomeReport, self.coordinator.on_outcome_report),
             messages.KIND_SCRIPT_STATUS: decoding_handler(
                 messages.ScriptStatus, self.long_scripts.statuses.on_status
             ),

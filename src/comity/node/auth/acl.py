@@ -182,6 +182,7 @@ class AccessControl:
         free = rights is not None and rights.unrestricted and not self.lease_expired
         is_gated = bool(self.gate.reason(connection))
         connection.login.needs_acl_check = not free or connection.on_cluster_port or is_gated
+        connection.login.changed_ns = self.context.now_ns
 
     # -- the write state
 

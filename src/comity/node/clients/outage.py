@@ -104,6 +104,15 @@ class Outage:
         is_restricted = any(each.login.needs_acl_check for each in request.connection.origins())
         return is_restricted or self.has_lost_client(request)
 
+    def is_outdated(self, request: ClientRequest) -> bool:
+        """Return whether a request of several steps must stop before the next one, because its client has
+        left, or may have lost a permission since the dispatcher checked it.
+        """
+        return self.needs_recheck(request) and (
+            self.has_lost_client(request)
+            or any(each.login.changed_ns > request.arrived_ns for each in request.connection.origins())
+        )
+
     def on_rejected(self, connection: Connection, args: Sequence[bytes], error: bytes) -> None:
         """Take over a command that was not outstanding, and whose error the node `hides`."""
         command = connection.first_unanswered() or ([*args] if self._is_plain_command(args) else None)

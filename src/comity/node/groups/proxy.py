@@ -202,6 +202,10 @@ class GroupProxy(RemoteGroup):
             if inflight.ticket is not None:
                 self._settle(request, inflight)
             elif inflight.retryable and not self.is_disconnected():
+                run = inflight.client_request
+                if run.is_internal and run.mode == LOG and self.clients.outage.needs_recheck(run):
+                    self._fail(request)  # The coordinator decides whether the transaction may still run.
+                    continue
                 self._finish(request)
                 inflight.retried = True
                 self._send(inflight)

@@ -18,6 +18,7 @@ from comity.node.runtime.flow.control import FlowControl
 from comity.node.runtime.interruptions import Interruptions
 from comity.node.runtime.latency import LatencyMonitor
 from comity.node.runtime.metrics import Metrics
+from comity.node.runtime.outcome_messages import OutcomeReport
 from comity.node.runtime.request_limits import RequestLimits
 from comity.node.runtime.spans import Tracer
 from comity.node.runtime.throttle import CatchUpThrottle
@@ -139,6 +140,8 @@ class NodeContext:
         """The IDs of the groups led by this node whose two-phase commit state the coordinator must examine,
         as an ordered set. Each has a vote that waits for its outcome, or an outcome that it still stores.
         """
+        self.dropped_outcomes: list[OutcomeReport] = []
+        """The outcomes that local replicas have garbage-collected, until `MissedOutcomes` takes them."""
         self.script_rejections: dict[int, tuple[bytes | None, bytes]] = {}
         """The errors for (reads, writes) in each group where a script delays commands, by group ID."""
         self.lock_contended = False

@@ -11,6 +11,7 @@ from comity.node.runtime.backup_messages import BarrierPlan, Progress
 from comity.node.runtime.event_messages import EntryEvents, EventInterest
 from comity.node.runtime.flow_messages import Mark, Moving, Part, Receipt
 from comity.node.runtime.history_messages import HistoryRequest, HistorySamples
+from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.repair_messages import ChunkRequest, ChunkResponse, RepairOffer, RepairState
 from comity.node.runtime.scrub_messages import DigestQuery, DigestReport, ScrubRequest
 from comity.node.runtime.scrub_messages import Verdict as ScrubVerdict
@@ -53,6 +54,10 @@ KIND_SCRIPT_KILL = 71
 """`ScriptKill`. Since cluster format 9."""
 KIND_KEY_CLAIMS = 72
 """`KeyClaims`, since format 11."""
+KIND_OUTCOME_QUERY = 73
+"""`OutcomeQuery`, since format 11."""
+KIND_OUTCOME_REPORT = 74
+"""`OutcomeReport`, since format 11."""
 KIND_PUBLICATION = 8
 """A Pub/Sub message: a `Publication`."""
 KIND_AUDIT = 10
@@ -827,7 +832,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
         RelaysAdvancing,
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
-        KeyClaims,
+        *(KeyClaims, OutcomeQuery, OutcomeReport),
         *(Part, Mark, Receipt, Moving),
         *(PageRequest, PageReply, ClockReply),
         *(SystemClockRequest, SystemClockReply),

@@ -29,6 +29,7 @@ from comity.node.runtime.errors import (
     HELD,
     INDETERMINATE,
     MOVED,
+    NO_QUORUM,
     OVERLOADED,
     TIMEOUT_PREFIXES,
 )
@@ -194,6 +195,8 @@ class Retries:
             self.order.send(txn, INDETERMINATE)
         elif vote.startswith(REPLAY):
             self.order.send(txn, vote.removeprefix(REPLAY))
+        elif self._holds_outdated(txn):
+            return False
         elif vote not in (b"", LOCKED, REFUSED) and not (vote == CHANGED and can_reexecute):
             self.fail(txn, vote)
         elif not self.gives_up(txn):
@@ -228,11 +231,22 @@ class Retries:
     # -- the deadline of a transaction in several groups
 
     def gives_up(self, txn: Transaction) -> bool:
-        """Fail a transaction and return True if its deadline has passed or its client has left."""
+        """Fail a transaction and return True if its deadline has passed, its client has left, or it has to be
+        authorized again.
+        """
+        if self._holds_outdated(txn):
+            return True
         if self._is_late(txn):
             self.time_out(txn, is_prepared=False)
             return True
         return False
+
+    def _holds_outdated(self, txn: Transaction) -> bool:
+        """Leave a transaction to `Outage` and return True if it must not run as it was admitted."""
+        outage = self.order.clients.outage
+        if is_outdated := outage.is_active and not txn.request.done and outage.is_outdated(txn.request):
+            self.order.send(txn, NO_QUORUM)
+        return is_outdated
 
     def _is_late(self, txn: Transaction) -> bool:
         return txn.request.connection.closed or txn.request.arrived_ns <= self.context.deadlines.late_ns()

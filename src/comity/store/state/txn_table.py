@@ -64,14 +64,15 @@ _decode = msgspec.msgpack.Decoder(Record).decode
 class TxnTable:
     """The prepared transactions, locks and outcomes of one group.
 
-    It also keeps two unreplicated hints, which the node reads and clears: whether locks were released, and
-    which coordinator nodes had a transaction hit a lock.
+    It also keeps unreplicated hints, which the node reads and clears: whether locks were released, which
+    coordinator nodes had a transaction hit a lock, and which outcomes their coordinators have not collected.
     """
 
     __slots__ = (
         "_readers",
         "_reply_bytes",
         "_writers",
+        "abandoned",
         "blocked_coordinators",
         "floors",
         "locks_released",
@@ -94,6 +95,8 @@ class TxnTable:
         self._readers: Counter[bytes] = Counter()
         self.locks_released = False
         self.blocked_coordinators: set[int] = set()
+        self.abandoned: list[tuple[TxnId, bool, bytes]] = []
+        """The outcomes that recovery has dropped, as (transaction, whether it committed, its replies)."""
         if data:
             record = _decode(data)
             self.outcomes = dict(record.outcomes)
@@ -185,6 +188,8 @@ class TxnTable:
         before = self.floors.get(node, (0, 0))
         self.floors[node] = max(before, (incarnation, number))
         if exactly:
+            if (outcome := self.outcomes.get(name)) is not None:
+                self.abandoned.append((name, outcome.committed, self.replies.get(name, b"")))
             self._drop_outcome(name)
             return
         if before >= (incarnation, number):

@@ -200,6 +200,39 @@ def test_unsent_write_is_checked_again_before_its_first_deadline(layout, change)
         assert all(("no permissions" in str(each)) == (change == "revocation") for each in replies), replies
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("layout", ["SHARDS 3", "SHARDS 3 REPLICAS 1 NODES 1"])
+@pytest.mark.parametrize("change", ["nothing", "revocation", "departure"])
+def test_cross_shard_request_is_checked_again_before_its_first_deadline(layout, change):
+    cluster = waiting_cluster(f"KEYSPACE CREATE k {layout}", ADD_USER, deadline_s=12)
+    admin, node = Client(cluster, 1), 2
+    a, b, c, d = ([f"k:{letter}{number}" for number in range(6)] for letter in "abcd")
+    requests = [
+        *[["MULTI", *(f"INCR {key}" for key in keys), "EXEC"] for keys in (a, a, b)],
+        [["EVAL", INCR, len(c), *c]],
+        [["MGET", *d]],
+    ]
+    clients = [Client(cluster, node) for _ in requests]
+    assert all(client("AUTH app secret") == OK for client in clients)
+    cluster.cut = {link for link in permutations(cluster.hosts, 2) if node in link}
+    cluster.run(1500)
+    for client, commands in zip(clients, requests, strict=True):
+        client.send(*commands)
+    cluster.run(1000)
+    if change == "revocation":
+        assert admin("ACL SETUSER app -incr -eval -mget", within_ms=12_000) == OK
+    for client in clients if change == "departure" else ():
+        cluster.hosts[node].client_input.on_half_close(client.connection, False)
+    cluster.cut.clear()
+    cluster.run(13_000 if "NODES" in layout else 4000)
+    stored = [int(value or 0) for value in admin("MGET k:a0 k:a5 k:b0 k:c0")]
+    assert stored == ([2, 2, 1, 1] if change == "nothing" else [0] * 4)
+    if change != "departure":
+        replies = [client.receive(0) for client in clients]
+        assert list(map(len, replies)) == list(map(len, requests))
+        assert all(("no permissions" in str(each)) == (change == "revocation") for each in replies), replies
+
+
 def test_released_client_is_recognized_by_its_request_ids():
     cluster, once = waiting_cluster(), "CLIENT ONCE 0123456789abcdef"
     reader, writer, pipelined, multi, other = (Client(cluster) for _ in range(5))

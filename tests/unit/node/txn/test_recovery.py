@@ -126,7 +126,7 @@ def test_transaction_that_outlives_a_migrated_shard_runs_once(monkeypatch, was_p
     cluster.turn(node)
     (reply,) = client.receive()
     assert admin("MGET a:x b:x") == [b"1", b"1"]
-    assert "INDETERMINATE" in reply if was_prepared else reply == [1, 1]
+    assert reply == [1, 1]
 
 
 @pytest.mark.parametrize("ending", ["", "KEYSPACE ALTER a SHARDS 3 FORCE", "KEYSPACE DROP a DELETE"])

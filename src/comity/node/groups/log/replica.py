@@ -35,6 +35,7 @@ from comity.node.runtime import messages
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import HELD, NO_QUORUM, NOT_A_MEMBER, OVERLOADED, REPLICA_DAMAGED
 from comity.node.runtime.interruptions import Interruption
+from comity.node.runtime.outcome_messages import OutcomeReport
 from comity.node.runtime.timers import TimerId
 from comity.replica import (
     LINEARIZABLE,
@@ -453,6 +454,10 @@ class LogReplica(LogReplicaBase):
         if self.reads.awaiting_apply:
             self.reads.execute_ready_reads()
         ledger = machine.context.txns
+        while ledger.abandoned:
+            name, committed, vote = ledger.abandoned.pop()
+            self.context.dropped_outcomes.append(OutcomeReport(name, self.number, committed, vote))
+            self.context.timers.invalidate(TimerId.TRANSACTIONS)
         if ledger.locks_released:
             ledger.locks_released = False
             self.context.locks_released = True

@@ -14,15 +14,18 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from comity.formats import resp
+from comity.formats.versions import WITH_OUTCOME_QUERIES
 from comity.node.clients.connection import Connection
 from comity.node.groups.base import MAX_BATCH_COMMANDS, GroupHandle
 from comity.node.groups.internal_requests import new_session, submit
 from comity.node.groups.log.waves import Wave
 from comity.node.runtime.errors import NOT_EXECUTED_PREFIXES
 from comity.node.runtime.messages import KeyClaims
+from comity.node.runtime.outcome_messages import OutcomeQuery, OutcomeReport
 from comity.node.runtime.spans import ActiveSpan
 from comity.node.runtime.timers import TimerId
 from comity.node.txn.commit.claims import Claims
+from comity.node.txn.commit.missed_outcomes import MissedOutcomes
 from comity.node.txn.commit.plans import CommitPlan, TxnBatch
 from comity.node.txn.commit.wait_queue import MAX_BATCH_TXNS, QueuedTxn, TxnWaitQueue
 from comity.node.txn.stage import Stage
@@ -37,7 +40,8 @@ RECOVERY_DELAY_MS = 300
 """How long a prepared transaction may stay undecided before the group's leader starts to recover it."""
 OUTCOME_RESEND_MS = 25_000
 """How long after the request deadline a group's leader takes an outcome for abandoned by its coordinator,
-resends it to all participants, and garbage-collects it. A coordinator that asks later gets `FORGOTTEN`.
+resends it to all participants, and garbage-collects it. A coordinator that asks later gets `FORGOTTEN`, and
+turns to `MissedOutcomes`.
 """
 OUTCOME_LINGER_NS = MILLISECOND_NS
 """How long an outcome may be delayed so that it can be sent with the next transaction's prepare request."""
@@ -50,6 +54,10 @@ aborts a whole batch, so large ones do not pay under contention.
 CLAIM_AFTER_NS = 50 * MILLISECOND_NS
 """How long a transaction may meet other nodes' locks before it claims its keys. One that has to be executed
 again claims them at its first conflict.
+"""
+WITHDRAWN_VERSION = -1
+"""The catalogue version in the prepare request of a transaction that must no longer run. It is too old for
+any group, so a group votes `MOVED`, unless it has voted already. Unlike a vote query, that keeps the replies.
 """
 
 OnReserved = Callable[[list[Transaction]], None]
@@ -68,6 +76,7 @@ class TxnCoordinator(Stage):
     """Returns True if the group with this number once existed and has been deleted."""
     wave: Wave
     claims: Claims
+    missed: MissedOutcomes
     has_pending_work: bool = False
     """True if `tick` must run in the next event-loop turn."""
     _reserved_txns: dict[OnReserved, list[Transaction]] = field(default_factory=dict)
@@ -324,13 +333,24 @@ class TxnCoordinator(Stage):
         if step is Step.ASK or batch is None:
             return two_phase.encode_vote_query(name, participants)
         watches, commands = batch.prepare_payload(request.participant)
-        return two_phase.encode_prepare(name, participants, batch.plans[0].version, watches, commands)
+        version, outage = batch.plans[0].version, self.clients.outage
+        if outage.is_active and any(outage.is_outdated(txn.request) for txn in batch.unanswered):
+            version = WITHDRAWN_VERSION
+        return two_phase.encode_prepare(name, participants, version, watches, commands)
+
+    def _held_clients(self, requests: Iterable[Request]) -> list[Connection]:
+        """Return the clients of prepare requests to which `comity-outage wait` applies."""
+        batches = [self._undecided_batches.get(each.name) for each in requests if each.step is Step.PREPARE]
+        waiting = [txn.request for batch in batches if batch is not None for txn in batch.unanswered]
+        return [request.connection for request in waiting if self.clients.outage.covers(request)]
 
     def _submit(
         self, group: GroupHandle, protocol: int, pending: deque[Request], commands: list[list[bytes]]
     ) -> None:
         trace = self._begin_span(pending, group)
         connection = new_session(self.context, protocol, trace)
+        if self.clients.outage.is_active and (clients := self._held_clients(pending)):
+            connection.act_for(clients.copy)  # The group then gives back what has waited for a leader.
         if group is self.router.unknown_placeholder or submit(
             group, commands, partial(self._on_replies, pending, group, connection), connection
         ):
@@ -411,9 +431,14 @@ class TxnCoordinator(Stage):
 
     def _on_decided(self, decided: Decided) -> None:
         """Reply to the clients of a committed batch, or retry or fail the transactions of an aborted one."""
-        batch = self._undecided_batches.pop(decided.name, None)
+        batch = self._undecided_batches.get(decided.name)
         if batch is None:
             return
+        is_unknown = not decided.committed and batch.abort_reason == two_phase.FORGOTTEN
+        if is_unknown and self.context.format >= WITH_OUTCOME_QUERIES:
+            batch.is_forgotten = True
+            return
+        del self._undecided_batches[decided.name]
         if batch.trace is not None:
             self.context.tracer.end(batch.trace, "" if decided.committed else "aborted")
         plans = [plan for plan in batch.plans if plan.unanswered]
@@ -469,6 +494,25 @@ class TxnCoordinator(Stage):
             if outcome.at_ms <= abandoned_ms:
                 self.core.resolve(name, outcome.participants, outcome.committed)
 
+    def _ask_for_missed_outcomes(self) -> None:
+        for name, batch in list(self._undecided_batches.items()):
+            if batch.is_forgotten:
+                for report in self.missed.ask(OutcomeQuery(name, list(batch.plans_by_group))):
+                    self.on_outcome_report(self.context.node, 0, report)
+
+    def on_outcome_report(self, _peer: int, _: int, report: OutcomeReport) -> None:
+        """End a forgotten batch once the reports show that it has aborted, or have brought its replies."""
+        batch = self._undecided_batches.get(report.name)
+        if batch is None or not batch.is_forgotten or report.group not in batch.plans_by_group:
+            return
+        if not report.committed:
+            batch.abort_reason = two_phase.REFUSED
+        elif report.replies:
+            batch.record_replies(report.group, report.replies, new_session(self.context))
+        if not report.committed or all(plan.has_replies for plan in batch.plans):
+            self._on_decided(Decided(report.name, report.committed))
+            self._schedule()
+
     # -- timers
 
     def _deadline_ns(self) -> int:
@@ -476,6 +520,7 @@ class TxnCoordinator(Stage):
         context, wait_queue = self.context, self._wait_queue
         if (
             context.groups_with_undecided_txns
+            or context.dropped_outcomes
             or (context.lock_contended and self._unsent_outcomes)
             or (context.locks_released and wait_queue.waiting)
         ):
@@ -487,6 +532,7 @@ class TxnCoordinator(Stage):
             self._timeout_check_ns,
             self.core.deadline_ns,
             self.claims.deadline_ns,
+            self.missed.deadline_ns,
         )
 
     def on_timer(self) -> None:
@@ -495,8 +541,10 @@ class TxnCoordinator(Stage):
         undecided, self.context.groups_with_undecided_txns = self.context.groups_with_undecided_txns, {}
         for number in undecided:
             self.recover(number)
+        self.missed.update()
         if now_ns >= self._timeout_check_ns:
             self._timeout_check_ns = NEVER
+            self._ask_for_missed_outcomes()
             self._time_out(self.context.deadlines.late_ns())
         if (now_ns >= self._send_outcomes_ns or self.context.lock_contended) and self._unsent_outcomes:
             self._send(self._drain_outcomes())
@@ -511,7 +559,7 @@ class TxnCoordinator(Stage):
         for queued in self._wait_queue.pop_expired(late_ns):
             queued.on_timeout()
         for name, batch in list(self._undecided_batches.items()):
-            txns = [txn for plan in batch.plans for txn in plan.unanswered]
+            txns = batch.unanswered
             late = [
                 txn
                 for txn in txns

@@ -105,10 +105,14 @@ class CommitPlan(msgspec.Struct, eq=False):
         """The plan's transactions whose clients still wait."""
         return [txn for txn in (self.txn, *self.followers) if not txn.request.done]
 
+    @property
+    def has_replies(self) -> bool:
+        """Whether the groups have returned all replies that the client needs."""
+        return all(part.answered or not part.reply_positions for part in self.parts.values())
+
     def final_reply(self) -> bytes:
         """Return the reply to the client of a committed transaction."""
-        known = all(part.answered or not part.reply_positions for part in self.parts.values())
-        return self.combine_replies(self.replies) if known else REPLY_NOT_STORED
+        return self.combine_replies(self.replies) if self.has_replies else REPLY_NOT_STORED
 
     def common_replica_set(self) -> Hashable:
         """Return the `GroupHandle.replica_set` of the groups, or None if they have none in common."""
@@ -146,6 +150,8 @@ class TxnBatch(msgspec.Struct, eq=False):
     """The number of that participant."""
     lost_votes: frozenset[int] = frozenset()
     """The groups that may have voted, although the request for their vote has failed."""
+    is_forgotten: bool = False
+    """Whether the protocol has ended without the outcome, which only `MissedOutcomes` can still supply."""
     trace: ActiveSpan | None = None
     began_ns: int = 0
     overdue_ns: int = NEVER
@@ -156,6 +162,11 @@ class TxnBatch(msgspec.Struct, eq=False):
             for number, part in plan.parts.items():
                 self.plans_by_group.setdefault(number, []).append(plan)
                 self.locked_keys.setdefault(number, []).extend(part.keys_to_lock)
+
+    @property
+    def unanswered(self) -> list[Transaction]:
+        """The batch's transactions whose clients still wait."""
+        return [txn for plan in self.plans for txn in plan.unanswered]
 
     def on_vote(self, now_ns: int) -> None:
         """Expect the remaining votes. A busy node or a distant quorum delays this one too, so the time that

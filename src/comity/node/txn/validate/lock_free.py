@@ -20,6 +20,7 @@ from comity.node.txn.retries import LOCK_FREE_ATTEMPTS, TRANSIENT_ERRORS
 from comity.node.txn.stage import Stage
 from comity.store.commands.two_phase import (
     CHANGED,
+    REFUSED,
     decode_versions_reply,
     encode_versions,
     encode_versions_reply,
@@ -89,7 +90,10 @@ class LockFreeReads(Stage):
         current: dict[int, list[bytes]] = {}
 
         def done() -> None:
-            if current == {number: [versions] for number, (_, versions) in found.items()}:
+            outage = self.clients.outage
+            if outage.is_active and any(outage.is_outdated(txn.request) for txn in plan.unanswered):
+                self.coordinator.retry(plan, REFUSED, 0)
+            elif current == {number: [versions] for number, (_, versions) in found.items()}:
                 self.coordinator.answer([plan])
             elif plan.reexecute is not None and (changed := _groups_with_new_versions(found, current)):
                 self.coordinator.retry(plan, CHANGED, changed[0])
