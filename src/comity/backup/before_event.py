@@ -1,6 +1,8 @@
 """Replays a backup to just before a destructive command. `comity.node.dispatch.destructive` records those.
 
 The replay restores the last recovery point before the event, and then continues the logs; see `event_cut`.
+A restart of a node or of the backup can leave a gap in a log. That group starts from its next snapshot
+instead, if this precedes the event.
 """
 
 from __future__ import annotations
@@ -9,15 +11,17 @@ import tempfile
 from collections.abc import Mapping
 from typing import NamedTuple
 
-import msgspec
+from msgspec.structs import replace
 
 from comity.backup.archive import Archive, newest_recovery_point
 from comity.backup.event_cut import EventCut
-from comity.backup.format import DATA, PARTIAL, WHOLE, Entries, PackName, RestorePoint
+from comity.backup.format import DATA, PARTIAL, WHOLE, Base, Chunk, Entries, PackName, RestorePoint
 from comity.backup.image import Image
-from comity.backup.replay import ProgressCallback, Replay, read_restore_point, replay
+from comity.backup.replay import ProgressCallback, Replay, read_restore_point
+from comity.formats.keyspace_names import keyspace_of_group
 from comity.keyspaces import destructive_events
 from comity.keyspaces.catalogue import DestructiveEvent
+from comity.replica import NEVER
 from comity.store.commands.catalogue import NAME as CATALOGUE_COMMAND
 from comity.store.engines import Engine
 
@@ -30,7 +34,7 @@ class EventImage(NamedTuple):
 
     image: Image
     point: RestorePoint
-    """The last recovery point before the event."""
+    """The last recovery point before the event. If its backup run has none, the next one without groups."""
     incomplete_groups: frozenset[int]
     """The groups in the image that may lack writes from before the event."""
     dropped_index: int = 0
@@ -40,12 +44,16 @@ class EventImage(NamedTuple):
 class _Location(NamedTuple):
     """Where a backup has an event."""
 
-    before: PackName
+    before: PackName | None
     """The segment with the recovery point that the command waited for, or else the last one before it."""
-    after: PackName
+    after: PackName | None
     """The segment with the first recovery point after it."""
     markers: dict[int, int]
     """The log index of each group's marker. That of the metadata group is the entry that adds the event."""
+    resumed: dict[int, int]
+    """For each log with a marker, the index from which it has no gap up to there."""
+    bases: dict[int, Base]
+    """For such a log, a later recovery point's base that lies between these two indexes."""
 
 
 def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) -> _Location | None:
@@ -57,18 +65,32 @@ def _locate(archive: Archive, names: list[PackName], event: DestructiveEvent) ->
         return None
     first, last = (early or names)[-1 if early else 0], (late or points)[0 if late else -1]
     searched = [name for name in names if first.number <= name.number <= last.number]
-    token, before, markers = event.token.encode(), None, dict[int, int]()
+    token, before, after = event.token.encode(), None, None
+    markers, resumed, ends = dict[int, int](), dict[int, int](), dict[int, int]()
+    snapshots, bases = dict[tuple[int, int], int](), dict[int, Base]()
     for name, pack in zip(searched, archive.read_packs(searched), strict=True):
         for piece in pack.pieces:
-            for entry in piece.entries if isinstance(piece, Entries) else ():
-                if token in entry.payload and (piece.group or CATALOGUE_COMMAND in entry.payload):
-                    markers.setdefault(piece.group, entry.index)
-        if name.kind != DATA:
-            if 0 in markers:
-                return _Location(before, name, markers) if before else None
-            if before is None or not 0 < event.saved_ms < name.at_ms:
-                before = name
-    return None
+            if isinstance(piece, Chunk):
+                snapshots[piece.group, piece.serial] = piece.chunk.index
+            elif isinstance(piece, Entries) and piece.group not in markers:
+                for entry in piece.entries:
+                    if ends.get(piece.group) != entry.index - 1:
+                        resumed[piece.group] = entry.index
+                    ends[piece.group] = entry.index
+                    if token in entry.payload and (piece.group or CATALOGUE_COMMAND in entry.payload):
+                        markers.setdefault(piece.group, entry.index)
+        if pack.moment is not None and 0 in markers:
+            after, shares = after or name, pack.moment.groups
+            for number in markers.keys() & shares.keys():
+                if base := shares[number].base:
+                    index = snapshots.get((number, base.serial), NEVER) if base.serial else 0
+                    if resumed[number] - 1 <= index < markers[number]:
+                        bases.setdefault(number, base)
+            if all(share.base for share in shares.values()):
+                break
+        elif name.kind != DATA and (before is None or not 0 < event.saved_ms < name.at_ms):
+            before = name
+    return _Location(before, after, markers, resumed, bases)
 
 
 def replay_before(
@@ -81,20 +103,62 @@ def replay_before(
 ) -> EventImage | None:
     """Restore the data just before an event into an empty storage engine. Raises `BackupError`.
 
-    If the backup was not running during the event, use its last earlier recovery point, in which every group
-    is incomplete. Return None if it has none.
+    If the backup lacks the event, continue its last earlier recovery point as far as the markers. Every group
+    is incomplete then. Return None if there is no such point.
     """
+    last, markers = newest_recovery_point(listing, event.at_ms, WHOLE, PARTIAL), dict[int, int]()
     for run in dict.fromkeys(name.run for name in listing):
         names = [name for name in listing if name.run == run]
         if (location := _locate(archive, names, event)) is not None:
-            return _replay_located(archive, names, location, event, engine, advance, scratch)
-    if (name := newest_recovery_point(listing, event.at_ms, WHOLE, PARTIAL)) is None:
+            if found := _replay_located(archive, names, location, event, engine, advance, scratch):
+                return found
+            if last in names:
+                markers = {number: index for number, index in location.markers.items() if number}
+    if last is None:
         return None
-    image = replay(archive, listing, name, engine, advance, scratch)
+    point, names = read_restore_point(archive, last), [name for name in listing if name.run == last.run]
+    replaying, later = _start(archive, names, point, last, engine, advance, scratch)
+    replaying.check_positions(point, f"{archive.url}/{last}")
+    image = replaying.image
     if destructive_events.find(image.catalogue, event.token) is not None:
         return None
-    point = read_restore_point(archive, name)
+    rest = EventCut(replaying, event, markers)
+    rest.end_at_markers()
+    for name in later:
+        if not rest.running or name.at_ms > event.at_ms + SEARCH_MS:
+            break
+        rest.feed(archive.read_pack(name).pieces)
+        rest.advance()
+    rest.resolve_transactions()
     return EventImage(image, point, frozenset(image.groups), destructive_events.index_of(event))
+
+
+def _start(
+    archive: Archive,
+    names: list[PackName],
+    point: RestorePoint,
+    before: PackName | None,
+    engine: Engine,
+    advance: ProgressCallback,
+    scratch: str | None,
+) -> tuple[Replay, list[PackName]]:
+    """Replay the segments through `before`, and any later snapshots of `point`. Return the later segments."""
+    later = [name for name in names if before is None or name.number > before.number]
+    with tempfile.TemporaryFile(dir=scratch) as aside:
+        replaying = Replay(point, engine, aside)
+        if before:
+            replaying.feed_through(archive, names, before, advance)
+        for name in later:
+            for piece in archive.read_pack(name).pieces if replaying.awaits_snapshots else ():
+                if isinstance(piece, Chunk):
+                    replaying.feed(name.number, piece)
+    return replaying, later
+
+
+def _discard(image: Image) -> None:
+    """Empty the storage engine for another attempt."""
+    for machine in image.machines.values():
+        machine.erase()
 
 
 def _replay_located(
@@ -106,22 +170,36 @@ def _replay_located(
     advance: ProgressCallback,
     scratch: str | None,
 ) -> EventImage | None:
-    point, after = read_restore_point(archive, location.before), read_restore_point(archive, location.after)
-    # A group that is newer than the recovery point starts empty.
-    new = {
-        number: share
-        for number, share in after.groups.items()
-        if number not in point.groups and share.base and not (share.base.serial or share.group.holders)
-    }
-    with tempfile.TemporaryFile(dir=scratch) as aside:
-        replaying = Replay(msgspec.structs.replace(point, groups=point.groups | new), engine, aside)
-        replaying.feed_through(archive, names, location.before, advance)
+    if location.after is None:
+        return None
+    after = read_restore_point(archive, location.after)
+    if location.before:
+        point = read_restore_point(archive, location.before)
+    else:
+        owners = {number: keyspace_of_group(share.group.name) for number, share in after.groups.items()}
+        lacking = {owners[number] for number in owners.keys() - location.bases.keys()}
+        if (
+            0 not in location.bases
+            or not {*dict(event.keyspaces), *event.kept} <= {*owners.values()} - lacking
+        ):
+            return None
+        point = replace(after, groups={})
+    shares = dict(point.groups)
+    for number, share in after.groups.items():
+        old = point.groups.get(number)
+        if number in location.bases:
+            if not (old and old.base and old.position[1] + 1 >= location.resumed[number]):
+                shares[number] = replace(share, base=location.bases[number])
+        elif old is None and share.base and not (share.base.serial or share.group.holders):
+            shares[number] = share  # A group that is newer than the recovery point starts empty.
+    start = replace(point, groups=shares)
+    replaying, later = _start(archive, names, start, location.before, engine, advance, scratch)
     image = replaying.image
-    if event.token.encode() in image.machines[0].catalogue[1]:
+    if replaying.awaits_snapshots or event.token.encode() in image.machines[0].catalogue[1]:
+        _discard(image)
         return None
     rest = EventCut(replaying, event, location.markers)
     logs = set(rest.running)
-    later = [name for name in names if name.number > location.before.number]
     for name, pack in zip(later, archive.read_packs(later), strict=True):
         rest.feed(pack.pieces)
         if pack.moment is not None:
@@ -133,6 +211,7 @@ def _replay_located(
             ):
                 break
     if rest.catalogue is None:
+        _discard(image)
         return None
     image.catalogue = rest.catalogue
     rest.resolve_transactions()

@@ -95,7 +95,7 @@ class EventCut:
         self.reached: set[int] = set()
         """The groups whose logs have ended at the event, and not at a gap."""
         self.left_behind: set[int] = set()
-        """The unaffected groups that lack their part of a transaction."""
+        """The groups that lack their part of a transaction."""
         self.catalogue: Catalogue | None = None
         """The catalogue at the moment when it got the event."""
         self.index = destructive_events.index_of(event)
@@ -108,6 +108,11 @@ class EventCut:
             if outcome.committed
         }
         """The known outcomes. A group may forget one while another group's log ends before it."""
+
+    def end_at_markers(self) -> None:
+        """Apply no more than the markers need, because the backup lacks the event's own entry."""
+        self._end_ms = -1
+        self.running = {number: queue for number, queue in self.running.items() if number in self._markers}
 
     def feed(self, pieces: Iterable[AnyPiece]) -> None:
         """Queue the log entries in a segment."""
@@ -141,6 +146,12 @@ class EventCut:
 
     def resolve_transactions(self) -> None:
         """Decide the transactions that are in doubt where the logs end. The command's own is aborted."""
+        for machine in self._machines.values():  # A snapshot's commits have not passed `_collect_votes`.
+            for name, outcome in machine.context.txns.outcomes.items():
+                for voter in self._machines.keys() & outcome.participants if outcome.committed else ():
+                    txns = self._machines[voter].context.txns
+                    if name not in txns.votes and not txns.rejects(name):
+                        self.left_behind.add(voter)
         own = [name for number in self.affected for name in self._prepared_flushes(number, after_marker=True)]
         self._replaying.image.resolve_transactions(self._outcomes | dict.fromkeys(own, False))
 

@@ -112,6 +112,11 @@ class Replay:
                 ) from None
             advance(done, len(names))
 
+    @property
+    def awaits_snapshots(self) -> bool:
+        """Whether a snapshot is incomplete, so that other records are set aside."""
+        return bool(self._groups_awaiting_snapshot)
+
     def feed(self, pack: int, piece: AnyPiece) -> None:
         """Process the next backup record, which comes from the segment with number `pack`."""
         base = self.bases.get(piece.group)
