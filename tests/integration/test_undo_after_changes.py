@@ -4,22 +4,30 @@ from __future__ import annotations
 
 import socketserver
 import threading
-from contextlib import nullcontext, suppress
+from contextlib import closing, nullcontext, suppress
 from itertools import count
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import pytest
+import redis
 from tests.support.backed_up_events import backed_up
 from tests.support.cli_output import output_of
 from tests.support.replies import INCOMPLETE, ReplyParser, parse_replies
 
+from comity.keyspaces import migrations
 from comity.node.runtime.backup_messages import CLUSTER_ID_SETTING
 from comity.ops.backup import differences
 from comity.ops.backup import undo as undo_module
 from comity.ops.backup.differences import Comparison
 from comity.ops.backup.live_target import LiveTarget
 from comity.ops.errors import CommandError
+from comity.ops.transfer.destination import open_target
 from comity.ops.transfer.target import Target
+from comity.ops.transfer.target_links import TargetLinks
+
+
+def no_bar(_label):
+    return nullcontext(lambda *_: None)
 
 
 class Relay(socketserver.BaseRequestHandler):
@@ -76,7 +84,7 @@ class Operator(socketserver.ThreadingTCPServer):
         return output_of("restore", "file:///unused", "--before", event, "--yes", *options, code=code)
 
     def plan(self, event: int):
-        return undo_module.plan_undo(self.url, "", "", event, [], lambda _: nullcontext(lambda *_: None))
+        return undo_module.plan_undo(self.url, "", "", event, [], no_bar)
 
 
 @pytest.fixture
@@ -192,12 +200,75 @@ def test_undo_writes_nothing_that_it_has_compared_after_a_swap(operator, monkeyp
     monkeypatch.setattr(differences, "COMPARED_KEYS", 1)
     event = operator.event("SELECT 6", "SET other v", "SELECT 5", "MSET a 1 b 2 c 3", "FLUSHDB")
     swap = before_call("read", 2, lambda: operator.run("SWAPDB 5 6"))
-    with operator.plan(event) as undo, swap, pytest.raises(CommandError, match="has happened meanwhile"):
+    with operator.plan(event) as undo, swap, pytest.raises(CommandError, match="swapped or dropped"):
         undo.apply()
     assert operator.run("KEYS *") == [b"other"]
 
 
-def test_undo_says_how_to_revert_a_write_that_a_swap_has_overtaken(operator):
+@pytest.mark.slow
+@pytest.mark.parametrize("reconnects", [False, True])
+@pytest.mark.parametrize("change", ["SWAPDB 5 6", "KEYSPACE DROP :db5 DELETE"])
+@pytest.mark.parametrize("tool", ["undo", "restore", "import"])
+def test_no_write_reaches_a_keyspace_that_has_replaced_the_target(operator, tool, change, reconnects):
+    event = operator.event("SELECT 6", "SET k six", "SELECT 5", "SET k five", "FLUSHDB")
+    send, pending = TargetLinks.send, [change]
+
+    def send_late(links, database, commands, *rest):
+        if pending and b"five" in commands[-1]:
+            operator.event(pending.pop())
+            operator.run("SET k other")
+            if reconnects:
+                links.close()
+        return send(links, database, commands, *rest)
+
+    def write():
+        if tool == "undo":
+            undo.apply()
+        elif tool == "restore":
+            LiveTarget(operator.url, "", 5).restore(undo.image, ":db5", no_bar)
+        else:
+            with closing(open_target(operator.url)) as target:
+                target.put_string(5, b"k", 0, b"five")
+                target.flush()
+
+    failure = pytest.raises((CommandError, redis.RedisError))
+    with operator.plan(event) as undo, patch.object(TargetLinks, "send", send_late), failure as raised:
+        write()
+    assert operator.run("GET k") == b"other"
+    assert "swapped or dropped" in str(raised.value)
+
+
+def test_import_does_not_merge_two_databases_that_are_swapped_between_them(operator):
+    with closing(open_target(operator.url)) as target:
+        target.put_string(5, b"k", 0, b"five")
+        target.flush()
+        operator.run("SWAPDB 5 6")
+        with pytest.raises(redis.RedisError, match="swapped or dropped"):
+            target.put_string(6, b"k", 0, b"six")
+
+
+@pytest.mark.slow
+def test_restore_as_a_keyspace_waits_until_that_exists(operator):
+    event = operator.event("SET k v", "FLUSHDB")
+    with (
+        operator.plan(event) as undo,
+        patch.object(migrations, "may_begin", wraps=migrations.may_begin) as gate,
+    ):
+        gate.return_value = False
+
+        def end_other_migration(_seconds):
+            gate.return_value = DEFAULT
+            with operator.lock:
+                operator.backup.cluster.run(100)
+
+        with patch("time.sleep", end_other_migration):
+            LiveTarget(operator.url, "old", 0).restore(undo.image, "default", no_bar)
+        assert [b"old", b"active"] in [row[::3] for row in operator.run("KEYSPACE LIST")]
+    assert operator.run("GET old:k") == b"v"
+
+
+def test_undo_without_a_pin_says_how_to_revert_a_write_that_a_swap_has_overtaken(operator, monkeypatch):
+    monkeypatch.setattr("comity.ops.transfer.pins.PIN", b"COMITY.UNKNOWN")
     event = operator.event("SELECT 6", "SET k six", "SELECT 5", "SET k five", "FLUSHDB")
     swap = before_call("put_cell", 1, lambda: operator.event("SWAPDB 5 6"))
     with operator.plan(event) as undo, swap, pytest.raises(CommandError, match=f"undo event {event + 1} "):
@@ -211,7 +282,7 @@ def test_undo_says_how_to_revert_a_write_that_a_swap_has_overtaken(operator):
 def test_restore_as_a_database_fails_if_that_is_flushed_or_swapped_meanwhile(operator, command):
     event = operator.event("SELECT 5", "MSET a 1 b 2", "FLUSHDB")
     with operator.plan(event) as undo:
-        source = undo.image, ":db5", lambda _: nullcontext(lambda *_: None)
+        source = undo.image, ":db5", no_bar
         with before_call("put_cell", 2, lambda: operator.run("FLUSHDB")):
             assert LiveTarget(operator.url, "", 8).restore(*source) == ({":db8": 2}, [])
         change = before_call("put_cell", 2, lambda: operator.run(command))

@@ -22,6 +22,7 @@ DEFINITE_FAILURES = frozenset(
         "NOREPLICAS",
         "OOM",
         "READONLY",
+        "REPLACED",
         "TRYAGAIN",
     }
 )

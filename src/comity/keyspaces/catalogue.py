@@ -324,6 +324,10 @@ class Catalogue(msgspec.Struct, frozen=True, kw_only=True):
         name="indexes", default=msgspec.UNSET
     )
     """The search indexes; see `indexes`. It is not stored until the first, from format 10 on."""
+    drops: dict[str, int] | msgspec.UnsetType = msgspec.field(name="drops", default=msgspec.UNSET)
+    """The version at which each recently dropped keyspace ended, oldest first. It is not stored until the
+    first drop, from format 11 on.
+    """
 
     def retired_groups(self) -> set[int]:
         """Return the groups that own no keys, and are kept only for the events of a change feed."""

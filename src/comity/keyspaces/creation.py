@@ -110,19 +110,15 @@ def creation_edit(
 
     def edit(catalogue: Catalogue) -> Catalogue:
         name = spec.name
-        if (
-            name == DEFAULT
-            or catalogue.has_keyspace(name)
-            or name in catalogue.desired
-            or name in catalogue.migrations
-        ):
+        if name == DEFAULT or catalogue.has_keyspace(name) or migrations.blocks_creation(catalogue, name):
             remedy = (
                 "use KEYSPACE ALTER"
                 if is_database_keyspace(name)
                 else "choose another name, or drop it first"
             )
             raise KeyspaceError(f"there is a keyspace {name!r} already; {remedy}")
-        return begin_if_ready(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
+        begin = migrations.begin if name in catalogue.migrations else begin_if_ready  # See `blocks_creation`.
+        return begin(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
 
     return edit
 

@@ -21,6 +21,14 @@ def database_of(catalogue: Catalogue, keyspace: str) -> int:
     return next(swapped, number_in_name(keyspace))
 
 
+def identity_of(catalogue: Catalogue, database: int, keyspace: str = "") -> str:
+    """Return a text that changes when a database is swapped, or a keyspace (by default its own) is dropped.
+    Creation and migrations leave it the same.
+    """
+    own = keyspace_of(catalogue, database)
+    return f"{own}@{(catalogue.drops or {}).get(keyspace or own, 0)}"
+
+
 def exists(catalogue: Catalogue, database: int) -> bool:
     """Return whether the keyspace of a database has been created."""
     name = keyspace_of(catalogue, database)

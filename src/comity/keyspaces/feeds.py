@@ -92,6 +92,8 @@ def _unsupported_reason(catalogue: Catalogue, name: str, protocols: Mapping[str,
     if name == DEFAULT and (catalogue.dropped_with_keys or any(change.keep_keys for change in changes)):
         return "together with a keyspace that is dropped with KEEP"
     move, wanted = catalogue.migrations.get(name), catalogue.desired.get(name)
+    if move and move.desired.drop and move.stage == CLEARING and catalogue.has_keyspace(name):
+        move = None  # That is the drop of an earlier database with this name.
     modes: list[GroupSpec | DesiredState | None] = [wanted, move.desired if move else None]
     modes += catalogue.groups_of(name)[:1]
     for mode in modes:

@@ -23,7 +23,13 @@ from typing import Any
 import msgspec
 
 from comity.formats.keyspace_names import is_database_keyspace
-from comity.formats.versions import REQUIRES_FINALIZE, WITH_DATABASES, WITH_ENGINES
+from comity.formats.versions import (
+    REQUIRES_FINALIZE,
+    WITH_DATABASES,
+    WITH_EARLY_RECREATION,
+    WITH_ENGINES,
+    WITH_PINS,
+)
 from comity.keyspaces.catalogue import (
     DEFAULT,
     ENGINE,
@@ -155,6 +161,16 @@ def may_begin(catalogue: Catalogue, name: str) -> bool:
     if name == DEFAULT:
         return all(other in catalogue.shard_maps() for other in moves)
     return own or DEFAULT not in moves
+
+
+def blocks_creation(catalogue: Catalogue, name: str) -> bool:
+    """Return whether another change of a keyspace has to finish before it can be created.
+
+    A database needs no migration, so it need not wait for the removal of its dropped groups. That can take
+    half a minute, if they have the outcome of a transaction whose coordinator has stopped.
+    """
+    is_exempt = catalogue.format >= WITH_EARLY_RECREATION and _is_new_database(catalogue, name)
+    return name in catalogue.desired or (name in catalogue.migrations and not is_exempt)
 
 
 def state_of(catalogue: Catalogue, name: str) -> str:
@@ -331,6 +347,8 @@ def cut_over(catalogue: Catalogue, name: str, floors: Mapping[int, tuple[bytes, 
         requested = {**requested, name: move.desired.shards}
     over = replace(move, stage=CLEARING, since=catalogue.version + 1, after=None, targets=())
     done = catalogue.desired.get(name) == move.desired
+    if move.after is None or move.desired.keep_keys:
+        catalogue = _with_drop(catalogue, name)
     return replace(
         with_allowed_nodes(catalogue, name, () if move.after is None else move.desired.allowed_nodes),
         keyspaces=keyspaces,
@@ -360,8 +378,16 @@ def finish(catalogue: Catalogue, name: str) -> Catalogue:
 def drop_keeping_keys(catalogue: Catalogue, name: str) -> Catalogue:
     """Drop a log-replicated keyspace but leave its keys in place, as keys of `default`."""
     return replace(
-        catalogue,
+        _with_drop(catalogue, name),
         dropped_with_keys=(*catalogue.dropped_with_keys, name),
         desired=_without(catalogue.desired, name),
         settings=without_settings(catalogue, name),
     )
+
+
+def _with_drop(catalogue: Catalogue, name: str) -> Catalogue:
+    """Record the end of a keyspace, so that a later one with its name has another identity."""
+    if catalogue.format < WITH_PINS:
+        return catalogue
+    drops = [*_without(catalogue.drops or {}, name).items(), (name, catalogue.version + 1)]
+    return replace(catalogue, drops=dict(drops[-MAX_KEYSPACES:]))

@@ -40,6 +40,7 @@ from comity.node.commands.info import InfoCommand
 from comity.node.commands.keyspaces import KeyspaceCommands
 from comity.node.commands.memory import MemoryCommands
 from comity.node.commands.node import NodeCommands
+from comity.node.commands.pins import PinCommands
 from comity.node.commands.pubsub import PubSub
 from comity.node.commands.roles import PortRoles
 from comity.node.commands.routes import RouteCommands
@@ -461,6 +462,7 @@ class Components:
             FunctionCommands(*common, updates, self.scripts),
             SwapCommand(*common, control, self.databases, self.recorder),
             DestructiveCommands(*common, control),
+            PinCommands(*common, control),
             ClockCommands(*common, self.clock),
             ScrubCommands(*common, self.scrubber),
             self.write_commands,

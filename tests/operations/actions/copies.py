@@ -86,6 +86,8 @@ def restore_part(world, random):
     refusals = f"{PARTIAL}|not empty|already exists|is not in this recovery point|change feed"
     try:
         period = _restore(world, random, *words, "--url", site.url, steps=40, refusals=refusals, observe=read)
+        if area.keyspace and json.loads(site.call("KEYSPACE", "INFO", name))["state"] != "active":
+            raise Finding(f"the restore has ended before keyspace {name} exists")
         found = {key.replace(UNTRACKED.encode(), area.prefix.encode()): view for key, view in read().items()}
         if area.is_leaderless:
             area.require_each_key(found, *period)
@@ -93,7 +95,7 @@ def restore_part(world, random):
             area.matching(found, *period, ignored={INDEX} if area.keyspace else set())
     finally:
         if area.keyspace:
-            if name in read_modes(site):  # Its creation may still wait for another migration.
+            if name in read_modes(site):  # A restore that was killed may have left it in creation.
                 await_keyspace(site, name)
             site.call("KEYSPACE", "DROP", name, "DELETE", done="no keyspace")
             until(f"{name} is dropped", lambda: name not in read_modes(site), PATIENCE_S, pause_s=0.2)

@@ -14,7 +14,7 @@ from tests.operations.sites import PATIENCE_S, Refused, Unavailable, patiently
 from tests.support.waiting import until
 
 UNDO_REFUSALS = (
-    "may lack its last writes|has no copy of it|no recovery point before|does not show the index|"
+    "may lack its last writes|has no copy of it|does not show the index|"
     "its maxmemory is|(swapped|created) since|dropped by event|another `restore"
 )
 KEPT_EVENTS = 64

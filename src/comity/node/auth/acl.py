@@ -43,7 +43,8 @@ LEASE_EXPIRED = Denial(
 AWAITS_LEASE = Denial(AUTH, b"", LEASE_EXPIRED.text)
 """Not a rejection: the command must wait, because a busy node has delayed the renewal of the lease."""
 WRITE = "write"
-"""The `Denial.missing` of a command that the `WriteGate` rejects. It is not logged."""
+"""The `Denial.missing` of a command that the `WriteGate` or a pin rejects. It is not logged."""
+REPLACED = Denial(WRITE, b"", "REPLACED this connection's keyspace was swapped or dropped: nothing was done")
 STATE_COMMANDS = frozenset(
     {"select", "multi", "discard", "unwatch", "readonly", "readwrite", "asking"}
     | {"unsubscribe", "punsubscribe", "sunsubscribe"}
@@ -180,7 +181,8 @@ class AccessControl:
         """
         rights = connection.login.permissions
         free = rights is not None and rights.unrestricted and not self.lease_expired
-        is_gated = bool(self.gate.reason(connection))
+        is_gated = bool(self.gate.reason(connection) or connection.login.pin)
+        connection.login.has_fence = bool(connection.login.follower or connection.login.pin)
         connection.login.needs_acl_check = not free or connection.on_cluster_port or is_gated
         connection.login.changed_ns = self.context.now_ns
 
@@ -198,6 +200,11 @@ class AccessControl:
         connection.login.follower = token
         self._update_restricted(connection)
 
+    def set_pin(self, connection: Connection, holds: Callable[[], bool]) -> None:
+        """Reject a connection's commands whenever `holds` returns False."""
+        connection.login.pin = holds
+        self._update_restricted(connection)
+
     # -- commands
 
     def denial(
@@ -212,9 +219,11 @@ class AccessControl:
         denied = rights.denial(info.command, args, connection.next_database if database is None else database)
         if denied is None and self.lease_expired and not self._allowed_without_lease(connection, info, args):
             return AWAITS_LEASE if self._awaits_lease else LEASE_EXPIRED
-        is_gated = denied is None and (self.gate.state.since or connection.login.follower)
-        if is_gated and (reason := self.gate.rejection(connection, info.kind, args)):
-            return Denial(WRITE, b"", reason)
+        if denied is None and (self.gate.state.since or connection.login.has_fence):
+            if connection.login.has_lost_pin() and "no_auth" not in info.command.flags:
+                return REPLACED
+            if reason := self.gate.rejection(connection, info.kind, args):
+                return Denial(WRITE, b"", reason)
         if denied is None and connection.on_cluster_port:
             return self.slot_redirection(connection, info, args)
         return denied

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import msgspec
 
 from comity.formats.resp import RequestParser
@@ -54,6 +56,14 @@ class Login(msgspec.Struct, eq=False):
     """When the permissions, the validity of the ACL lease or the write state last changed."""
     has_audited_backup: bool = False
     """Whether the audit log has recorded a COMITY.BACKUP of this connection. It records only the first."""
+    pin: Callable[[], bool] | None = None
+    """After COMITY.PIN, returns whether the connection still has its keyspace."""
+    has_fence: bool = False
+    """Whether `follower` or `pin` is set."""
+
+    def has_lost_pin(self) -> bool:
+        """Return whether the keyspace to which the connection is pinned has been swapped or dropped."""
+        return self.pin is not None and not self.pin()
 
     def take_backup_audit(self) -> bool:
         """Return whether this is the connection's first COMITY.BACKUP."""

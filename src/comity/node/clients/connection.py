@@ -752,7 +752,7 @@ class Connection(msgspec.Struct, eq=False):
         for callback in self.close_callbacks:
             callback(self)
         self.protocol, self.database, self.suppressed_replies = 2, 0, 0
-        self.session, self.login.follower = Session(), ""
+        self.session, self.login.follower, self.login.pin = Session(), "", None
         self.options = Options(library=self.options.library, has_node_scope=self.on_cluster_port)
 
     @contextmanager
@@ -772,7 +772,7 @@ class Connection(msgspec.Struct, eq=False):
             is_subrequest=True,
             protocol=self.protocol,
             database=self.database,
-            login=Login(self.login.permissions, needs_acl_check=self.login.needs_acl_check),
+            login=msgspec.structs.replace(self.login, follower=""),
             session=self.session.fork(),
             multi=Multi(watches=self.multi.watches.copy()),
             tracing=Tracing(self.tracing.span),

@@ -475,6 +475,7 @@ ERROR_TEXTS = (
     "ERR with key '…', the command would read more than … bytes across keyspaces or shards: nothing was done; use a hash tag to put its keys in one shard",
     "ERR wrong format: only FORMAT JSON is supported",
     "ERR wrong number of arguments for 'client|once' command",
+    "ERR wrong number of arguments for 'comity.pin' command",
     "ERR wrong number of arguments for 'comity.quorum' command",
     "ERR wrong number of arguments for 'comity.session' command",
     "ERR wrong number of arguments for 'comity.writes|claim' command",

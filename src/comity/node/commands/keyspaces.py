@@ -237,6 +237,12 @@ class KeyspaceCommands(Commands):
             """
             migration = catalogue.migrations.get(name)
             over = migration is not None and migration.desired.drop and migration.stage != migrations.COPYING
+            if (
+                migration is not None
+                and migration.stage == migrations.CLEARING
+                and catalogue.has_keyspace(name)
+            ):
+                over = False  # That is the drop of an earlier database with this name.
             return name in catalogue.desired and (over or not deletes_keys)
 
         def refused(catalogue: Catalogue) -> str:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from comity.keyspaces import databases
 from comity.keyspaces.catalogue import Catalogue, with_all_voters
 from comity.keyspaces.creation import KeyspaceSpec, creation_edit
-from comity.keyspaces.migrations import Members
+from comity.keyspaces.migrations import Members, blocks_creation
 from comity.keyspaces.options import AnyProtocol
 from comity.node.control.metadata_group import MetadataGroup
 
@@ -40,10 +40,6 @@ class DatabaseCreator:
         def is_settled(catalogue: Catalogue) -> bool:
             """Return whether the database exists, or another change to it has to finish first."""
             name = databases.keyspace_of(catalogue, database)
-            return (
-                databases.exists(catalogue, database)
-                or name in catalogue.migrations
-                or name in catalogue.desired
-            )
+            return databases.exists(catalogue, database) or blocks_creation(catalogue, name)
 
         self.metadata.change(edit, f"the creation of database {database}", is_settled, done)

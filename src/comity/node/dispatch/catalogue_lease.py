@@ -38,7 +38,7 @@ NEEDS_LEASE = (
 """The node commands that fail without a lease. A change is among them because it may seem done already."""
 PREFERS_LEASE = (
     *("config|get", "config|describe", "config|history", "keyspace", "script|exists"),
-    *("comity.destructive", "comity.writes|status", "comity.writes|report"),
+    *("comity.destructive", "comity.pin", "comity.writes|status", "comity.writes|report"),
     *("acl|users", "acl|list", "acl|getuser", "acl|dryrun"),
 )
 """The node commands that use this node's copy if it cannot get a lease, since operators need them then."""
@@ -201,6 +201,8 @@ class CatalogueLease(Commands):
         info, began_ns = self.admission.command_index.by_name[args[0].upper()], self.context.now_ns
 
         def run() -> bytes | None:
+            if connection.login.has_lost_pin():
+                return HELD  # The dispatcher rejects it.
             self._resumed, self.waited_ns = connection, self.context.now_ns - began_ns
             reply, self.waited_ns = self.run_local(connection, info, args), 0
             return reply

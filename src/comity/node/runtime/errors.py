@@ -52,7 +52,7 @@ TRANSIENT_PREFIXES = (b"-TRYAGAIN", b"-CLUSTERDOWN", b"-LOADING", b"-MISCONF", b
 """The codes of the errors that depend on the state of the cluster, not on the command."""
 TIMEOUT_PREFIXES = (b"-CLUSTERDOWN", b"-INDETERMINATE", b"-TRYAGAIN")
 """The codes of the errors with which a request can end at its deadline."""
-NOT_EXECUTED_PREFIXES = (*TRANSIENT_PREFIXES, b"-OOM", b"-NOPERM", b"-NOAUTH", b"-READONLY")
+NOT_EXECUTED_PREFIXES = (*TRANSIENT_PREFIXES, b"-OOM", b"-NOPERM", b"-NOAUTH", b"-READONLY", b"-REPLACED")
 """The codes of the errors with which a node rejects a command before it reaches the log."""
 FORMAT_TOO_OLD = resp.error(f"ERR this {REQUIRES_FINALIZE}")
 """The reply to a command that needs a newer cluster format than the current one."""

@@ -97,7 +97,12 @@ class SearchCommands(Commands):
         rejections.append(self.admission.rejection_ignoring_scripts(self.router.default, write=True))
         if rejection := next(filter(None, rejections), None):
             return rejection
-        edit = partial(indexes.with_index, database=database, definition=definition)
+
+        def edit(catalogue: Catalogue) -> Catalogue:
+            if connection.login.has_lost_pin():  # After a conflict, the edit is applied to a newer catalogue.
+                raise KeyspaceError("the database was swapped or dropped")
+            return indexes.with_index(catalogue, database=database, definition=definition)
+
         deliver = partial(self._deliver, self.clients.reply_later(connection, args))
         self._change(edit, "the creation of the index", deliver)
         return None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
@@ -23,10 +24,13 @@ from comity.ops.errors import CommandError
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
 from comity.ops.transfer.connection import is_error
-from comity.ops.transfer.destination import open_cluster
+from comity.ops.transfer.destination import members_url, open_cluster
+from comity.ops.transfer.pins import TargetReplacedError
 from comity.ops.transfer.target import Target
 from comity.ops.transfer.target_links import TargetUnreachableError
 
+KEYSPACE_TIMEOUT_S = 60.0
+"""How long a restore waits for a keyspace that is being dropped or created."""
 PROGRESS_KEYS = 200
 WATCH_KEYS = 5000
 """After this many keys, a restore checks that no destructive command has affected its target."""
@@ -72,9 +76,16 @@ class LiveTarget:
 
     def restore(self, image: Image, keyspace: str, bar: ProgressBar) -> tuple[dict[str, int], list[str]]:
         """Copy a keyspace of the image. Return the number of keys by keyspace name, and any warnings."""
+        with open_database(self.url, self.database, self.name) as cluster:
+            cluster.pin()
+            return self._restore(cluster, image, keyspace, bar)
+
+    def _restore(
+        self, cluster: Target, image: Image, keyspace: str, bar: ProgressBar
+    ) -> tuple[dict[str, int], list[str]]:
         target, notes = self.name, []
-        with open_database(self.url, self.database) as cluster:
-            last_event = max((each.number for each in self._events(cluster)), default=0)
+        what = self.name or f"database {self.database}"
+        last_event = max((each.number for each in self._events(cluster)), default=0)
         if not target:
             self.check_empty()  # Again, because replaying the backup takes time.
             existing = keyspaces_by_database(query_members(self.url))
@@ -84,14 +95,17 @@ class LiveTarget:
         else:
             notes.append(f"database {self.database} existed, and keeps its replication mode and shards")
         try:
-            with open_database(self.url, self.database) as cluster:
-                watch = partial(self._require_no_event, cluster, target, last_event)
-                count = self._copy(cluster, image, keyspace, bar, watch)
-                notes += self._copy_indexes(cluster, image, keyspace)
-                watch()
-                return {target: count}, notes
-        except (redis.RedisError, BackupError) as error:
-            what = self.name or f"database {self.database}"
+            if not await_keyspace(members_url(self.url), target):
+                raise BackupError("its keyspace could not be created, or was dropped")
+            cluster.read_keyspaces()
+            watch = partial(self._require_no_event, cluster, target, last_event)
+            count = self._copy(cluster, image, keyspace, bar, watch)
+            notes += self._copy_indexes(cluster, image, keyspace)
+            watch()
+            return {target: count}, notes
+        except TargetReplacedError as error:  # The usual advice would delete other data.
+            raise CommandError(f"{what} was only partly restored: {error}", 1) from None
+        except (redis.RedisError, BackupError, TargetUnreachableError, NoNodeReachableError) as error:
             undo = f"KEYSPACE DROP {self.name} DELETE" if self.name else "FLUSHDB in it"
             raise CommandError(
                 f"{what} was only partly restored: {str(error)[-300:]}; run {undo} and try again", 1
@@ -108,10 +122,10 @@ class LiveTarget:
         events = [each for each in later if keyspace in dict(each.keyspaces)]
         for each in events:
             if each.command == "SWAPDB":  # The usual advice would flush the other database's data.
-                text = interference_text(each, has_written=True)
+                text = interference_text(each, has_unpinned_writes=not target.pin())
                 raise CommandError(f"database {self.database} was only partly restored: {text}", 1)
         if events:
-            raise BackupError(interference_text(events[0], has_written=True))
+            raise BackupError(interference_text(events[0], has_unpinned_writes=False))
 
     def _copy(
         self,
@@ -148,7 +162,22 @@ class LiveTarget:
         ]
 
     def _has_keyspace(self, name: str) -> bool:
-        return any(row[0] == name for row in execute(self.url, "KEYSPACE", "LIST"))
+        return name in keyspace_states(self.url)
+
+
+def keyspace_states(url: str) -> dict[str, str]:
+    """Return the state of each keyspace of a cluster."""
+    return {row[0]: row[3] for row in execute(url, "KEYSPACE", "LIST")}
+
+
+def await_keyspace(url: str, name: str) -> bool:
+    """Return whether a keyspace exists, once it is not being created or dropped. Raises `BackupError`."""
+    deadline_s = time.monotonic() + KEYSPACE_TIMEOUT_S
+    while (state := keyspace_states(url).get(name)) in ("dropping", "creating", "waiting"):
+        if time.monotonic() > deadline_s:
+            raise BackupError(f"keyspace {name} is still {state}")
+        time.sleep(0.1)
+    return state is not None
 
 
 def create_indexes(target: Target, image: Image, keyspace: str) -> list[str]:
@@ -168,10 +197,10 @@ def _name_in(args: list[bytes]) -> str:
 
 
 @contextmanager
-def open_database(url: str, database: int) -> Iterator[Target]:
+def open_database(url: str, database: int, keyspace: str = "") -> Iterator[Target]:
     """Provide the bulk writer for one database of a cluster. Every failure is a `redis.RedisError`."""
     try:
-        with closing(open_cluster(url, database)) as target:
+        with closing(open_cluster(url, database, keyspace)) as target:
             yield target
     except (TargetUnreachableError, NoNodeReachableError) as error:
         raise redis.ConnectionError(str(error)) from None

@@ -34,7 +34,7 @@ from comity.ops.backup.common import ProgressBar, archive_at, scratch_storage
 from comity.ops.backup.control import backup_progress
 from comity.ops.backup.differences import Comparison, Difference, differing
 from comity.ops.backup.events import interference_text, recorded_events
-from comity.ops.backup.live_target import open_database
+from comity.ops.backup.live_target import await_keyspace, keyspace_states, open_database
 from comity.ops.backup.restore import SCRATCH_MEMORY_BYTES
 from comity.ops.backup.undo_claim import claim_cluster
 from comity.ops.backup.undo_settings import dropped_settings, live_settings, memory_limit, needed_bytes
@@ -58,8 +58,6 @@ CATCH_UP_TIMEOUT_S = 15.0
 """How long a restore waits for a running backup to upload a recent event."""
 UPLOAD_MARGIN_MS = 10_000
 """A backup that is this far past an event has all of it."""
-KEYSPACE_TIMEOUT_S = 60.0
-"""How long a restore waits for a keyspace that is being dropped or created."""
 WATCH_KEYS = 200
 """Before each batch of at most this many writes, a restore checks for other destructive commands."""
 SETTLE_S = 1.0
@@ -121,6 +119,8 @@ class Undo:
     """Whether the restore begins with a SWAPDB, which also returns the indexes, settings and modes."""
     changes: list[str] = field(default_factory=list)
     """What `apply` has changed, apart from keys."""
+    _is_pinned: bool = False
+    """Whether the cluster keeps the writes out of other keyspaces."""
     _last_event: int = 0
     """The number of the newest event that the plan allows for."""
 
@@ -145,7 +145,7 @@ class Undo:
                 self._compare_contents(part)
                 if not is_selected:
                     self._require_no_other_data(part, max(drops, default=0), shared)
-                exists = part.stored_in in self._keyspace_states()
+                exists = part.stored_in in keyspace_states(self.url)
                 if drops and exists:
                     self.notes.append(f"{part.label} exists again, and keeps its replication mode and shards")
                 if drops or not exists:
@@ -156,7 +156,7 @@ class Undo:
         """Set `Part.spared`. Return the prefixes of the other new keyspaces, which take some of its keys."""
         if part.keyspace != DEFAULT or self._only_index(part):
             return set()
-        sources, prefixes = source_keyspaces(self.image, DEFAULT), map(key_prefix, self._keyspace_states())
+        sources, prefixes = source_keyspaces(self.image, DEFAULT), map(key_prefix, keyspace_states(self.url))
         new = {prefix for prefix in prefixes if prefix and self.image.keyspace_of(prefix) in sources}
         shared = new.intersection(_prefix_of(key) for key, _ in self._cells(part)) if new else new
         part.spared = new - shared
@@ -225,8 +225,9 @@ class Undo:
             for part in parts:
                 self._create_if_dropped(part)
             for part in parts:
-                self._require_places(is_swapped=False)
-                with open_database(self.url, part.database) as target:
+                with open_database(self.url, part.database, part.stored_in) as target:
+                    self._is_pinned = target.pin()  # First, so that the checks are about the pinned keyspace.
+                    self._require_places(is_swapped=False)
                     self._restore_keys(part, target)
                     self._restore_indexes(part, target)
             if any(part.memory_limit for part in parts):
@@ -254,15 +255,13 @@ class Undo:
         self._last_event = next(own, self._last_event)
 
     def _create_if_dropped(self, part: Part) -> None:
-        name, deadline_s = part.stored_in, time.monotonic() + KEYSPACE_TIMEOUT_S
-        while (state := self._keyspace_states().get(name)) in (None, "dropping", "creating", "waiting"):
-            if time.monotonic() > deadline_s:
-                raise CommandError(f"{part.label} is still {state}", 1)
-            if state is None:
-                self._change("KEYSPACE", "CREATE", name, *definition_of(self.image, part.keyspace))
-                # If the drop was still running during the comparison, it has removed the settings since.
-                part.settings = dropped_settings(self.image, name, live_settings(self.url))
-            time.sleep(0.1)
+        name = part.stored_in
+        if not await_keyspace(self.url, name):
+            self._change("KEYSPACE", "CREATE", name, *definition_of(self.image, part.keyspace))
+            # If the drop was still running during the comparison, it has removed the settings since.
+            part.settings = dropped_settings(self.image, name, live_settings(self.url))
+            if not await_keyspace(self.url, name):
+                raise CommandError(f"{part.label} could not be created", 1)
         if part.settings:
             self._change("CONFIG", "SET", *chain.from_iterable(part.settings.items()))
 
@@ -305,9 +304,6 @@ class Undo:
     def _affected_parts(self) -> list[Part]:
         return [part for part in self.parts if part.keyspace in dict(self.event.keyspaces)]
 
-    def _keyspace_states(self) -> dict[str, str]:
-        return {row[0]: row[3] for row in execute(self.url, "KEYSPACE", "LIST")}
-
     def _database_of(self, part: Part, is_swapped: bool) -> int:
         """Return the database that has a part's keys, before or after the event's SWAPDB is reversed."""
         if is_swapped and part in (pair := self._affected_parts()):
@@ -338,7 +334,9 @@ class Undo:
     def _require_no_new_event(self, target: Target | None = None) -> None:
         for each in self._new_events(target):
             has_written = any(part.written for part in self.parts)
-            raise CommandError(interference_text(each, has_written=has_written), 1)
+            raise CommandError(
+                interference_text(each, has_unpinned_writes=has_written and not self._is_pinned), 1
+            )
 
     # -- what a part consists of
 

@@ -44,14 +44,14 @@ def open_target(
     )
 
 
-def open_cluster(url: str, database: int) -> Target:
+def open_cluster(url: str, database: int, keyspace: str = "") -> Target:
     """Connect to one database of a comity cluster for a restore, which may fail over to any member."""
     addresses = [parse_address(each, "") for each in _member_addresses(url)]
     shared = {"socket_timeout": REPLY_TIMEOUT_S, **current().for_redis, **current().connection_options}
     if shared.pop("ssl", False):
         shared["connection_class"] = redis.SSLConnection
     seeds = [{"host": host, "port": port, **shared} for host, port in addresses]
-    return Target(seeds, databases={database: database}, restoring=True)
+    return Target(seeds, databases={database: database}, restoring=True, keyspace=keyspace)
 
 
 def members_url(url: str) -> str:

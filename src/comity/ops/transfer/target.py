@@ -24,6 +24,7 @@ from comity.ops.transfer.payloads import (
     payload_commands,
     string_payload,
 )
+from comity.ops.transfer.pins import Pins
 from comity.ops.transfer.report import NO_DATABASE, ImportReport
 from comity.ops.transfer.sample import WrittenSample
 from comity.ops.transfer.servers import SourceServers
@@ -65,6 +66,7 @@ class Target:
         master_name: str = "",
         waiting: Callable[[str], None] | None = None,
         restoring: bool = False,
+        keyspace: str = "",
     ) -> None:
         """Connect with redis-py's connection `options`, or with the first of several sets that works.
 
@@ -72,14 +74,18 @@ class Target:
         With `waiting`, calls wait for an unavailable destination without limit, and pass it the reason about
         ten times a second. It may raise to give up, and must not call the target. Such a follower also
         replaces values atomically; see `staging`. With `restoring`, the caller checks the result itself.
+
+        Calls raise `TargetReplacedError` once a database, or the named `keyspace`, is swapped or dropped.
+        That does not hold for a follower, which repeats its source's swaps and drops.
         """
         self.match, self.dry_run = match, dry_run
         self.report = ImportReport()
         self.may_have_written = False
         """Whether any key has been accepted for writing."""
         self._databases, self._matches = databases, matcher(match)
+        pins = Pins() if waiting else Pins(None if databases is None else [*databases.values()], keyspace)
         self._links = TargetLinks(
-            [options] if isinstance(options, Mapping) else options, master_name, waiting
+            [options] if isinstance(options, Mapping) else options, master_name, waiting, pins
         )
         self.limits = TargetLimits(self._links)
         self._writer = PipelinedWriter(self._links, self.limits, fences_all=restoring or waiting is not None)
@@ -105,6 +111,16 @@ class Target:
         """Begin every connection to the destination with a command."""
         self.flush()
         self._links.greet(command)
+
+    def pin(self) -> bool:
+        """Pin `only_database` now, instead of on first use. Return whether the cluster supports that."""
+        self._database_error(self.only_database)
+        return bool(self._links.pins.identities)
+
+    def read_keyspaces(self) -> None:
+        """Learn of a keyspace that was created before the first write."""
+        self.limits.read_keyspaces()
+        self._history = self.limits.history()
 
     # -- selection
 

@@ -17,6 +17,7 @@ import redis
 
 from comity.client.errors import INDETERMINATE, reply_code
 from comity.ops.transfer.connection import BulkConnection, Command, info_fields, is_error
+from comity.ops.transfer.pins import REPLACED, Pins, TargetReplacedError
 from comity.ops.transfer.servers import Address, SourceServers, parse_address
 
 RETRY_S = 30.0
@@ -84,10 +85,11 @@ class TargetLinks:
         seeds: Sequence[Mapping[str, Any]],
         master_name: str = "",
         waiting: Callable[[str], None] | None = None,
+        pins: Pins | None = None,
     ) -> None:
         """Connect to the first of the `seeds`, redis-py's connection options, that answers."""
         self._seeds = [SourceServers(dict(options), master_name) for options in seeds]
-        self._waiting = waiting
+        self._waiting, self.pins = waiting, pins or Pins()
         self._connections: dict[tuple[Address, int], BulkConnection] = {}
         self._kills: dict[tuple[Address, int], Command | None] = {}
         """The command that ends each open connection to Redis on the server's side, if there is one."""
@@ -180,6 +182,8 @@ class TargetLinks:
                 asking = self.send(flight.database, [(b"ASKING",), flight.commands[index]], address)
                 replies[index] = self.receive(asking)[1]
             code = reply_code(replies[index]) if is_error(replies[index]) else None
+            if code == REPLACED:
+                raise TargetReplacedError(flight.database)
             if code == "READONLY" and FENCED_FOLLOWER in str(replies[index]):
                 raise replies[index]
             self._is_stale = self._is_stale or code in UNAVAILABLE_CODES
@@ -309,7 +313,9 @@ class TargetLinks:
             for reply in filter(is_error, connection.pipeline([(b"PING",), *self.greetings])[1:]):
                 is_passing = self.is_transient(reply) and FENCED_FOLLOWER not in str(reply)
                 raise redis.ConnectionError(reply) if is_passing else reply
-            if not self.servers.is_comity:
+            if self.servers.is_comity:
+                self.pins.pin(connection, database)
+            else:
                 for kill in self._orphans.get(address, ()):
                     self.has_unfenced_writes |= kill is None or is_error(connection.call(*kill))
                 self._orphans.pop(address, None)
