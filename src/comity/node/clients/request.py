@@ -74,6 +74,8 @@ class ClientRequest(msgspec.Struct, eq=False):
     """Whether these commands were pipelined behind the traced one, and so are not part of its trace."""
     is_uniform: bool = False
     """Whether there are several commands, and `info` is known to describe all of them."""
+    pop_ticket: tuple[bytes, int] | None = None
+    """The channel and sequence under which a local replica logs the reply to a blocking pop."""
 
     @property
     def trace(self) -> ActiveSpan | None:

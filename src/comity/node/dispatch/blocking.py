@@ -206,6 +206,8 @@ class BlockedClients(Commands):
             return
         if request.info.kind != READ:
             self.writes_in_flight[request.sender] = waiter
+            if isinstance(group, LogReplicaBase):
+                group.keep_reply(request)
         if self._spans_groups(group):
             keys = keys_of(request.info.command, waiter.args)
             self.attempt_across_groups(request, keys, waiter.found_nothing)

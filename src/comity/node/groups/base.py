@@ -73,7 +73,7 @@ class GroupHandle:
     under another number may be misrouted.
     """
     serves_tickets = False
-    """Whether this replica has ever been proxied a request with a `Ticket`."""
+    """Whether this replica has ever had a request with a ticket."""
     has_locks = False
     """Whether cross-shard transactions hold locks on any of the group's keys."""
 

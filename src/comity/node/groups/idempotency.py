@@ -6,17 +6,21 @@ Before cluster format 11, a few plain writes are wrapped in `CLIENT ONCE` instea
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
 from comity.formats.resp import OK
 from comity.formats.versions import WITH_TICKETS
 from comity.node.clients.command_info import LOG, READ
 from comity.node.clients.request import ClientRequest
+from comity.node.groups.base import GroupHandle
+from comity.node.groups.internal_requests import new_session, submit
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import INDETERMINATE, MOVED, NOT_EXECUTED_PREFIXES
 from comity.node.runtime.spans import ActiveSpan
 from comity.store.commands import two_phase
-from comity.store.commands.settlement import SETTLE
+from comity.store.commands.settlement import RELEASE, SETTLE
 from comity.store.sessions.client_sessions import UNKNOWN_CLIENT
 
 UNKNOWN_CLIENT_REPLY = b"-" + UNKNOWN_CLIENT + b"\r\n"
@@ -29,7 +33,7 @@ UNWRAPPABLE_FLAGS = frozenset({"script", "internal"})
 NODE_CLIENT_PREFIX = b"node:"
 """The prefix of the client IDs that nodes generate."""
 MAX_DISCARDED_TICKETS = 10_000
-"""The most tickets of discarded channels that are remembered. A group keeps no more channels than this."""
+"""The most tickets of discarded channels that are remembered."""
 MAX_WRAPPED_WRITES = 16
 """The maximum number of writes in a proxied batch for them to be wrapped in CLIENT ONCE. Wrapping larger
 batches would cost too much, so they are not retried.
@@ -101,6 +105,7 @@ class ProxyRequestIds:
         """The last ticket of each channel that has no request."""
         self._unreleased: dict[bytes, int] = {}
         """By channel, the sequence of each finished ticket whose replies the group may still keep."""
+        self._is_releasing = False
 
     def next_ticket(self) -> tuple[bytes, int]:
         """Return a ticket in a free channel."""
@@ -117,14 +122,18 @@ class ProxyRequestIds:
         self._used_tickets.append(ticket)
         self._unreleased[ticket[0]] = ticket[1]
 
-    def unreleased_tickets(self) -> list[tuple[bytes, int]]:
-        """Return the finished tickets that may take up room in the group, oldest first."""
-        return list(self._unreleased.items())
+    def release_tickets(self, group: GroupHandle, max_count: int) -> None:
+        """Let the group drop the replies of finished requests. If that fails, the next refusal repeats it."""
+        if not self._is_releasing and (tickets := list(self._unreleased.items())[:max_count]):
+            self._is_releasing = True
+            commands = [[SETTLE, channel, b"%d" % sequence, RELEASE] for channel, sequence in tickets]
+            submit(group, commands, partial(self._on_released, tickets), new_session(self.context))
 
-    def on_ticket_released(self, channel: bytes, sequence: int) -> None:
-        """Note that the group has dropped a ticket's replies."""
-        if self._unreleased.get(channel) == sequence:
-            del self._unreleased[channel]
+    def _on_released(self, tickets: list[tuple[bytes, int]], results: list[bytes]) -> None:
+        self._is_releasing = False
+        for (channel, sequence), result in zip(tickets, results, strict=False):
+            if result == OK and self._unreleased.get(channel) == sequence:
+                del self._unreleased[channel]
 
     def discard_channels(self) -> None:
         """Stop using the free channels, because the group may have evicted them."""

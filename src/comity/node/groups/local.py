@@ -274,6 +274,10 @@ class LogReplicaBase(LocalReplica):
         """
 
     @abc.abstractmethod
+    def keep_reply(self, request: ClientRequest) -> None:
+        """Before `submit`: make the reply to a blocking pop survive a snapshot that skips its entry."""
+
+    @abc.abstractmethod
     def send_snapshot_replies(self, peer: int, index: int, term: int) -> None:
         """Send a peer the replies to its batches that it will skip with the snapshot at this position."""
 

@@ -12,7 +12,6 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from comity.formats.resp import OK
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
@@ -40,7 +39,7 @@ from comity.node.runtime.errors import (
     TIMEOUT_PREFIXES,
 )
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
-from comity.store.commands.settlement import RELEASE, SETTLE, settled_replies
+from comity.store.commands.settlement import SETTLE, settled_replies
 from comity.store.sessions.tickets import NO_ROOM
 
 WARM_UP_NS = 1_000_000_000
@@ -87,7 +86,6 @@ class GroupProxy(RemoteGroup):
         self._lag_reported_ns: dict[int, int] = {}
         """The time at which each replica last reported that it lags."""
         self._next_check_ns = 0
-        self._is_releasing = False
 
     def apply_view(self, view: View) -> None:
         self._epoch = view.epoch
@@ -250,19 +248,6 @@ class GroupProxy(RemoteGroup):
         replies = [REPLY_LOST] * run.count if known is None else [reply or REPLY_LOST for reply in known]
         self._deliver(inflight, replies + [MOVED] * (run.count - len(replies)), is_partial=True)
 
-    def _release_tickets(self) -> None:
-        """Let the group drop the replies of finished requests. If that fails, the next refusal repeats it."""
-        if not self._is_releasing and (tickets := self.request_ids.unreleased_tickets()[:MAX_BATCH_COMMANDS]):
-            self._is_releasing = True
-            commands = [[SETTLE, channel, b"%d" % sequence, RELEASE] for channel, sequence in tickets]
-            submit(self, commands, partial(self._on_released, tickets), new_session(self.context))
-
-    def _on_released(self, tickets: list[tuple[bytes, int]], results: list[bytes]) -> None:
-        self._is_releasing = False
-        for ticket, result in zip(tickets, results, strict=False):
-            if result == OK:
-                self.request_ids.on_ticket_released(*ticket)
-
     def _resend(self, inflight: InflightRequest) -> None:
         """Send a request again of which the last attempt has executed nothing."""
         if inflight.ticket is not None:
@@ -357,7 +342,7 @@ class GroupProxy(RemoteGroup):
         self._finish(relayed.request)
         if lacks_room := relayed.is_ticket_refused and replies[-1] == NO_ROOM:
             replies = [*replies[:-1], MOVED]
-            self._release_tickets()
+            self.request_ids.release_tickets(self, MAX_BATCH_COMMANDS)
         elif relayed.is_ticket_refused and not inflight.is_lost:
             self.request_ids.discard_channels()
         if inflight.may_decline and replies[-1][:1] == b"-" and not lacks_room:

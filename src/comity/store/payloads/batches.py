@@ -71,7 +71,7 @@ class Batch(msgspec.Struct, frozen=True, array_like=True, gc=False, forbid_unkno
     normalized: tuple[Natural, ...] = ()
     """The positions of the commands whose last argument comes from `Command.normalize`. Since format 10."""
     claims: tuple[Claim, ...] = ()
-    """The tickets of the commands that other nodes have proxied to the origin. Since format 11."""
+    """The tickets of blocking pops, and of the commands that were proxied to the origin. Since format 11."""
 
 
 class Normalized(bytes):

@@ -20,7 +20,13 @@ import msgspec
 
 from comity.store.errors import CommandError
 from comity.store.limits import ReplicatedLimits
-from comity.store.sessions.channels import SMALL_CHANNEL_BYTES, TICKET_PROTOCOL, Channels, newest_ticket
+from comity.store.sessions.channels import (
+    SMALL_CHANNEL_BYTES,
+    TICKET_PROTOCOL,
+    Channels,
+    may_be_awaited,
+    newest_ticket,
+)
 from comity.store.sessions.expired_sessions import ExpiredSessions
 from comity.store.sessions.receipts import BELOW_WINDOW, Receipt, Receipts, StoredReceipts, scope_of
 
@@ -243,11 +249,16 @@ class SessionTable:
         self._enforce_limits(now_ms)
 
     def _enforce_limits(self, now_ms: int) -> None:
-        """Evict the least recently used rows. The replies in channels displace no client."""
+        """Evict the least recently used rows. A channel displaces no client, and stays while it may be
+        awaited. Nodes reuse channels, so those are about as many as the requests in flight.
+        """
         limits, channels = self.limits, self.channels.sizes
-        while len(self.rows) > limits.clients:
-            self._evict_client(next(iter(self.rows)), now_ms)
-        while (
+        while len(self.rows) > limits.clients and channels:
+            oldest = next(iter(channels))
+            if may_be_awaited(self.receipts(oldest) or (), now_ms):
+                break
+            self._evict_client(oldest, now_ms)
+        while len(self.rows) - len(channels) > limits.clients or (
             self.reply_bytes - self.channels.reply_bytes > limits.clients_answer_bytes
             and len(self.rows) - len(channels) > 1
         ):

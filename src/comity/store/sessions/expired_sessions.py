@@ -73,6 +73,10 @@ class ExpiredSessions:
     def contains(self, client: bytes, now_ms: int) -> bool:
         """Return True if the client's session was evicted within the retention time."""
         self._drop_old_periods(now_ms)
+        return self.has_tombstone(client)
+
+    def has_tombstone(self, client: bytes) -> bool:
+        """Like `contains`, but expire nothing, so that it can be called outside a log entry."""
         if not self._periods:
             return False
         trace = _client_hash(client)

@@ -17,7 +17,13 @@ from collections.abc import Sequence
 import msgspec
 
 from comity.store.limits import ReplicatedLimits
-from comity.store.sessions.channels import TICKET_PROTOCOL, newest_ticket
+from comity.store.sessions.channels import (
+    PROGRESS_BYTES,
+    TICKET_PROTOCOL,
+    may_be_awaited,
+    newest_ticket,
+    stamp_of,
+)
 from comity.store.sessions.client_sessions import SessionTable
 from comity.store.sessions.receipts import ANY_SCOPE, DIGEST_BYTES, Receipt
 
@@ -27,11 +33,7 @@ UNKNOWN_REPLY = b""
 """Stands for a reply that was not kept."""
 NO_ROOM = b"-TRYAGAIN the sender must release its finished tickets: nothing was done\r\n"
 """A replica's last reply to a request whose ticket was refused for lack of room. No client sees it."""
-MIN_KEPT_MINUTES = 5
-"""After this time a ticket's replies are no longer awaited, and can be evicted. Part of format 11."""
 _FRAMING_BYTES = 64 << 10
-_MINUTE_MS = 60_000
-_PROGRESS_BYTES = 3
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -58,25 +60,32 @@ def recorded_attempt(table: SessionTable, channel: bytes, sequence: int) -> Atte
     if newest.sequence > sequence or newest.reply is None:
         return None
     try:
-        return Attempt(_decode(newest.reply), is_fenced=bool(newest.digest[_PROGRESS_BYTES - 1] & 1))
+        return Attempt(_decode(newest.reply), is_fenced=bool(newest.digest[PROGRESS_BYTES - 1] & 1))
     except msgspec.DecodeError:  # A client has used the channel's name with CLIENT ONCE.
         return None
 
 
-def find_attempt(table: SessionTable, channel: bytes, sequence: int, now_ms: int) -> Attempt | None:
-    """Like `recorded_attempt`, but also None if the channel was evicted. Only a log entry may call this."""
+def known_attempt(table: SessionTable, channel: bytes, sequence: int) -> Attempt | None:
+    """Like `recorded_attempt`, but also None if the channel was evicted."""
     receipts = table.receipts(channel)
-    if not (receipts and receipts.own_receipts) and table.expired.contains(channel, now_ms):
+    if not (receipts and receipts.own_receipts) and table.expired.has_tombstone(channel):
         return None
     return recorded_attempt(table, channel, sequence)
+
+
+def find_attempt(table: SessionTable, channel: bytes, sequence: int, now_ms: int) -> Attempt | None:
+    """Expire old tombstones, and return the `known_attempt`. Only a log entry may call this."""
+    table.expired.expire(now_ms)
+    return known_attempt(table, channel, sequence)
 
 
 def store_attempt(table: SessionTable, channel: bytes, sequence: int, attempt: Attempt, now_ms: int) -> None:
     """Make a ticket the current one of its channel, which fences the earlier ones."""
     # In place of a digest, the receipt has a number that grows with each change, and then the time.
-    progress = (2 * len(attempt.replies) + attempt.is_fenced).to_bytes(_PROGRESS_BYTES, "big")
-    stamp = (now_ms // _MINUTE_MS).to_bytes(DIGEST_BYTES - _PROGRESS_BYTES, "big")
-    receipt = Receipt(sequence, ANY_SCOPE, progress + stamp, TICKET_PROTOCOL, _encode(attempt.replies))
+    progress = (2 * len(attempt.replies) + attempt.is_fenced).to_bytes(PROGRESS_BYTES, "big")
+    receipt = Receipt(
+        sequence, ANY_SCOPE, progress + stamp_of(now_ms), TICKET_PROTOCOL, _encode(attempt.replies)
+    )
     table.replace_receipts(channel, receipt, now_ms)
     _drop_abandoned_replies(table, now_ms)
 
@@ -96,12 +105,10 @@ def has_room(table: SessionTable, channel: bytes) -> bool:
 
 
 def _drop_abandoned_replies(table: SessionTable, now_ms: int) -> None:
-    channels, oldest_minute = table.channels, now_ms // _MINUTE_MS - MIN_KEPT_MINUTES
+    channels = table.channels
     while channels.large and channels.reply_bytes >= table.limits.clients_answer_bytes:
         channel = next(iter(channels.large))
-        newest = newest_ticket(table.receipts(channel) or ())
-        assert newest is not None
-        if int.from_bytes(newest.digest[_PROGRESS_BYTES:], "big") >= oldest_minute:
+        if may_be_awaited(table.receipts(channel) or (), now_ms):
             return
         table.drop_replies(channel)
 

@@ -160,13 +160,21 @@ def test_pop_waits_for_its_outcome_beyond_the_deadline() -> None:
 @pytest.mark.parametrize("command", [("INCR", "o:a"), ("EVAL", INCR, 1, "o:a")], ids=["plain", "script"])
 def test_evicted_channel_is_replaced_and_never_repeats_a_write(command: Command) -> None:
     cluster = Shard(limits=StoreLimits(replicated=ReplicatedLimits(clients=1)))
-    assert cluster.call(LEADER, ("CLIENT", "ONCE", "first", 1, "INCR", "o:z")) == b":1\r\n"
+
+    def evict_channels(client: str) -> bytes:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("comity.store.sessions.channels.MIN_KEPT_MINUTES", -1)
+            reply = cluster.call(LEADER, ("CLIENT", "ONCE", client, 1, "INCR", "o:z"))
+            cluster.run(300)  # Every replica must apply this under the same rule.
+        return reply
+
+    assert evict_channels("first") == b":1\r\n"
     assert cluster.ask(*command) == b":1\r\n"
     cluster.run(200)
     cluster.held_kind, client = messages.KIND_RELAYED, cluster.connect(GATEWAY)
     cluster.send(GATEWAY, client, command)
     cluster.run(20)
-    assert cluster.call(LEADER, ("CLIENT", "ONCE", "second", 1, "INCR", "o:z")) == b":2\r\n"
+    assert evict_channels("second") == b":2\r\n"
     cluster.kill(LEADER)
     cluster.run(3000)
     assert cluster.received(GATEWAY, client).startswith(b"-INDETERMINATE")

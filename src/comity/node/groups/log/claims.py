@@ -1,4 +1,4 @@
-"""Builds the claims with which a batch has the replies to proxied writes recorded under their tickets."""
+"""Builds the claims with which a batch has the replies to proxied writes and blocking pops recorded."""
 
 from __future__ import annotations
 
@@ -27,6 +27,8 @@ class ClaimBuilder:
             session = request.session
             if session.ticket is not None:
                 self._add(request, request.commands[0], at, request.count, [])
+            elif request.pop_ticket is not None:
+                self.claims.append(Claim(*request.pop_ticket, at, request.count, 0, []))
             for claim in session.claims:
                 self.claims.append(replace(claim, at=at, replies=self._kept(claim.replies)))
             at += request.count

@@ -16,6 +16,7 @@ from typing import Any
 import msgspec
 
 from comity.formats.requests import SINGLE_BYTES
+from comity.formats.versions import WITH_TICKETS
 from comity.node.clients.command_info import READ
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
@@ -25,6 +26,7 @@ from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.log import catch_up
 from comity.node.groups.log.eviction import Eviction
 from comity.node.groups.log.lazy_apply import LazyApply
+from comity.node.groups.log.pop_tickets import PopTickets
 from comity.node.groups.log.read_ahead import ReadAhead
 from comity.node.groups.log.reads import ReadPipeline
 from comity.node.groups.log.tracing import EntryTracer
@@ -128,6 +130,7 @@ class LogReplica(LogReplicaBase):
         """Whether the last `apply` was postponed to limit the rate at which a standby replica catches up."""
         self._undecided_checked_ns = self._expiry_timer_ns = 0
         self._snapshot_replies: messages.SnapshotReplies | None = None
+        self._pop_tickets = PopTickets(self)
         self._logged_faults = 0
         self._next_notice_request_ns = 0
         self._unwatched_version = 0
@@ -516,6 +519,10 @@ class LogReplica(LogReplicaBase):
 
     def on_wal_write(self, records: Sequence[Record]) -> None:
         self.entry_tracer.on_wal_write(records)
+
+    def keep_reply(self, request: ClientRequest) -> None:
+        if self.context.format >= WITH_TICKETS and isinstance(self.core, LoggedCore):  # Not Byzantine.
+            self._pop_tickets.attach(request)
 
     def send_snapshot_replies(self, peer: int, index: int, term: int) -> None:
         incarnation, recent = self.machine.recent_replies(peer)

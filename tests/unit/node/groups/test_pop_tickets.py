@@ -1,0 +1,118 @@
+"""A connected worker gets the job that it has popped, whatever its node misses meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.memory_client import OK, Client, started
+
+from comity.formats.versions import Formats
+from comity.node.runtime import messages
+from comity.node.runtime.config import NodeLimits
+from comity.store.limits import ReplicatedLimits, StoreLimits
+from comity.units import MILLISECOND_NS
+
+SHORT_LOG = NodeLimits(
+    backlog_bytes=1, log_bytes=1 << 14, segment_bytes=1 << 12, flush_interval_ns=MILLISECOND_NS
+)
+SMALL_TABLE = StoreLimits(replicated=ReplicatedLimits(clients=2, clients_answer_bytes=3000))
+MEMBER, GATEWAY = 3, 4
+
+
+def queue_cluster(mode):
+    cluster = started(4, bounds=SHORT_LOG, limits=SMALL_TABLE)
+    options = "OPTION keep_log_bytes 1000 OPTION max_log_bytes 1000"
+    assert Client(cluster)(f"KEYSPACE CREATE q REPLICATION {mode} REPLICAS 3 NODES 1,2,3 {options}") == OK
+    return cluster
+
+
+def machine_of(cluster, node):
+    return cluster.hosts[node].router.tables[0].route_key(b"q:l").machine
+
+
+def cut_off_at_pop(cluster, node):
+    """Let a node hear nothing more once it has sent a pop."""
+
+    def turned(sender, turn):
+        for _, envelopes in turn.frames if sender == node else ():
+            for _, kind, body in envelopes:
+                if kind in (messages.KIND_FORWARD, messages.KIND_RELAY) and b"BLPOP" in bytes(body):
+                    cluster.cut |= {(peer, node) for peer in cluster.hosts}
+
+    cluster.turned = turned
+
+
+def reconnect_after_others_forget(cluster, node):
+    """Overflow the log and the session table, and restart the other replicas."""
+    del cluster.turned
+    cluster.cut |= {(node, peer) for peer in cluster.hosts}
+    generation, writer = machine_of(cluster, MEMBER).stats()["generation"], Client(cluster)
+    for number in range(40):
+        assert writer(f"CLIENT ONCE c{number} 1 SET q:k " + "v" * 1000) == OK
+    for other in (2, 1):
+        cluster.kill(other)
+        cluster.start(other)
+        cluster.run(4000)
+    cluster.cut = set()
+    cluster.run(4000)
+    assert node == GATEWAY or machine_of(cluster, MEMBER).stats()["generation"] > generation
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [MEMBER, GATEWAY])
+@pytest.mark.parametrize("mode", ["raft", "chain", "primary-backup"])
+def test_pop_that_commits_while_its_node_is_cut_off_returns_its_job(mode, node):
+    cluster = queue_cluster(mode)
+    worker = Client(cluster, node)
+    assert worker("RPUSH q:l a b") == 2
+    cut_off_at_pop(cluster, node)
+    worker.send("BLPOP q:l 0")
+    assert worker.receive(within_ms=20) == []
+    reconnect_after_others_forget(cluster, node)
+    assert worker.receive() == [[b"q:l", b"a"]]
+    assert worker("LRANGE q:l 0 -1") == [b"b"]
+
+
+@pytest.mark.slow
+def test_pop_that_the_log_rejected_before_a_snapshot_is_repeated():
+    cluster = queue_cluster("raft")
+    worker = Client(cluster, MEMBER)
+    assert worker("RPUSH q:l a b") == 2
+    for node in (1, 2, 3):  # As if a lock had rejected an earlier batch.
+        machine_of(cluster, node)._origins.rows[MEMBER].rejected_batches += 1
+    cut_off_at_pop(cluster, MEMBER)
+    worker.send("BLPOP q:l 0")
+    assert worker.receive(within_ms=20) == []
+    assert Client(cluster)("LLEN q:l") == 2
+    reconnect_after_others_forget(cluster, MEMBER)
+    assert worker.receive() == [[b"q:l", b"a"]]
+    assert worker("LRANGE q:l 0 -1") == [b"b"]
+
+
+def test_pops_whose_replies_exceed_their_room_all_get_jobs():
+    cluster = started(limits=SMALL_TABLE)
+    workers, jobs = [Client(cluster, 2) for _ in range(12)], [b"%2000d" % number for number in range(12)]
+    for worker in workers:
+        worker.send("BLPOP q:l 0")
+    cluster.run(20)
+    assert Client(cluster)(["RPUSH", "q:l", *jobs]) == 12
+    assert sorted(worker.receive()[0][1] for worker in workers) == jobs
+    assert 0 < machine_of(cluster, 1).stats()["client_answer_bytes"] < 6000
+
+
+def test_pop_replaces_an_evicted_channel():
+    cluster = started(1, limits=SMALL_TABLE)
+    worker = Client(cluster)
+    assert worker.pipeline("RPUSH q:l a b", "BLPOP q:l 0") == [2, [b"q:l", b"a"]]
+    channels = machine_of(cluster, 1).context.clients.channels.sizes
+    assert channels
+    cluster.wall_ms += 400_000
+    cluster.now_ns += 400_000 * MILLISECOND_NS
+    assert worker.pipeline("CLIENT ONCE a 1 INCR n", "CLIENT ONCE b 1 INCR n") == [1, 2]
+    assert not channels
+    assert worker("BLPOP q:l 0.001") == [b"q:l", b"b"]
+
+
+def test_pop_has_no_ticket_before_format_11():
+    cluster = started(1, formats=Formats(1, 10))
+    assert Client(cluster).pipeline("RPUSH q:l a", "BLPOP q:l 0") == [1, [b"q:l", b"a"]]
+    assert not machine_of(cluster, 1).context.clients
