@@ -162,7 +162,8 @@ class Lua:
     """Compiles and runs Lua scripts and function libraries, with time and memory limits.
 
     Until `is_exact` returns True, numbers are rounded, formatted and packed as before format 11, and
-    `redis.error_reply` words errors as it did then. So a script gives the same bytes on old and new nodes.
+    `redis.error_reply` words errors as it did then. So a script gives the same bytes on old and new nodes,
+    except where `cmsgpack` on the old ones damages a sparse table or a large negative integer.
     """
 
     def __init__(

@@ -11,7 +11,7 @@ import re
 import struct as packing
 from collections.abc import Callable
 from contextlib import suppress
-from functools import reduce
+from functools import partial, reduce
 from typing import Any, NamedTuple
 
 Library = dict[bytes, Callable[..., Any]]
@@ -182,10 +182,11 @@ def _unpack(fields: list[_Field], packed: Any, start: Any = None, *_: Any) -> tu
     return (*found, at + 1)
 
 
-def _size(fields: list[_Field], *_: Any) -> int:
+def _size(is_exact: Callable[[], bool], fields: list[_Field], *_: Any) -> int:
     size = 0
     for field in fields:
-        size += field.padding(size) + field.width + (field.code == b"s")
+        if field.code != b"c" or is_exact():
+            size += field.padding(size) + field.width + (field.code == b"s")
     return size
 
 
@@ -195,7 +196,11 @@ def struct_library(is_exact: Callable[[], bool]) -> Library:
     def with_format(function: Callable[..., Any]) -> Callable[..., Any]:
         return lambda text, *values: function(_parse_struct_format(_text(text), is_exact()), *values)
 
-    return {b"pack": with_format(_pack), b"unpack": with_format(_unpack), b"size": with_format(_size)}
+    return {
+        b"pack": with_format(_pack),
+        b"unpack": with_format(_unpack),
+        b"size": with_format(partial(_size, is_exact)),
+    }
 
 
 def pack_msgpack_float(is_exact: Callable[[], bool], number: float) -> bytes:

@@ -6,6 +6,7 @@ local floor, huge, ldexp, concat = math.floor, math.huge, math.ldexp, table.conc
 local byte, char, format, gsub, sub, find = string.byte, string.char, string.format, string.gsub, string.sub, string.find
 
 local rawget = rawget
+local function is_exact() return cross() and numbers.is_exact() end
 
 -- Like Lua's C functions, these convert between strings and numbers.
 local function bad_argument(position, name, problem)
@@ -48,9 +49,9 @@ local function number_text(held)
   if held ~= held or held == huge or held == -huge then
     if not settings.encodes_invalid then error("Cannot serialise number: must not be NaN or Inf", 0) end
     if settings.encodes_invalid == "null" then return "null" end
-    if held ~= held then return "nan" end
+    if held ~= held and is_exact() then return "nan" end
   end
-  if settings.precision < 14 and cross() and numbers.is_exact() then return format("%." .. settings.precision .. "g", held) end
+  if settings.precision < 14 and is_exact() then return format("%." .. settings.precision .. "g", held) end
   return format("%.14g", held)
 end
 local function encode(held, into, depth)
@@ -183,6 +184,7 @@ local function new_cjson()  -- Returns an instance, and a function that resets i
   end
   for name, fields in pairs(OPTIONS) do
     cjson[name] = function(...)
+      if (name == "encode_sparse_array" or name == "decode_invalid_numbers") and not is_exact() then return end
       if own == DEFAULTS then own = setmetatable({}, {__index = DEFAULTS}) end
       local values = {...}
       for at, field in ipairs(fields) do
@@ -362,7 +364,7 @@ function cmsgpack.unpack(text)
 end
 function cmsgpack.unpack_limit(text, limit, offset)
   limit, offset = whole_argument(limit, 2, "unpack_limit"), whole_argument(offset or 0, 3, "unpack_limit")
-  if limit == 0 and offset == 0 then return cmsgpack.unpack(text) end
+  if limit == 0 and offset == 0 and is_exact() then return cmsgpack.unpack(text) end
   local found, size, at = several(text_argument(text, "unpack_limit"), offset + 1, limit)
   return at, unpack(found, 1, size)
 end

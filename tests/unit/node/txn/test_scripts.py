@@ -46,6 +46,23 @@ def test_library_results_change_only_with_format_11(newest: int, replies: tuple[
     assert evaluate(started(1, formats=Formats(1, newest)), text, 0, 15) == encode(replies)
 
 
+@pytest.mark.parametrize(
+    ("text", "old", "new"),
+    [
+        ("return {'' .. struct.size('bc5')}", "1", "6"),
+        ("return {table.concat({cmsgpack.unpack_limit('AB', 0)}, ' ')}", "0", "65 66"),
+        (
+            "cjson.encode_sparse_array(true, 1, 1) return {cjson.encode({[3] = 1})}",
+            "[null,null,1]",
+            '{"3":1}',
+        ),
+    ],
+)
+def test_library_options_take_effect_only_with_format_11(text: str, old: str, new: str) -> None:
+    for newest, reply in ((10, old), (11, new)):
+        assert evaluate(started(1, formats=Formats(1, newest)), text) == encode((reply,))
+
+
 def test_script_reads_its_own_writes_and_is_replicated(cluster: Cluster) -> None:
     cluster.call(2, ("SET", "a", 10))
     assert evaluate(cluster, TRANSFER, 2, "a", "b", 7) == b":7\r\n"
