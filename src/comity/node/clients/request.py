@@ -75,7 +75,7 @@ class ClientRequest(msgspec.Struct, eq=False):
     is_uniform: bool = False
     """Whether there are several commands, and `info` is known to describe all of them."""
     pop_ticket: tuple[bytes, int] | None = None
-    """The channel and sequence under which a local replica logs the reply to a blocking pop."""
+    """The channel and sequence under which the log records the reply to a blocking pop."""
 
     @property
     def trace(self) -> ActiveSpan | None:

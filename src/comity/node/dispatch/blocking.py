@@ -32,6 +32,7 @@ from comity.node.clients.command_info import ADDS, READ
 from comity.node.clients.connection import NO_GROUP, Connection
 from comity.node.clients.request import ClientRequest
 from comity.node.dispatch.local import Commands
+from comity.node.dispatch.lost_pops import LostPop
 from comity.node.dispatch.peeks import Peek
 from comity.node.dispatch.removals import only_removes
 from comity.node.dispatch.waiters import (
@@ -55,7 +56,7 @@ from comity.node.groups.base import GroupHandle, RemoteGroup
 from comity.node.groups.key_subscriptions import KeySubscriptions
 from comity.node.groups.local import LogReplicaBase
 from comity.node.groups.peers import Peers
-from comity.node.runtime.errors import HELD, MOVED, NO_QUORUM, PARK_TIMEOUT
+from comity.node.runtime.errors import HELD, INDETERMINATE, MOVED, NO_QUORUM, PARK_TIMEOUT
 from comity.node.runtime.interruptions import Interruption
 from comity.node.runtime.ranked_set import RankedSet
 from comity.node.runtime.timers import TimerId
@@ -105,6 +106,8 @@ class BlockedClients(Commands):
     _polls: RankedSet[Waiter] = field(default_factory=RankedSet)
     _awaited_pops: RankedSet[Waiter] = field(default_factory=RankedSet)
     """The waiters that have an `on_attempt_answered`, ranked by the time at which it is due."""
+    _lost_pops: RankedSet[LostPop] = field(default_factory=RankedSet)
+    """The pops whose replies are being recovered, ranked by the time of the next try."""
     _wakes: deque[tuple[WaitKey, bytes, bool]] = field(default_factory=deque)
     """The arguments of the calls of `_wake` that are not completed. The first is in progress."""
     _catalogue_version: int = 0
@@ -206,6 +209,8 @@ class BlockedClients(Commands):
             return
         if request.info.kind != READ:
             self.writes_in_flight[request.sender] = waiter
+            if not self._spans_groups(group):
+                request.finish = partial(self._on_pop_ended, waiter, group.number, finish)
             if isinstance(group, LogReplicaBase):
                 group.keep_reply(request)
         if self._spans_groups(group):
@@ -213,6 +218,22 @@ class BlockedClients(Commands):
             self.attempt_across_groups(request, keys, waiter.found_nothing)
         else:
             group.submit(request)
+
+    def _on_pop_ended(
+        self, waiter: Waiter, group_id: int, finish: Finish, replies: list[bytes]
+    ) -> list[bytes] | None:
+        """Pass a pop's reply to `finish`, unless it is unknown and can still be recovered."""
+        request = waiter.request
+        if replies[0] != INDETERMINATE or not (request.pop_ticket and request.awaits_outcome(self.context)):
+            return finish(replies)
+        request.finish = finish
+        find_owner = partial(self._group_of, waiter, keys_of(request.info.command, waiter.args)[0])
+        self._settle_later(LostPop(self.clients, request, group_id, find_owner, self._settle_later))
+        return None
+
+    def _settle_later(self, pop: LostPop) -> None:
+        self._lost_pops.put(pop, self.context.now_ns + POLL_MIN_NS)
+        self.timer.advance(self._lost_pops.lowest_rank)
 
     def _spans_groups(self, group: GroupHandle) -> bool:
         return group is self.router.multi_group_placeholder
@@ -491,7 +512,7 @@ class BlockedClients(Commands):
             self._timeouts.discard(waiter)
             self._polls.discard(waiter)
         if not self.waiters:
-            self.timer.set(self._awaited_pops.lowest_rank)
+            self.timer.set(min(self._awaited_pops.lowest_rank, self._lost_pops.lowest_rank))
         elif waiter.owes_wake and not waiter.in_flight:
             waiter.owes_wake = False
             for wait_key in waiter.keys:
@@ -670,6 +691,8 @@ class BlockedClients(Commands):
                     self._time_out(waiter)
                 else:
                     self._retry(waiter)
-        self.timer.set(
-            min(self._timeouts.lowest_rank, self._polls.lowest_rank, self._awaited_pops.lowest_rank)
-        )
+        for pop in self._lost_pops.up_to(now_ns):
+            self._lost_pops.discard(pop)
+            pop.settle()
+        schedules = self._timeouts, self._polls, self._awaited_pops, self._lost_pops
+        self.timer.set(min([each.lowest_rank for each in schedules]))

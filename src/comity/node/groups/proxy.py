@@ -476,7 +476,10 @@ class GroupProxy(RemoteGroup):
             self._fail(request)
 
     def _fail(self, request: int) -> None:
-        run = self._finish(request, "given up").client_request
+        inflight = self._finish(request, "given up")
+        run = inflight.client_request
+        if run.info.may_block:
+            run.pop_ticket = inflight.ticket  # `LostPop` may find the reply in another group.
         self.waiting_bytes -= run.size
         self.clients.deliver_error([run], INDETERMINATE if run.mode == LOG else NO_QUORUM)
 

@@ -73,6 +73,35 @@ def test_pop_that_commits_while_its_node_is_cut_off_returns_its_job(mode, node):
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    ("node", "change", "commits"),
+    [
+        (MEMBER, "SHARDS 2", True),
+        (GATEWAY, "SHARDS 2", True),
+        (MEMBER, "REPLICATION chain", True),
+        (MEMBER, "NODES 1,2,4", True),
+        (MEMBER, "NODES 1,2,4", False),
+    ],
+)
+def test_pop_returns_its_job_although_its_node_has_missed_a_move(node, change, commits):
+    cluster = queue_cluster("raft")
+    worker = Client(cluster, node)
+    assert worker("RPUSH q:l a b") == 2
+    outgoing = {(node, peer) for peer in cluster.hosts}
+    cluster.cut |= set() if commits else outgoing
+    cut_off_at_pop(cluster, node)
+    worker.send("BLPOP q:l 0")
+    assert worker.receive(within_ms=20) == []
+    del cluster.turned
+    cluster.cut |= outgoing
+    assert Client(cluster)(f"KEYSPACE ALTER q {change}") == OK
+    cluster.run(20_000)
+    cluster.cut = set()
+    assert worker.receive(within_ms=15_000) == [[b"q:l", b"a"]]
+    assert worker("LRANGE q:l 0 -1") == [b"b"]
+
+
+@pytest.mark.slow
 def test_pop_that_the_log_rejected_before_a_snapshot_is_repeated():
     cluster = queue_cluster("raft")
     worker = Client(cluster, MEMBER)

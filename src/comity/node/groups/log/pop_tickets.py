@@ -10,7 +10,7 @@ from functools import cached_property
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.idempotency import ProxyRequestIds
 from comity.node.groups.local import LogReplicaBase
-from comity.node.runtime.errors import HELD, REPLY_NOT_STORED
+from comity.node.runtime.errors import HELD, INDETERMINATE, REPLY_NOT_STORED
 from comity.store.sessions.tickets import FENCED, known_attempt
 
 
@@ -34,7 +34,8 @@ class PopTickets:
 
     def _end_attempt(self, ticket: tuple[bytes, int], reply: bytes) -> bytes:
         """Free a ticket's channel, and return the reply that counts for its pop."""
-        self._pool.free_channel(ticket)
+        if reply != INDETERMINATE:  # Otherwise `LostPop` may still need the record.
+            self._pool.free_channel(ticket)
         if reply not in (FENCED, REPLY_NOT_STORED):
             return reply
         # The pop's batch has been applied, so the record is final without a COMITY.SETTLE.

@@ -501,6 +501,11 @@ class WritePipeline:
         def stays_in_order(run: ClientRequest) -> bool:
             return not (is_final or run.is_alone) and run.awaits_outcome(self.context)
 
+        def waits_here(run: ClientRequest) -> bool:
+            # A standby replica may get no more entries, so `LostPop` asks another.
+            asks_another = self.replica.is_standby and run.pop_ticket is not None and run.is_alone
+            return run.awaits_outcome(self.context) and not asks_another
+
         abandoned = []
         reduced = False
         self.overdue, self._overdue_check_ns = set(), self.context.now_ns + RECHECK_NS
@@ -509,7 +514,7 @@ class WritePipeline:
             if pending.maybe_logged or pending.sent:
                 late = [run for run in builder.requests if is_late(run) and not run.done]
                 if not is_final:
-                    self.overdue.update(run for run in late if run.awaits_outcome(self.context))
+                    self.overdue.update(filter(waits_here, late))
                 self.clients.deliver_error([run for run in late if run not in self.overdue], INDETERMINATE)
             else:
                 self.overdue.update(filter(stays_in_order, filter(is_late, builder.requests)))
