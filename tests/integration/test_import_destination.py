@@ -276,3 +276,40 @@ def test_master_that_sentinel_names_anew_gets_the_writes():
             put(target, b"after", b"1")
             target.flush()
             assert (raw_client(port=old).keys(), raw_client(port=new).keys()) == ([b"before"], [b"after"])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part_bytes", [1, 400_000], ids=["small", "large"])
+def test_clients_never_see_part_of_a_replacement_or_of_an_edit(relayed, monkeypatch, part_bytes):
+    (relay, client), seen = relayed, set()
+    client.rpush("list", *"older")
+    send, receive = target_links.BulkConnection.send, target_links.BulkConnection.receive
+
+    def send_singly(connection, commands):
+        connection.replies = []
+        for command in commands:
+            send(connection, [command])
+            connection.replies += receive(connection, 1)
+            seen.add(client.llen("list"))
+
+    monkeypatch.setattr(target_links.BulkConnection, "send", send_singly)
+    monkeypatch.setattr(target_links.BulkConnection, "receive", lambda self, _: iter(self.replies))
+    with following(relay.url) as target:
+        target.put_commands(0, b"list", 0, [(b"RPUSH", b"list", b"x" * part_bytes)] * 4)
+        target.edit(0, b"list", [(b"LPOP", b"list")] * 2, list)
+        target.flush()
+    assert (seen, client.keys(), client.ttl("list")) == ({5, 4, 2}, [b"list"], -1)
+
+
+@pytest.mark.slow
+def test_next_follower_leaves_no_unfinished_value_in_sight(relayed):
+    relay, client = relayed
+
+    def commands():
+        yield from [(b"RPUSH", b"list", b"x" * 600_000)] * 3
+        raise InterruptedError
+
+    with following(relay.url) as target, pytest.raises(InterruptedError):
+        target.put_commands(0, b"list", 0, commands)
+    with following(relay.url) as target:
+        assert (list(target.keys(0)), client.keys()) == ([], [])

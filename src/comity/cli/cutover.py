@@ -16,6 +16,7 @@ import typer
 
 from comity.cli.errors import exit_on_error, fail
 from comity.cli.options import AsJson
+from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
 from comity.ops.errors import CommandError
 from comity.ops.follow import markers
@@ -27,7 +28,7 @@ LINE_EVERY_S = 5.0
 PROBLEM_TIMEOUT_S = 60.0
 """A cutover is given up if the follower cannot reach one of its sides for this long."""
 FORCED_WARNING = (
-    "warning: the data may not be that of any one instant. A transaction, value or database that the import "
+    "warning: the data may not be that of any one instant. A transaction or database that the import "
     "was changing may be incomplete, and may lack older data too. The primary's maxmemory and client limits "
     "were not copied. For consistent data, restore the primary's backup."
 )
@@ -121,12 +122,24 @@ def _force_promotion(url: str, as_json: bool) -> None:
     try:
         with closing(open_target(url)) as target:
             as_of_ms = standby.promote(partial(target.call, 0))
+            try:  # Only now can the follower add no more keys.
+                target.limits.read_keyspaces()
+                target.unfinished.load()
+            except (redis.RedisError, OSError) as error:
+                raise CommandError(
+                    f"promoted the standby, but did not check its values: {error}", 1
+                ) from None
+            unfinished = target.unfinished.listed()
     except (redis.RedisError, OSError, ValueError, standby.StandbyError) as error:
         raise CommandError(str(error), 2 if isinstance(error, ValueError) else 1) from None
     held = f"had caught up to {_utc(as_of_ms)}, and may have parts of later changes"
     text = f"promoted the standby; it {held if as_of_ms else 'had not finished its first copy'}"
-    typer.echo(json.dumps({"as_of_ms": as_of_ms}) if as_json else text)
+    keys = [{"database": number, "key": key.decode(errors="backslashreplace")} for number, key in unfinished]
+    typer.echo(json.dumps({"as_of_ms": as_of_ms, "incomplete_keys": keys}) if as_json else text)
     typer.echo(FORCED_WARNING, err=True)
+    if unfinished:
+        name_unfinished(unfinished)
+        raise CommandError("the standby accepts writes, but first delete or rewrite the keys listed above", 1)
 
 
 def _utc(time_ms: int) -> str:

@@ -20,6 +20,7 @@ import typer
 
 from comity.backup.errors import BackupError
 from comity.cli.import_report import has_all_arrived, problem_lines, report_fields
+from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
 from comity.cli.signals import exit_on_termination
 from comity.ops.errors import CommandError
@@ -77,6 +78,7 @@ def _follow(options: FollowOptions, servers: SourceServers | None, as_json: bool
             waiting=waiting,
         )
         stack.callback(target.close)
+        stack.callback(lambda: name_unfinished(target.unfinished.listed()))
         claim = stack.enter_context(closing(Claim(_marker(options, servers, target))))
         stack.callback(setattr, tempfile, "tempdir", tempfile.tempdir)
         tempfile.tempdir = claim.temporary_directory

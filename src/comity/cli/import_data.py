@@ -7,8 +7,7 @@ import re
 import sqlite3
 import sys
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -18,6 +17,7 @@ import typer
 from comity.cli.errors import fail
 from comity.cli.import_report import has_all_arrived, problem_lines, report_fields
 from comity.cli.options import AsJson, Url
+from comity.cli.partial_import import noting_partial_import
 from comity.cli.progress import pluralize
 from comity.cli.signals import exit_on_termination
 from comity.formats.errors import FormatError
@@ -121,7 +121,7 @@ def import_(
             raise typer.Exit(0 if follow_until_finished(wanted, servers, as_json) else 1)
         pattern = match.encode(errors="surrogateescape")
         target = open_target(url, master=url_master, match=pattern, databases=databases, dry_run=dry_run)
-        with exit_on_termination(), closing(target), _noting_partial_import(target):
+        with exit_on_termination(), closing(target), noting_partial_import(target):
             if servers is None:
                 _copy_file(Path(source), target)
             else:
@@ -138,17 +138,6 @@ def import_(
             servers.close()
     if not is_complete:
         raise typer.Exit(1)
-
-
-@contextmanager
-def _noting_partial_import(target: Target) -> Iterator[None]:
-    """Say so if an error or a signal ends an import that has begun to write."""
-    try:
-        yield
-    except BaseException:
-        if target.may_have_written:
-            typer.echo("the data is partly imported, and a value may be incomplete; import again", err=True)
-        raise
 
 
 def _require_file(source: str) -> None:

@@ -35,6 +35,13 @@ class Edits(NamedTuple):
     """The first asks whether the key exists, and the last for its length."""
     length: int | None
     """The length that the value must have afterwards, or None if that depends on the time."""
+    has_other_expiry: bool
+    """Whether the destination's key has an expiry time that no longer applies, and may be gone by now."""
+
+    @property
+    def is_one_write(self) -> bool:
+        """Whether the commands are atomic without a transaction."""
+        return len(self.commands[1:-1]) <= 1
 
     def have_arrived(self, replies: Sequence[Any] | None) -> bool:
         """Return whether the replies, or None for an unknown outcome, show that the key is up to date."""
@@ -102,7 +109,8 @@ class EditTracker:
         self.track(database, key, stored)
         commands = [(b"EXISTS", key), *commands, type_of(value).preview.length_read(key)]
         has_expiring_fields = value.kind.has_field_ttls and len(value.trees) > 1
-        return Edits(commands, None if has_expiring_fields else _length(value))
+        length = None if has_expiring_fields else _length(value)
+        return Edits(commands, length, sent.expires_ms not in (0, expires_ms))
 
     def forget_key(self, database: int, key: bytes) -> None:
         """Stop recording a key, so that it is next copied whole."""

@@ -180,6 +180,7 @@ class Follower:
         if time.monotonic() >= self._check_at_s:
             self._check_destination()
         if self._is_complete:
+            self._target.unfinished.clear()
             self._sent_as_of_ms = max(self._sent_as_of_ms, position.as_of_ms)
         self._duties.report(self._sent_as_of_ms)
 

@@ -37,11 +37,11 @@ def is_alive(stored: Stored) -> bool:
     return not has_expired(stored.cell, max(now_ms(), stored.context.now_ms))
 
 
-def small_payload(key: bytes, stored: Stored) -> bytes:
-    """Return a value's DUMP payload, or b"" if it is large. Raises `CommandError`."""
+def small_payload(key: bytes, stored: Stored, max_bytes: int = 0) -> bytes:
+    """Return a value's DUMP payload, or b"" if it is large and exceeds `max_bytes`. Raises `CommandError`."""
     if isinstance(value := stored.cell[0], bytes) and len(value) < SMALL_VALUE_BYTES:  # The common case.
         return string_payload(value)
-    return _encode(key, stored, SMALL_VALUE_BYTES)[1].dump
+    return _encode(key, stored, max(SMALL_VALUE_BYTES, max_bytes))[1].dump
 
 
 def _encode(key: bytes, stored: Stored, small_bytes: int) -> tuple[RdbFile, Entry]:
@@ -82,18 +82,26 @@ class Sender:
     def send(self, database: int, key: bytes, stored: Stored | None) -> None:
         """Bring a key that has changed up to date. Call `settle` before the source advances."""
         if (edits := self._edits.take(database, key, stored)) is None:
-            # A leaderless source reports unchanged keys too, and such modes replace a large value in parts.
+            # A leaderless source reports unchanged keys too, and rewriting a large one is costly.
             if stored and is_large(stored.cell[0]) and self._is_leaderless(database, key):
                 self.replace_if_different(database, key, stored)
             else:
                 self.replace(database, key, stored)
             return
 
-        def done(replies: list[Any] | None) -> None:
-            if not edits.have_arrived(replies):
+        def done(replies: list[Any] | None) -> bool:
+            if not (has_arrived := edits.have_arrived(replies)):
                 self._in_doubt.append((database, key, stored))
+            return has_arrived
 
-        self._target.edit(database, key, edits.commands, done)
+        self._target.edit(
+            database,
+            key,
+            edits.commands,
+            done,
+            is_one_write=edits.is_one_write,
+            may_be_missing=edits.has_other_expiry,
+        )
 
     def settle(self) -> None:
         """Wait for the outcome of all edits, and write the whole value of each key that is in doubt."""
@@ -134,7 +142,7 @@ class Sender:
             try:
                 if isinstance(value, bytes) and len(value) < SMALL_VALUE_BYTES:
                     target.put_string(database, key, expires_ms, value)
-                elif dump := small_payload(key, stored):
+                elif dump := small_payload(key, stored, target.whole_payload_bytes(database, key)):
                     target.put_dump(database, key, expires_ms, dump)
                 else:
                     target.put_commands(database, key, expires_ms, partial(_commands, key, stored))

@@ -158,7 +158,8 @@ class Standby:
 def promote(call: Call) -> int:
     """Promote a standby without its follower, and return the Unix time to which it had caught up.
 
-    A transaction, value or database that the follower was changing may be incomplete.
+    A transaction or database that the follower was changing may be incomplete. For values, see
+    `comity.ops.transfer.unfinished`.
     """
     _require(call(WRITES, b"PROMOTE"))
     return write_state(call).as_of_ms

@@ -56,6 +56,13 @@ class ImportReport:
             name = database, self._cipher.encrypt_name(key)
             self._table.execute("DELETE FROM rejected WHERE db = ? AND key = ?", name)
 
+    def is_rejected(self, database: int, key: bytes) -> bool:
+        """Return whether a key has a rejection."""
+        if not self._has_rejections:
+            return False
+        name = database, self._cipher.encrypt_name(key)
+        return bool(self._table.execute("SELECT 1 FROM rejected WHERE db = ? AND key = ?", name).fetchall())
+
     def withdraw_rejections(self, is_gone: Callable[[int, bytes], bool]) -> None:
         """Forget the rejections of the keys that no longer exist."""
         self._table.create_function("is_gone", 2, lambda db, key: is_gone(db, self._cipher.decrypt_name(key)))

@@ -2,6 +2,7 @@
 
 The value is built under a hidden name in the key's own shard, and then renamed. The name has the form of the
 probe's keys, which listings, counts and backups leave out. It has a TTL, in case the writer does not finish.
+Redis does not hide the name, so the next follower deletes it there.
 """
 
 from __future__ import annotations
@@ -18,16 +19,23 @@ from comity.formats.keyspace_names import key_prefix
 from comity.ops.transfer.connection import Command, is_error
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import TargetLinks, key_position
+from comity.ops.transfer.transactions import Transaction
 from comity.ops.transfer.writer import PipelinedWriter
 from comity.placement import HASH, RANGE
 from comity.placement.slots import SLOTS, slot_of
-from comity.store.state.probe_keys import make_probe_key
+from comity.store.state.probe_keys import is_probe_key, make_probe_key
 
 TTL_MS = b"600000"
 """How long an unfinished value outlives its last part."""
+LABEL = b"comity-unfinished-"
 VANISHED = "TRYAGAIN the unfinished value has vanished"
 
 _hidden_name = lru_cache(1024)(make_probe_key)
+
+
+def is_staged_name(key: bytes) -> bool:
+    """Return whether a key is a value that some follower has begun."""
+    return is_probe_key(key) and LABEL in key
 
 
 @cache
@@ -52,14 +60,14 @@ class Staging:
 
     def begin(self, database: int, key: bytes) -> bool:
         """Start a value. Return False if the key's mode, or the user's permissions, rule that out."""
-        if not self._limits.supports_once(database, key):
+        if not self._limits.has_transactions(database, key):
             return False
         keyspace = self._limits.keyspace_of(database, key)
-        partition = self._limits.partition_of(keyspace)
+        partition = self._limits.partition_of(keyspace) if not self._links.servers.owners else HASH
         stem = key + b"\0" if partition == RANGE else key_prefix(keyspace.decode())
         stem += _tags_by_slot()[slot_of(key)] if partition == HASH else b""
         self._database, self._key, self._exists = database, key, False
-        self._name = _hidden_name(stem + self._token)
+        self._name = _hidden_name(stem + LABEL + self._token)
         # This has no effect, however late it arrives: the name stays, and the TTL is set again.
         rehearsal = [*self._renaming(self._name, 0), (b"PEXPIRE", self._name, TTL_MS), (b"EXISTS", key)]
         patience = self._links.patience()
@@ -101,7 +109,7 @@ class Staging:
         self._token = secrets.token_hex(8).encode()
 
     def _transact(self, commands: list[Command]) -> list[Any]:
-        replies = self._links.receive(self._links.send(self._database, [(b"MULTI",), *commands, (b"EXEC",)]))
+        replies = self._links.receive(self._links.send(self._database, [Transaction(commands)]))
         if is_error(replies[-1]):
             self._links.close()  # The connection may still be queueing commands.
         return replies

@@ -29,9 +29,10 @@ from comity.ops.transfer.report import NO_DATABASE, ImportReport
 from comity.ops.transfer.sample import WrittenSample
 from comity.ops.transfer.servers import SourceServers
 from comity.ops.transfer.spool import Rewindable
-from comity.ops.transfer.staging import Staging
+from comity.ops.transfer.staging import Staging, is_staged_name
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import TargetLinks, is_unknown
+from comity.ops.transfer.transactions import Transaction, results_of
 from comity.ops.transfer.writer import BATCH_BYTES, BATCH_COMMANDS, PipelinedWriter, Write
 from comity.store.compat.glob import matcher
 from comity.store.engines.layout import Cell
@@ -73,7 +74,8 @@ class Target:
         `databases` maps the source's numbers to the destination's. None selects all, with their own numbers.
         With `waiting`, calls wait for an unavailable destination without limit, and pass it the reason about
         ten times a second. It may raise to give up, and must not call the target. Such a follower also
-        replaces values atomically; see `staging`. With `restoring`, the caller checks the result itself.
+        replaces values atomically where it can; see `staging` and `unfinished`. With `restoring`, the caller
+        checks the result itself.
 
         Calls raise `TargetReplacedError` once a database, or the named `keyspace`, is swapped or dropped.
         That does not hold for a follower, which repeats its source's swaps and drops.
@@ -89,6 +91,7 @@ class Target:
         )
         self.limits = TargetLimits(self._links)
         self._writer = PipelinedWriter(self._links, self.limits, fences_all=restoring or waiting is not None)
+        self.unfinished = self._writer.unfinished
         self._staging = Staging(self._links, self.limits, self._writer)
         self._replicas = GossipReplicas(self._links, self.limits, self.report)
         self._is_following = waiting is not None
@@ -149,7 +152,8 @@ class Target:
             return
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
-        restorable = self.limits.supports_restore(keyspace) and len(dump) <= MAX_RESTORE_BYTES
+        fits = len(dump) <= MAX_RESTORE_BYTES or len(dump) <= self.whole_payload_bytes(database, key)
+        restorable = self.limits.supports_restore(keyspace) and fits
         wants_restore = self.limits.is_comity if needs_restore(dump) else restorable and not self.dry_run
         if not wants_restore or not is_portable(dump):
             self._put_decoded(database, key, expires_ms, dump)
@@ -163,6 +167,10 @@ class Target:
         else:
             done = partial(self._restored, database, key, expires_ms, dump)
             self._queue(database, key, [command], done, len(dump))
+
+    def whole_payload_bytes(self, database: int, key: bytes) -> int:
+        """Return up to what size a follower must use `put_dump` to change a key atomically, or 0."""
+        return self.limits.whole_payload_bytes(self._number(database), key) if self._is_following else 0
 
     def put_string(self, database: int, key: bytes, expires_ms: int, value: bytes) -> None:
         """Replace a key with a small string. This costs both sides much less than `put_dump`."""
@@ -209,20 +217,41 @@ class Target:
             self._queue(database, key, [(b"DEL", key)], done, len(key))
 
     def edit(
-        self, database: int, key: bytes, commands: Sequence[Command], done: Callable[[list[Any] | None], None]
+        self,
+        database: int,
+        key: bytes,
+        commands: Sequence[Command],
+        done: Callable[[list[Any] | None], object],
+        *,
+        is_one_write: bool = False,
+        may_be_missing: bool = False,
     ) -> None:
-        """Queue commands that change a key, to be sent at most once.
+        """Queue commands that change a key, to be executed at most once, and atomically if possible.
 
-        `done` gets the replies, or None if the outcome is unknown. After None or an error, write the whole
-        key again. `done` must not call the target.
+        `done` gets the replies, or None if there are none, and returns whether the key is up to date. If not,
+        write the whole key again. `done` must not call the target. `may_be_missing` says that the key may
+        have expired, so that the commands would create part of a value.
         """
+        number = self._number(database)
+        if self.report.is_rejected(database, key) or (
+            not is_one_write and self.whole_payload_bytes(database, key)
+        ):
+            done(None)
+            return
         self._sample.discard(database, key)
+        transacts = not is_one_write and self._writer.can_transact(number, key)
 
         def finish(replies: list[Any]) -> None:
-            done(None if any(map(is_unknown, replies)) else replies)
+            replies = results_of(replies[0]) if transacts else replies
+            if done(None if any(map(is_unknown, replies)) else replies):
+                self.unfinished.discard(number, key)
+            elif not all(map(is_error, replies)):
+                self.unfinished.add(number, [key])
 
         size = sum(len(word) for command in commands for word in command)
-        self._writer.add(self._number(database), Write(key, commands, finish, is_repeatable=False), size)
+        is_whole = (is_one_write or transacts) and not may_be_missing
+        requests = [Transaction(commands)] if transacts else commands
+        self._writer.add(number, Write(key, requests, finish, is_repeatable=False, is_whole=is_whole), size)
 
     def load_library(self, code: bytes) -> None:
         """Load a function library, replacing one of the same name."""
@@ -331,6 +360,8 @@ class Target:
             cursors[master] = reply[0]
             if reply[0] == b"0":
                 del cursors[master]
+            for key in filter(is_staged_name, reply[1]) if self._is_following else ():
+                self._delete_now(number, key)
             if batch := [key for key in reply[1] if not is_probe_key(key)]:
                 yield batch
 
@@ -468,10 +499,16 @@ class Target:
         if error:
             self.report.reject(database, key, error)
             if self._is_following and keys and not self._database_error(database):
-                self._writer.run(self._number(database), key, [(b"DEL", key)], repeatable=True)
+                self._delete_now(self._number(database), key)
         else:
+            self.unfinished.discard(self._number(database), key)
             self.report.keys += keys
             self.report.withdraw_rejection(database, key)
+
+    def _delete_now(self, number: int, key: bytes) -> None:
+        """Delete a key of the destination's database `number`, while no batch is in flight."""
+        if not _first_error(self._writer.run(number, key, [(b"DEL", key)], repeatable=True)):
+            self.unfinished.discard(number, key)
 
     def _restored(self, database: int, key: bytes, expires_ms: int, dump: bytes, error: str) -> None:
         """Record the result of RESTORE. If it failed, write the elements: there may be too many for one
@@ -484,7 +521,7 @@ class Target:
             except FormatError as cause:
                 error = str(cause)
         self._record(database, key, error)
-        if not error:
+        if not error and (len(dump) <= MAX_RESTORE_BYTES or needs_restore(dump)):
             self._sample.offer(database, key, expires_ms, dump)
 
     def _put_decoded(self, database: int, key: bytes, expires_ms: int, dump: bytes) -> None:
@@ -499,8 +536,12 @@ class Target:
     def _queue(
         self, database: int, key: bytes, commands: list[Command], done: Callable[[str], None], size: int
     ) -> None:
-        write = Write(key, commands, lambda replies: done(_first_error(replies)))
-        self._writer.add(self._number(database), write, size)
+        number = self._number(database)
+        if len(commands) > 1 and self._is_following and self._writer.can_transact(number, key):
+            write = Write(key, [Transaction(commands)], lambda each: done(_first_error(results_of(*each))))
+        else:
+            write = Write(key, commands, lambda each: done(_first_error(each)), is_whole=len(commands) == 1)
+        self._writer.add(number, write, size)
 
     def _replace(self, database: int, key: bytes, expires_ms: int, commands: Commands) -> None:
         """Queue the commands if they are few, and otherwise write them now, in chunks."""
@@ -562,6 +603,8 @@ class Target:
         number = self._number(database)
         keyspace = self.limits.keyspace_of(number, key)
         is_staged = self._is_following and not self.dry_run and self._staging.begin(number, key)
+        if not (is_staged or self.dry_run):
+            self.unfinished.add(number, [key])
         error: str | redis.ResponseError = ""
         size, is_partial = 0, False
         for group in _groups(self._replacing(key, 0 if is_staged else expires_ms, commands)):
@@ -579,7 +622,7 @@ class Target:
         if is_staged and (error := error or self._error_in(self._staging.finish(expires_ms))):
             self._staging.discard()
         elif error and is_partial:
-            self._writer.run(number, key, [(b"DEL", key)], repeatable=True)
+            self._delete_now(number, key)
         elif not error and self.dry_run:
             self._bytes_by_keyspace[keyspace] += len(key) + size
         return error

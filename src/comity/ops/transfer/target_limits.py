@@ -20,6 +20,8 @@ WRITES_BY_MODE = {
     "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},
 }
 """The commands that can rebuild a value, for the replication modes that do not support RESTORE."""
+MODES_WITHOUT_RENAME = ("paxos", "engine")
+"""The modes in which only RESTORE replaces a collection atomically."""
 MODES_WITHOUT_ONCE = ("paxos", "quorum", "gossip", "engine")
 OPTIONAL_COMMANDS = {name: data for each in TYPES for name, data in each.copying.optional}
 """The commands that Redis and Valkey may lack, and the data that needs them."""
@@ -94,6 +96,11 @@ class TargetLimits:
         name, colon, _ = key.partition(b":")
         return name if colon and name in self._modes else self._by_database.get(0, b"default")
 
+    def database_of(self, keyspace: bytes) -> int:
+        """Return the database that has the keys of a keyspace."""
+        numbers = (number for number, name in self._by_database.items() if name == keyspace)
+        return next(numbers, number_in_name(keyspace.decode()))
+
     def partition_of(self, keyspace: bytes) -> str:
         """Return how a keyspace with a log is divided into shards, or "" if that is unknown."""
         return self._partitions.get(keyspace, "")
@@ -101,9 +108,8 @@ class TargetLimits:
     def gossip_keyspaces(self) -> dict[int, list[bytes]]:
         """Return the names of the gossip keyspaces, by database."""
         found: dict[int, list[bytes]] = {}
-        numbers = {name: number for number, name in self._by_database.items()}
         for name in (name for name, mode in self._modes.items() if mode == "gossip"):
-            found.setdefault(numbers.get(name, number_in_name(name.decode())), []).append(name)
+            found.setdefault(self.database_of(name), []).append(name)
         return found
 
     def supports_restore(self, keyspace: bytes) -> bool:
@@ -121,6 +127,16 @@ class TargetLimits:
     def supports_once(self, database: int, key: bytes) -> bool:
         """Return whether a key can be written with `CLIENT ONCE`."""
         return self.is_comity and self._modes.get(self.keyspace_of(database, key)) not in MODES_WITHOUT_ONCE
+
+    def has_transactions(self, database: int, key: bytes) -> bool:
+        """Return whether a key's mode has MULTI and RENAME."""
+        return not self.is_comity or self.supports_once(database, key)
+
+    def whole_payload_bytes(self, database: int, key: bytes) -> int:
+        """Return the size limit of a payload if only RESTORE can replace a key atomically, or else 0."""
+        if self._modes.get(self.keyspace_of(database, key)) not in MODES_WITHOUT_RENAME:
+            return 0
+        return min(MAX_VALUE_BYTES_BY_MODE["paxos"], self.argument_bytes)
 
     def has_one_log(self, keyspace: bytes) -> bool:
         """Return whether a keyspace is known to execute MSET without a transaction across shards."""

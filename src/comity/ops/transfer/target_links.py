@@ -19,6 +19,7 @@ from comity.client.errors import INDETERMINATE, reply_code
 from comity.ops.transfer.connection import BulkConnection, Command, info_fields, is_error
 from comity.ops.transfer.pins import REPLACED, Pins, TargetReplacedError
 from comity.ops.transfer.servers import Address, SourceServers, parse_address
+from comity.ops.transfer.transactions import Transaction, expanded, replies_to
 
 RETRY_S = 30.0
 """How long an import that does not follow waits before the destination counts as unreachable."""
@@ -131,7 +132,8 @@ class TargetLinks:
 
     def numbered(self, command: Command) -> Command:
         """Return a write in the form that can be fenced off on comity."""
-        return b"CLIENT", b"ONCE", self._client_id, b"%d" % next(self._sequence), *command
+        words = b"CLIENT", b"ONCE", self._client_id, b"%d" % next(self._sequence), *command
+        return Transaction(command.queued, words) if isinstance(command, Transaction) else words
 
     def call(self, database: int, command: Command) -> Any:
         """Return the reply to one idempotent command, which may be that the server accepts no writes."""
@@ -151,7 +153,8 @@ class TargetLinks:
             positions[master or masters[0]] = range(len(commands))
         else:
             for index, command in enumerate(commands):
-                key = command[key_position(command)]
+                first = command.queued[0] if isinstance(command, Transaction) else command
+                key = first[key_position(first)]
                 positions.setdefault(self.servers.owner(key), []).append(index)
         flight = Flight(database, commands, positions, [None] * len(commands))
         for address, indexes in list(positions.items()):
@@ -161,7 +164,7 @@ class TargetLinks:
                 self._fail(flight, address, redis.ResponseError(f"MASTERDOWN {error}"))
                 continue
             try:
-                connection.send([commands[index] for index in indexes])
+                connection.send(expanded(commands[index] for index in indexes))
             except CONNECTION_ERRORS as error:
                 self._fail(flight, address, redis.ResponseError(f"{INDETERMINATE} {error}"))
         return flight
@@ -170,7 +173,8 @@ class TargetLinks:
         """Return the replies, in the order of the commands."""
         replies = flight.replies
         for address, indexes in list(flight.positions.items()):
-            arriving = self._connections[address, flight.database].receive(len(indexes))
+            requests = [flight.commands[index] for index in indexes]
+            arriving = replies_to(requests, self._connections[address, flight.database])
             try:
                 for index, reply in zip(indexes, arriving, strict=True):
                     replies[index] = reply

@@ -11,6 +11,8 @@ from comity.client.errors import reply_code
 from comity.ops.transfer.connection import Command, is_error
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import Flight, TargetLinks, is_unknown
+from comity.ops.transfer.transactions import Transaction
+from comity.ops.transfer.unfinished import UnfinishedValues
 
 BATCH_COMMANDS = 1000
 BATCH_BYTES = 1 << 20
@@ -29,6 +31,8 @@ class Write(NamedTuple):
     """Called with the replies, while no batch is in flight."""
     is_repeatable: bool = True
     """Whether executing the commands again does no harm, as when they replace the key."""
+    is_whole: bool = True
+    """False if the write can leave part of a value. Its key then counts as unfinished."""
 
 
 class PipelinedWriter:
@@ -51,6 +55,19 @@ class PipelinedWriter:
         """The size of `_batch`."""
         self._in_flight: tuple[list[Write], Flight] | None = None
         """The batch whose replies have not been read."""
+        self.unfinished = UnfinishedValues(links, limits, partial(self.run, repeatable=True))
+        self._may_transact: bool | None = None
+
+    def can_transact(self, database: int, key: bytes) -> bool:
+        """Return whether the key's mode and the user's permissions allow a `Transaction`."""
+        if not self._limits.has_transactions(database, key):
+            return False
+        if self._may_transact is None:
+            self.flush()
+            self._may_transact = not any(map(is_error, self._links.on_masters(0, Transaction(())).values()))
+            if not self._may_transact:
+                self._links.close()  # A connection may still be queueing commands.
+        return self._may_transact
 
     def add(self, database: int, write: Write, size: int) -> None:
         """Queue a write of `size` bytes."""
@@ -73,6 +90,7 @@ class PipelinedWriter:
         """Wait until all queued writes are done."""
         self._send()
         self._settle()
+        self.unfinished.store()
 
     def run(self, database: int, key: bytes, commands: Sequence[Command], *, repeatable: bool) -> list[Any]:
         """Execute commands now, while no batch is in flight, and return the replies.
@@ -97,6 +115,7 @@ class PipelinedWriter:
             return
         self._settle()
         batch, self._batch, self._commands, self._bytes = list(self._batch.values()), {}, 0, 0
+        self.unfinished.add(self._database, [write.key for write in batch if not write.is_whole])
         if self._can_merge:
             batch = self._merged(self._database, batch)
         self._in_flight = batch, self._launch(self._database, batch)
