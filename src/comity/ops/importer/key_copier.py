@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import count
 from typing import Any, Protocol
@@ -16,6 +15,7 @@ from comity.ops.importer.hash_order import in_hash_order
 from comity.ops.importer.sizes import MAX_REPLY_BYTES, ValueSizes
 from comity.ops.transfer.connection import Command, is_error, is_unknown_command
 from comity.ops.transfer.ledger import Copied, CopyLedger
+from comity.ops.transfer.server_reader import ServerReader
 from comity.ops.transfer.servers import Address, SourceServers
 from comity.ops.transfer.target import MAX_RESTORE_BYTES
 from comity.store.types.data_type import PAGE_ELEMENTS, DataType, SourceReader, UnsupportedValueError
@@ -58,7 +58,7 @@ class SourceFeatures:
 
 
 @dataclass
-class KeyCopier:
+class KeyCopier(ServerReader):
     """Copies one batch of keys of one database, from the master at `address`."""
 
     servers: SourceServers
@@ -218,37 +218,14 @@ class KeyCopier:
     def _replies(self, commands: Sequence[Command]) -> Iterator[Any]:
         return self.servers.replies(self.address, self.database, commands)
 
-    def call(self, command: Command) -> Any:
-        """Return the prefetched reply to a command, or else ask the source. Raise an error reply."""
+    def _reply_to(self, command: Command) -> Any:
         if command in self._prefetched:
-            reply = self._prefetched[command]
-        else:
-            reply = self.servers.call(self.address, self.database, command)
-        if is_error(reply):
-            raise reply
-        return reply
-
-    def call_if_known(self, command: Command) -> Any:
-        """See `Source`."""
-        try:
-            return self.call(command)
-        except redis.ResponseError as error:
-            if is_unknown_command(error):
-                return None
-            raise
-
-    def try_call(self, command: Command) -> Any:
-        """See `Source`."""
-        with suppress(redis.ResponseError):
-            return self.call(command)
+            return self._prefetched[command]
+        return self.servers.call(self.address, self.database, command)
 
     def page_elements(self, key: bytes) -> int:
         """See `Source`."""
         return self._sizes.page_elements(key)
-
-    def now_ms(self) -> int:
-        """See `Source`."""
-        return int(time.time() * 1000)
 
     def _has_changed(self, key: bytes, fingerprint: bytes) -> bool:
         """Return whether a key differs from its last copy. If not, mark it as read by this scan."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -13,8 +12,9 @@ import redis
 
 from comity.client.errors import reply_code
 from comity.formats.errors import FormatError
-from comity.ops.transfer.connection import Command, is_error, is_unknown_command
+from comity.ops.transfer.connection import Command, is_error
 from comity.ops.transfer.payloads import joined_chunks, spool
+from comity.ops.transfer.server_reader import ServerReader
 from comity.ops.transfer.target_links import TargetLinks
 from comity.ops.transfer.writer import BATCH_BYTES, BATCH_COMMANDS
 from comity.store.engines.layout import Cell
@@ -85,7 +85,7 @@ class Expected(NamedTuple):
         return b"DUMP" if self.data_type.kind else b"GET", self.key
 
 
-class ValueReader:
+class ValueReader(ServerReader):
     """Reads one database of the destination, while no write is in flight. It is a `Source`."""
 
     def __init__(self, links: TargetLinks, database: int, margin_ms: int = 0) -> None:
@@ -150,29 +150,9 @@ class ValueReader:
         ranges = ((b"%d" % at, b"%d" % (at + BATCH_BYTES - 1)) for at in count(0, BATCH_BYTES))
         yield b"SET", key, b"".join(iter(lambda: self.call((b"GETRANGE", key, *next(ranges))) or b"", b""))
 
-    def call(self, command: Command) -> Any:
-        """See `Source`."""
-        if is_error(reply := self._links.call(self._database, command)):
-            raise reply
-        return reply
-
-    def call_if_known(self, command: Command) -> Any:
-        """See `Source`."""
-        try:
-            return self.call(command)
-        except redis.ResponseError as error:
-            if is_unknown_command(error):
-                return None
-            raise
-
-    def try_call(self, command: Command) -> Any:
-        """See `Source`."""
-        return None if is_error(reply := self._links.call(self._database, command)) else reply
+    def _reply_to(self, command: Command) -> Any:
+        return self._links.call(self._database, command)
 
     def page_elements(self, key: bytes) -> int:
         """See `Source`."""
         return self._page_elements
-
-    def now_ms(self) -> int:
-        """See `Source`."""
-        return time.time_ns() // 1_000_000
