@@ -327,6 +327,21 @@ def test_document_whose_integer_would_be_rounded_is_rejected(destination, saved,
     assert destination.strings() == {"k": "v"}
 
 
+@pytest.mark.parametrize("text", [b"[%d]" % 2**65, b"[" * 999 + b"]" * 999], ids=["long", "deep"])
+@pytest.mark.parametrize("change", ["JSON.SET k $ 1", "SET k 1 KEEPTTL"])
+def test_rejected_value_passes_its_ttl_on_to_its_replacement(destination, saved, text, change):
+    data = rdb(b"\xfc" + FAR_MS.to_bytes(8, "little") + document(b"k", text)) + aof(change)
+    assert destination.load(saved(data)) == {}
+    assert destination.client().pexpiretime("k") == FAR_MS
+
+
+def test_rejected_replacement_has_its_own_ttl(destination, saved):
+    text = f"SET a 1 PXAT 9999;RESTORE a 0 bad REPLACE;RESTORE b {FAR_MS} bad ABSTTL;JSON.SET b $ 1"
+    text += ";SET c 1 PXAT 9999;SUNIONSTORE c a"
+    assert list(destination.load(saved(aof(text)))) == [b"a", b"c"]
+    assert destination.client().pexpiretime("b") == FAR_MS
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
 def test_manifest_may_have_a_byte_order_mark(destination, saved, encoding):
     saved(aof("SET k v"), "log")

@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from comity.formats.errors import FormatError
 from comity.ops.importer.aof.parsing import COMMAND_STARTS, IncompleteTailError, read_commands
 from comity.ops.importer.aof.replay import Replay
-from comity.ops.importer.aof.scratch import REPLAY_CLOCK_MS, ScratchStore
+from comity.ops.importer.aof.scratch import ScratchStore
 from comity.ops.importer.file_set import files_of, read_chunks
 from comity.ops.importer.rdb_values import write_entries
 from comity.ops.transfer.target import Target
@@ -99,7 +99,7 @@ def _verify(file: Path, source: Path, report_loss: ReportLoss) -> bool:
 def _replay(reader: FileReader, replay: Replay, report_loss: ReportLoss, last_name: str) -> None:
     """Replay one file. `last_name` is its name if it is the last one, which a crash may have cut short."""
     if starts_rdb(reader):
-        write_entries(rdb := RdbFile(reader), replay.store, REPLAY_CLOCK_MS)
+        replay.store.load(rdb := RdbFile(reader))
         replay.redis_version = rdb.redis_version
     replay.start_file()
     try:

@@ -6,7 +6,7 @@ Small values are passed as DUMP payloads. Large ones, and hashes with field TTLs
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import chain
 from typing import Protocol
 
@@ -42,7 +42,9 @@ class Sink(Protocol):
         """Report a key that cannot be imported."""
 
 
-def write_entries(file: RdbFile, sink: Sink, now_ms: int) -> None:
+def write_entries(
+    file: RdbFile, sink: Sink, now_ms: int, on_rejected: Callable[[Entry], None] | None = None
+) -> None:
     """Write the libraries of a file, and its keys and hash fields that have not expired by `now_ms`."""
     for entry in file.entries():
         if entry.is_library:
@@ -50,20 +52,22 @@ def write_entries(file: RdbFile, sink: Sink, now_ms: int) -> None:
         elif not 0 < entry.expires_ms <= now_ms and sink.wants(entry.database, entry.key):
             try:
                 _write_key(file, entry, sink, now_ms)
+                continue
             except UnsupportedValueError as error:
                 sink.reject(entry.database, entry.key, str(error))
             except FormatError as error:
                 if not entry.dump:  # The reader is in the middle of the value.
                     raise FormatError(f"the key {repr(entry.key[:100])[1:]} is damaged: {error}") from None
                 sink.reject(entry.database, entry.key, f"the value is damaged: {error}")
+            if on_rejected:
+                on_rejected(entry)
 
 
 def _write_key(file: RdbFile, entry: Entry, sink: Sink, now_ms: int) -> None:
     database, key, dump, expires_ms, rdb_type, module = entry
     if (found := find_codec(rdb_type, file.flavor, module)) is None:
         name = f"module type {module}" if module else "array type"
-        sink.reject(database, key, f"the {name} is not supported")
-        return
+        raise UnsupportedValueError(f"the {name} is not supported")
     data_type, codec = found
     if dump and data_type.copying.payload_loss and (loss := payload_loss(dump)):
         raise UnsupportedValueError(loss)

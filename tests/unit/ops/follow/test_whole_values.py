@@ -126,8 +126,8 @@ def edit_after_rejection(source, opened):
         ("KEYSPACE CREATE k REPLICATION paxos", edit, {0}),
         ("KEYSPACE CREATE k REPLICATION paxos", replace, {0}),
         ("KEYSPACE CREATE k REPLICATION gossip", edit, {0, 1}),
-        ("KEYSPACE CREATE :db1 REPLICATION gossip; SWAPDB 0 1", replace, {0, 1}),
-        ("ACL SETUSER default -multi", edit, {0, 1}),
+        ("KEYSPACE CREATE k REPLICATION gossip", replace, {0, 1}),
+        ("SWAPDB 0 1; ACL SETUSER default -multi", edit, {0, 1}),
         ("ACL SETUSER default -rename", replace, {0, 1}),
     ],
 )

@@ -12,8 +12,7 @@ from redis.crc import key_slot
 from comity.ops.follow.psync.link import History
 from comity.ops.importer.aof.doubts import CLOCK_TOLERANCE_MS
 from comity.ops.importer.aof.replay import COMMANDS_WITHOUT_EFFECT, Replay
-from comity.ops.importer.aof.scratch import REPLAY_CLOCK_MS, ScratchStore
-from comity.ops.importer.rdb_values import write_entries
+from comity.ops.importer.aof.scratch import ScratchStore
 from comity.store.engines.layout import HASH_BYTES
 from comity.store.rdb.file_reader import FileReader
 from comity.store.rdb.files import SMALL_VALUE_BYTES, Entry, RdbFile, ReportLoss
@@ -97,7 +96,7 @@ class Replica:
 
     def _load(self, deadline: float) -> None:
         self._snapshot.deadline = deadline
-        write_entries(self._snapshot, self.store, REPLAY_CLOCK_MS)
+        self.store.load(self._snapshot)
         if self.is_loaded:
             self.history.snapshot.close()
             self.store.track_changes()

@@ -113,8 +113,21 @@ class Replay:
         keys = self._written_keys(args)
         for key in keys:
             self.store.reject(self._selected_database, key, reason)
+            if (expires_ms := self._new_expiry_ms(args)) is not None:  # The old TTL would end the rejection.
+                self.store.set_expiry(self._selected_database, key, expires_ms)
         if not keys:
             self._report_loss(None, args[0][:50], reason)
+
+    def _new_expiry_ms(self, args: list[bytes]) -> int | None:
+        """Return the expiry time that a failed command gave its keys, 0 if none or unknown, or None if they
+        kept theirs.
+        """
+        if args[0] in (b"RESTORE", b"RESTORE-ASKING") and args[2:]:
+            text = with_absolute_expiry([b"RESTORE", *args[1:]], self._now_ms)[2]
+            return int(text) if re.fullmatch(rb"\d{1,19}", text) else 0
+        name = args[0]
+        replaces = name in (*COMMANDS_IGNORING_VALUES, *COMMANDS_WRITING_LATER_KEYS, b"RENAME", b"BITOP")
+        return 0 if replaces or name.endswith(b"STORE") else None
 
     def _written_keys(self, args: list[bytes]) -> list[bytes]:
         """Return the keys that a command writes, as far as they are known."""

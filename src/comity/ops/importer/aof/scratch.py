@@ -26,7 +26,7 @@ from comity.store.execution import execute
 from comity.store.limits import ReplicatedLimits, StoreLimits
 from comity.store.machine.state_machine import StateMachine
 from comity.store.payloads.batches import encode_proposal
-from comity.store.rdb.files import SMALL_VALUE_BYTES
+from comity.store.rdb.files import SMALL_VALUE_BYTES, RdbFile
 from comity.store.rdb.flavors import Flavor
 from comity.store.rdb.payloads import FOOTER_BYTES
 from comity.store.rdb.reading import Reader
@@ -202,7 +202,21 @@ class ScratchStore:
         database = self.database(source)
         cell = database.cell(key)
         assert cell is not None
-        write_entries(file_of_pieces(destination, database.rdb_pieces(new_key, cell)), self, REPLAY_CLOCK_MS)
+        self.load(file_of_pieces(destination, database.rdb_pieces(new_key, cell)))
+
+    def load(self, file: RdbFile) -> None:
+        """Add the entries of a file. A rejected key gets its TTL too, which a later value may inherit."""
+        write_entries(
+            file,
+            self,
+            REPLAY_CLOCK_MS,
+            lambda each: self.set_expiry(each.database, each.key, each.expires_ms),
+        )
+
+    def set_expiry(self, database: int, key: bytes, expires_ms: int) -> None:
+        """Set a key's expiry time in Unix milliseconds, or remove it with 0."""
+        command = [b"PEXPIREAT", key, b"%d" % expires_ms] if expires_ms else [b"PERSIST", key]
+        self.database(database).execute(command)
 
     def copy_to(self, sink: Sink, now_ms: int) -> None:
         """Write the libraries, and the keys that have not expired by `now_ms`."""
