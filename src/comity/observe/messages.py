@@ -49,6 +49,7 @@ MESSAGES = {
     "fewer clients are taken than bounds.connections says: this process may not have more open files": (
         "Lowered the connection limit to fit the open file limit"
     ),
+    "file restored": "Restored a damaged or missing file from memory; check the disk",
     "format of the cluster": "Activated a cluster format version",
     "gateway not known yet": "Gateway is waiting to register with the cluster",
     "gossip.clock": "Rejected a gossip write with a timestamp in the future",

@@ -150,6 +150,7 @@ class DataDirectory:
         self.path = os.path.abspath(path)
         self.wal_path = os.path.join(self.path, "wal")
         self.state_path = os.path.join(self.path, "state")
+        self.identity_path = os.path.join(self.path, _IDENTITY)
         self.ballast_path = os.path.join(self.path, "reserve")
         self.durable_sequence_path = os.path.join(self.path, "written")
         """The file with the sequence number of a WAL frame that is known to be durable."""
@@ -362,7 +363,7 @@ class DataDirectory:
             raise self._unusable_error(error.filename or self.path, error) from error
 
     def _check_or_create_identity(self, cluster: str, node: int, began: Bootstrap) -> None:
-        path = os.path.join(self.path, _IDENTITY)
+        path = self.identity_path
         mine = {"format": FORMAT, "cluster": cluster, "node": node}
         try:
             with open(path, encoding="utf-8") as file:

@@ -17,19 +17,23 @@ import os
 import secrets
 import shlex
 import subprocess
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 from comity.parsing import MAX_KEY_BYTES, read_text
 from comity.security.ciphers import KEY_BYTES, MAX_KEYS, NONCE_PREFIX_BYTES, Cipher, WrongKeyError
 from comity.server.errors import DataDirectoryError, KeyCommandError, SettingsError, StartError
+from comity.server.start_files import read_from_disk
 from comity.system.files import (
     make_durable,
     replace_file,
 )
 
 KEYS_FILE = "keys.json"
+DAMAGED_SUFFIX = ".damaged"
 NAMES_KEY_BYTES = 64
 """The length of the secret that encrypts the names of client keys."""
 COMMAND_TIMEOUT_S = 30.0
@@ -92,7 +96,10 @@ class DataKeys:
         self._ciphers: list[Cipher] = []
         """The ciphers handed out so far, which receive the new keys after a rotation."""
         self._stored = b""
-        """The contents of the key file when it was last read or written."""
+        """The contents of the key file when it was last decrypted or written."""
+        self._checking = threading.Lock()
+        self._latest = b""
+        """Its last contents that were not damaged. After a rotation, they may need another master key."""
         if not os.path.exists(self.path):
             if not created:
                 raise DataDirectoryError(
@@ -108,15 +115,16 @@ class DataKeys:
     def _read(self, master_key: bytes = b"") -> None:
         outer = _cipher_of(master_key or load_master_key(self._source))
         try:
-            self._stored = Path(self.path).read_bytes()
+            stored = Path(self.path).read_bytes()
             make_durable(self.path)  # A rotation may have renamed the file, and not yet synced its directory.
-            found: dict[str, Any] = json.loads(self._stored)
+            found: dict[str, Any] = json.loads(stored)
             opened = {
                 name: outer.decrypt(base64.b64decode(encrypted), name.encode())
                 for name, encrypted in found.items()
             }
             self._names_key = opened.pop(NAMES_KEY_ENTRY)
             self._keys = {int(number): key for number, key in opened.items()}
+            self._stored = stored
         except WrongKeyError as error:
             raise DataDirectoryError(
                 f"the key from {self._source} does not decrypt {self.path}",
@@ -159,18 +167,35 @@ class DataKeys:
         master_key = load_master_key(to or self._source)
         if to.startswith("command:"):
             os.sync()  # The command may have read the key from a new file.
-        lock = os.open(os.path.dirname(self.path), os.O_RDONLY)
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with self._locked(fcntl.LOCK_EX):
             if Path(self.path).read_bytes() != self._stored:  # The node may already use that rotation's key.
                 raise DataDirectoryError(
                     f"another rotation has just changed {self.path}", "run this command again"
                 )
             self._keys[number] = secrets.token_bytes(KEY_BYTES)
             self._write(master_key)
+        return number
+
+    @contextmanager
+    def _locked(self, operation: int) -> Iterator[None]:
+        lock = os.open(os.path.dirname(self.path), os.O_RDONLY)
+        try:
+            fcntl.flock(lock, operation)
+            yield
         finally:
             os.close(lock)
-        return number
+
+    def restore_if_damaged(self) -> bool:
+        """See `StartFile`. Every rotation adds a key, so it is recognized even without its master key."""
+        with self._checking, suppress(BlockingIOError), self._locked(fcntl.LOCK_EX | fcntl.LOCK_NB):
+            found, intact = read_from_disk(self.path), max(self._stored, self._latest, key=_entry_count)
+            if found in (self._stored, intact) or _entry_count(found) > _entry_count(intact):
+                self._latest = found
+                return False
+            replace_file(self.path + DAMAGED_SUFFIX, found)
+            replace_file(self.path, intact)
+            return True
+        return False  # A rotation is under way, and checks the file itself.
 
     async def watch(self, note: Callable[..., None]) -> None:
         """Poll the key file, and load rotated keys if this node's master key can decrypt them."""
@@ -181,6 +206,9 @@ class DataKeys:
             if stamp == seen:
                 continue
             seen = stamp
+            with suppress(OSError):  # The scrub reports that.
+                if await asyncio.to_thread(self.restore_if_damaged):
+                    note("file restored", path=self.path)
             try:
                 await asyncio.to_thread(self._read)  # This may call a key management service.
             except StartError as error:
@@ -198,6 +226,14 @@ class DataKeys:
             return os.stat(self.path).st_mtime_ns
         except OSError:
             return 0
+
+
+def _entry_count(stored: bytes) -> int:
+    """Return the number of keys in a key file, or 0 if it is malformed."""
+    with suppress(ValueError):
+        if isinstance(found := json.loads(stored), dict):
+            return len(found)
+    return 0
 
 
 def is_encrypted(directory: str) -> bool:

@@ -42,6 +42,7 @@ from comity.server.notifier import AlertNotifier
 from comity.server.process_info import LocalProcess
 from comity.server.repair_files import RepairFiles
 from comity.server.resources import resource_reader
+from comity.server.start_files import UnchangingFile
 from comity.server.stored_files import DataDirectoryFiles
 from comity.server.tls import CERTIFICATE_FILE, Tls
 from comity.server.tracing import Exporter
@@ -251,7 +252,11 @@ class Node:
             self._repair.on_engine_opened(self._engine)
         stored = StoredFiles()
         if self._directory is not None and self._rocksdb is not None:
-            stored = DataDirectoryFiles(self._directory.path, self._directory.wal_path, self._rocksdb)
+            identity = UnchangingFile(self._directory.identity_path)
+            start_files = (identity,) if self._keys is None else (identity, self._keys)
+            stored = DataDirectoryFiles(
+                self._directory.path, self._directory.wal_path, self._rocksdb, start_files
+            )
         hooks = dataclasses.replace(hooks or DriverHooks(), stored_files=stored if scrubs else None)
         protocols, load_errors = with_outside(settings.protocol)
         for load_error in load_errors:

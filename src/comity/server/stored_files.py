@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from comity.node.scrub.files import EngineFile, StoredFiles
+from comity.node.scrub.files import EngineFile, StartFile, StoredFiles
 from comity.store.engines import layout
 from comity.store.engines.manifest import CURRENT_FILE, manifest_name, verify_manifest
 from comity.store.engines.table_files import DamagedFileError, verify_table
@@ -27,7 +27,8 @@ _DAMAGE_ERRORS = frozenset({errno.ENOENT, errno.EIO, errno.EBADMSG})
 _ALL_GROUPS = range(1 << 32)
 
 
-def _read_uncached(path: Path, offset: int, size: int) -> bytes:
+def read_uncached(path: Path, offset: int, size: int) -> bytes:
+    """Read from the disk itself. Raise `DamagedFileError` if the file is at fault, or else `OSError`."""
     try:
         with path.open("rb", buffering=0) as file:
             drop_cached_pages(file.fileno(), offset, size)
@@ -46,7 +47,7 @@ class _ReadAhead:
 
     def read(self, offset: int, size: int) -> bytes:
         if not self._start <= offset <= self._start + len(self._data) - size:
-            self._start, self._data = offset, _read_uncached(self._path, offset, max(size, READ_BYTES))
+            self._start, self._data = offset, read_uncached(self._path, offset, max(size, READ_BYTES))
         return self._data[offset - self._start : offset - self._start + size]
 
 
@@ -55,7 +56,10 @@ class DataDirectoryFiles(StoredFiles):
 
     has_wal = True
 
-    def __init__(self, directory: str, wal_directory: str, engine: RocksEngine) -> None:
+    def __init__(
+        self, directory: str, wal_directory: str, engine: RocksEngine, start_files: Sequence[StartFile] = ()
+    ) -> None:
+        self.start_files = start_files
         self._progress, self._wal = Path(directory, PROGRESS_FILE), Path(wal_directory)
         self._engine, self._state = engine, Path(engine.path)
 
@@ -65,7 +69,7 @@ class DataDirectoryFiles(StoredFiles):
             for name, size, first, last in self._engine.table_files()
         ]
         try:
-            manifest = self._state / manifest_name(_read_uncached(self._state / CURRENT_FILE, 0, READ_BYTES))
+            manifest = self._state / manifest_name(read_uncached(self._state / CURRENT_FILE, 0, READ_BYTES))
             return [*tables, EngineFile(manifest.name, manifest.stat().st_size, _ALL_GROUPS)]
         except (FileNotFoundError, DamagedFileError):
             return [*tables, EngineFile(CURRENT_FILE, 0, _ALL_GROUPS)]
@@ -86,7 +90,7 @@ class DataDirectoryFiles(StoredFiles):
         return verify_manifest(_ReadAhead(path).read, size, mark, tables[-NEWEST_TABLES:])
 
     def read_segment(self, name: str, offset: int, size: int) -> bytes:
-        return _read_uncached(self._wal / name, offset, size)
+        return read_uncached(self._wal / name, offset, size)
 
     def load_progress(self) -> bytes:
         try:

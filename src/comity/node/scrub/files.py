@@ -1,10 +1,10 @@
-"""The scrub's pass over this node's files: those of the storage engine, and then the WAL's segments."""
+"""The scrub's pass over this node's files: those that a start needs, the storage engine's, and the WAL's."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import Literal, NamedTuple, Protocol
 
 import msgspec
 
@@ -29,6 +29,15 @@ class EngineFile(NamedTuple):
     """The IDs of the groups that may have data in it."""
 
 
+class StartFile(Protocol):
+    """A small file that the next start needs, and whose contents the running node knows."""
+
+    path: str
+
+    def restore_if_damaged(self) -> bool:
+        """Check the file on the disk, and return whether it was rewritten. Raises `OSError`."""
+
+
 class StoredFiles:
     """A node's files, as its I/O driver lets the scrub read them. This base class has none.
 
@@ -37,6 +46,7 @@ class StoredFiles:
     """
 
     has_wal = False
+    start_files: Sequence[StartFile] = ()
 
     def engine_files(self) -> list[EngineFile]:
         """Return the files that the engine uses now."""
@@ -97,6 +107,9 @@ class FileVerifier:
         self._items: list[_Item] = []
         """The files that remain, the next one last."""
         self._listed: set[tuple[str, str]] = set()
+        self._restored: list[str] = []
+        self._start_file_error: OSError | None = None
+        """Why this pass could not restore a start file. It reads the other files, but does not count."""
 
     def begin(self) -> None:
         """Start a pass, or continue the one that was interrupted."""
@@ -104,12 +117,24 @@ class FileVerifier:
         found: list[EngineFile] = []
 
         def list_files() -> Iterator[None]:
+            self._restore_start_files()
             found.extend(self._files.engine_files())
             yield from ()
 
         self._pacer.add(Task(list_files(), partial(self._on_listed, found)))
 
+    def _restore_start_files(self) -> None:
+        self._restored, self._start_file_error = [], None
+        for file in self._files.start_files:
+            try:
+                if file.restore_if_damaged():
+                    self._restored.append(file.path)
+            except OSError as error:
+                self._start_file_error = OSError(f"cannot check or restore {file.path}: {error.strerror}")
+
     def _on_listed(self, found: list[EngineFile], error: Exception | None) -> None:
+        for path in self._restored:
+            self._jobs.context.log_event("file restored", path=path)
         if error is not None:
             self._interrupt(error)
             return
@@ -131,6 +156,10 @@ class FileVerifier:
             return
         progress = self.progress
         progress.damage = [each for each in progress.damage if (each.kind, each.name) in self._listed]
+        if self._start_file_error is not None:
+            progress.cursor = None
+            self._interrupt(self._start_file_error)
+            return
         progress.verified_ms, progress.cursor = self._jobs.context.wall_ms, None
         self.is_running = False
         self._on_end(not progress.damage)
