@@ -64,7 +64,8 @@ class Site:
     def interrupt(self, change, commands):
         """Copy the old value and begin to copy its change. Return whether that was cut off."""
         self.source.write("DEL", "k:s")
-        self.source.write("SADD", "k:s", *OLD)
+        self.old = {b"old"} if change is replace else OLD  # Only a large value is edited.
+        self.source.write("SADD", "k:s", *self.old)
         self.source.write("PEXPIREAT", "k:s", LATER_MS)
         with closing(self.connect(waiting=lambda _: None)) as opened:
             (follower := self.follow(opened)).turn(0)
@@ -125,6 +126,7 @@ def edit_after_rejection(source, opened):
         ("KEYSPACE CREATE k SHARDS 2", edit, {0}),
         ("KEYSPACE CREATE k REPLICATION paxos", edit, {0}),
         ("KEYSPACE CREATE k REPLICATION paxos", replace, {0}),
+        ("KEYSPACE CREATE k REPLICATION engine URL simulated://engine", replace, {0}),
         ("KEYSPACE CREATE k REPLICATION gossip", edit, {0, 1}),
         ("KEYSPACE CREATE k REPLICATION gossip", replace, {0, 1}),
         ("SWAPDB 0 1; ACL SETUSER default -multi", edit, {0, 1}),
@@ -136,7 +138,7 @@ def test_forced_promotion_succeeds_only_with_whole_values(monkeypatch, source, s
     for commands in count():
         is_cut = site.interrupt(change, commands)
         seen.add(code := site.promote())
-        assert code or site.value in (OLD, site.new), commands
+        assert code or site.value in (site.old, site.new), commands
         if not is_cut:
             break
     assert (seen, code, site.value) == (codes, 0, site.new)
