@@ -103,9 +103,13 @@ class Machines:
     def run(self, *words, unless="", log=None):
         """Run a command and return whether it has succeeded. It may fail only with the text `unless`."""
         self.spawn("command", *words, log=log)
-        self._processes["command"].join(TIMEOUT_S)
-        code = self._processes["command"].exitcode
-        assert code == 0 or (code and unless and unless in self.log("command")), self.log("command")
+        return self.finish("command", unless)
+
+    def finish(self, name, unless=""):
+        """Wait for a process to exit, and return whether it has succeeded."""
+        self._processes[name].join(TIMEOUT_S)
+        code = self._processes[name].exitcode
+        assert code == 0 or (code and unless and unless in self.log(name)), self.log(name)
         return code == 0
 
     def start(self, node, *flags, key=KEY):
@@ -115,8 +119,7 @@ class Machines:
 
     def stop(self, name):
         self._processes[name].terminate()
-        self._processes[name].join(TIMEOUT_S)
-        assert self._processes[name].exitcode == 0, self.log(name)
+        self.finish(name)
 
     def kill(self, *names):
         for name in names or list(self._processes):

@@ -223,6 +223,44 @@ def repair(machines):
 
 
 @procedure
+def rebuild(machines):
+    def start(node):
+        machines.start(node, "--admin", machines.network.endpoint(node).admin_address)
+
+    def rebuild_and_start():
+        machines.spawn("rebuild", "rebuild", 3, "--data", machines.data(3))
+        machines.until("rebuild", "the node has a new ID", (machines.data(3) / "successor.json").exists)
+        start(3)
+        machines.finish("rebuild")
+
+    machines.members = [1, 2, 3]
+    for node in machines.members:
+        start(node)
+    machines.write(3)
+    until_equal(machines, machines.members)
+    machines.stop(3)
+    segment = min(machines.data(3).glob("wal/*"))
+    segment.write_text("damaged")
+    machines.sync(3)
+    machines.write()
+    with machines.recording(3):
+        rebuild_and_start()
+        machines.write()
+    for cut in machines.reboots():
+        start(1)
+        start(2)
+        machines.write()
+        if cut.is_last:
+            start(3)
+        else:
+            rebuild_and_start()
+        machines.assert_has_all(3)
+        until_equal(machines, machines.members)
+        kept = machines.data(3).glob(f"damaged-*/wal/{segment.name}")
+        assert b"damaged" in map(Path.read_bytes, kept)
+
+
+@procedure
 def upgrade(machines):
     expected = unpack(FIXTURES / LAST / "embedded-killed", Path("old"))["contents"]
     shutil.copytree(next(Path("old").rglob("identity.json")).parent, machines.data(1))
