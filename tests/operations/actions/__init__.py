@@ -31,6 +31,6 @@ WEIGHTS = {
     nodes.change_members: 1.5,
     nodes.rotate_keys: 3,
     nodes.damage_file: 3,
-    nodes.upgrade: 4,
+    nodes.upgrade: 8,
     nodes.kill: 2,
 }

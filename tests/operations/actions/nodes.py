@@ -81,13 +81,17 @@ def rotate_keys(world, random):
 
 
 def upgrade(world, random):
-    """Take one step of a rolling upgrade."""
+    """Take one step of a rolling upgrade. Rollbacks prolong it, so that it overlaps with more actions."""
     if world.is_upgraded:
         return
     yield ("upgrade",)
     if old := [node for node in world.primary.founders if node.is_old]:
         old[0].is_old = False
         _restart(world, random, old[0])
+    elif random.random() < 0.6:
+        node = random.choice(world.primary.founders)
+        node.is_old = True
+        _restart(world, random, node)
     else:
         world.tool(random, "upgrade", "finalize", "--url", world.primary.url)
         world.is_upgraded = True
