@@ -227,10 +227,18 @@ def rebuild(machines):
     def start(node):
         machines.start(node, "--admin", machines.network.endpoint(node).admin_address)
 
+    def supervise():
+        """If the replacement is already a voter and is down, the command replaces it too, and may stop it."""
+        if not machines.is_running(3):
+            machines.finish(3, unless="is being rebuilt")
+            start(3)
+        return not machines.is_running("rebuild")
+
     def rebuild_and_start():
         machines.spawn("rebuild", "rebuild", 3, "--data", machines.data(3))
         machines.until("rebuild", "the node has a new ID", (machines.data(3) / "successor.json").exists)
         start(3)
+        machines.until(1, "the rebuild ends", supervise)
         machines.finish("rebuild")
 
     machines.members = [1, 2, 3]
