@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 
 from comity.formats import resp
 from comity.node.groups.internal_requests import submit_or_fail
@@ -32,9 +31,10 @@ class SessionCopy:
         self._submit(self.source, [EXPORT_SESSIONS, position], self._on_page)
 
     def _submit(self, number: int, command: list[bytes], on_reply: Callable[[list[bytes]], None]) -> None:
+        """Send a command to a group. If it is not sent, the reply is empty."""
         group = self.router.serving_handle(number)
         if group is self.router.unknown_placeholder or not self.is_wanted():
-            self.done(False)
+            on_reply([b""])
         else:
             submit_or_fail(group, [command], on_reply)
 
@@ -43,17 +43,29 @@ class SessionCopy:
             self.done(False)
             return
         following, command = decode_page(replies[0])
-        self._import_page(following, command, self.targets if command else (), [resp.OK])
+        if command and self.targets:
+            self._import_page(following, command)
+        else:
+            self._continue_at(following)
 
-    def _import_page(
-        self, following: bytes, command: list[bytes], targets: Sequence[int], replies: list[bytes]
-    ) -> None:
-        """Import a page into the remaining targets. `replies` is the result of the previous import."""
-        if replies != [resp.OK]:
-            self.done(False)
-        elif targets:
-            self._submit(targets[0], command, partial(self._import_page, following, command, targets[1:]))
-        elif following:
+    def _import_page(self, following: bytes, command: list[bytes]) -> None:
+        """Import a page into all targets at once, because the swap's deadline does not grow with them."""
+        outcomes: list[bool] = []
+
+        def on_reply(replies: list[bytes]) -> None:
+            outcomes.append(replies == [resp.OK])
+            if len(outcomes) < len(self.targets):
+                return
+            if all(outcomes):
+                self._continue_at(following)
+            else:
+                self.done(False)
+
+        for number in self.targets:
+            self._submit(number, command, on_reply)
+
+    def _continue_at(self, following: bytes) -> None:
+        if following:
             self.read_page(following)
         else:
             self.done(True)

@@ -29,3 +29,23 @@ def test_retry_after_a_swap_gets_the_first_reply(other, definition, monkeypatch)
     assert sorted(clients[other]("KEYS *")) == [b"a1", b"b1", b"c1", b"t1"]
     assert clients[1]("DBSIZE") == 4
     assert clients[1]("CLIENT ONCE c1-a 2 INCRBY new 5") == 5
+
+
+@pytest.mark.slow
+def test_swap_of_many_slow_shards_is_not_cancelled():
+    cluster = started()
+    leader = cluster.elect()
+    slow = 1 + leader % 3
+    client = Client(cluster, leader, 1)
+    assert client(f"KEYSPACE CREATE :db2 PARTITION hash SHARDS 12 REPLICAS 1 NODES {slow}") == OK
+    assert client("CLIENT ONCE c 1 INCR n") == 1
+    cluster.run(500)
+    host, syncs = cluster.hosts[slow], []
+    finish_sync, host.on_wal_written = host.on_wal_written, syncs.append
+    client.send("SWAPDB 1 2")
+    for _ in range(15):  # Each sync takes 200 ms.
+        cluster.run(200)
+        while syncs:
+            finish_sync(syncs.pop(0))
+        cluster.turn(slow)
+    assert client.receive() == [OK]
