@@ -132,7 +132,8 @@ class Area(History):
                     change.raced |= self._keys.intersection(itertools.chain(*commands))
                     change.version.loose |= change.raced
                     change.before.append(executed(change.before[-1], commands))
-                    change.halts_client = not self._send(commands)
+                    if not self._send(commands):
+                        change.halts_client = True
                 return
             version = self.propose(executed(self.state, commands))
             if self._send(commands) or self.site.call("GET", stamp[1], database=self.database) == stamp[2]:
@@ -215,5 +216,6 @@ def changing(areas: list[Area], pauses: bool = False):
                 change.after = None
             raise
         finally:
-            for change in changes.values():
-                change.halts_client = True
+            for area, change in changes.items():
+                with area.lock:  # Swapped areas share `raced`, which must not grow while one is compared.
+                    change.halts_client = True
