@@ -110,13 +110,18 @@ def creation_edit(
 
     def edit(catalogue: Catalogue) -> Catalogue:
         name = spec.name
-        if name == DEFAULT or catalogue.has_keyspace(name) or migrations.blocks_creation(catalogue, name):
+        if name == DEFAULT or catalogue.has_keyspace(name) or name in catalogue.desired:
             remedy = (
                 "use KEYSPACE ALTER"
                 if is_database_keyspace(name)
                 else "choose another name, or drop it first"
             )
             raise KeyspaceError(f"there is a keyspace {name!r} already; {remedy}")
+        if migrations.blocks_creation(catalogue, name):
+            raise KeyspaceError(
+                f"the shards of an earlier keyspace {name!r} are still being removed, which can take half a "
+                "minute; try again"
+            )
         begin = migrations.begin if name in catalogue.migrations else begin_if_ready  # See `blocks_creation`.
         return begin(migrations.with_desired_state(catalogue, name, wanted), name, nodes, leader)
 

@@ -37,8 +37,18 @@ def _define_keyspace(world, random, verb: str, area) -> None:
     )
     command = "KEYSPACE", verb, name, "REPLICATION", mode, "SHARDS", random.choice((1, 1, 2, 3))
     world.note(str(command))
+
+    def is_accepted() -> bool:
+        try:
+            world.primary.call(*command, done="already" if verb == "CREATE" else "")
+        except Refused as refusal:
+            if "still being removed" in str(refusal):
+                return False
+            raise
+        return True
+
     with world.defining(f"keyspace {name}", mode) if area.keyspace else nullcontext():
-        world.primary.call(*command, done="already" if verb == "CREATE" else "")
+        until(f"the earlier keyspace {name} is removed", is_accepted, PATIENCE_S, pause_s=0.5)
         await_keyspace(world.primary, name, mode)
     area.verify()
 

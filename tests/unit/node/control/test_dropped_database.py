@@ -25,3 +25,18 @@ def test_dropped_database_takes_writes_while_its_shards_keep_an_abandoned_outcom
     assert client("EXISTS new") == (not is_dropped)
     cluster.run(32_000)
     assert metadata.catalogue.migrations == metadata.catalogue.keyspaces == {}
+
+
+@pytest.mark.slow
+def test_creation_during_the_removal_of_old_shards_does_not_claim_that_the_keyspace_exists():
+    cluster = started(1)
+    assert Client(cluster).pipeline("KEYSPACE CREATE k SHARDS 3", "MSET k:a 1 k:b 2 k:c 3 k:d 4") == [OK] * 2
+    cluster.run(20)
+    cluster.kill(1)
+    cluster.start(1)
+    cluster.run(500)
+    client = Client(cluster)
+    assert client("KEYSPACE DROP k DELETE") == OK
+    assert "still being removed" in client("KEYSPACE CREATE k")
+    cluster.run(32_000)
+    assert client("KEYSPACE CREATE k") == OK
