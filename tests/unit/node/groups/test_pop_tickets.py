@@ -145,3 +145,20 @@ def test_pop_has_no_ticket_before_format_11():
     cluster = started(1, formats=Formats(1, 10))
     assert Client(cluster).pipeline("RPUSH q:l a", "BLPOP q:l 0") == [1, [b"q:l", b"a"]]
     assert not machine_of(cluster, 1).context.clients
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("node", [MEMBER, GATEWAY])
+def test_large_job_of_a_worker_that_has_left_does_not_block_later_pops(node):
+    cluster = queue_cluster("raft")
+    worker = Client(cluster, node)
+    assert worker(["RPUSH", "q:l", "a" * 4000, "b"]) == 2
+    cut_off_at_pop(cluster, node)
+    worker.send("BLPOP q:l 0")
+    assert worker.receive(within_ms=20) == []
+    del cluster.turned
+    cluster.hosts[node].client_input.on_disconnect(worker.connection)
+    cluster.run(7000)
+    cluster.cut = set()
+    cluster.run(2000)
+    assert Client(cluster, node)("BLPOP q:l 1") == [b"q:l", b"b"]

@@ -30,11 +30,17 @@ class PopTickets:
         assert finish is not None
         self._replica.serves_tickets = True
         request.pop_ticket = ticket
-        request.finish = lambda replies: finish([self._end_attempt(ticket, replies[0])])
 
-    def _end_attempt(self, ticket: tuple[bytes, int], reply: bytes) -> bytes:
+        def on_replies(replies: list[bytes]) -> list[bytes] | None:
+            request.finish = finish  # Leave no reference cycle.
+            return finish([self._end_attempt(request, ticket, replies[0])])
+
+        request.finish = on_replies
+
+    def _end_attempt(self, request: ClientRequest, ticket: tuple[bytes, int], reply: bytes) -> bytes:
         """Free a ticket's channel, and return the reply that counts for its pop."""
-        if reply != INDETERMINATE:  # Otherwise `LostPop` may still need the record.
+        is_lost = reply == INDETERMINATE and request.awaits_outcome(self._replica.context)
+        if not is_lost:  # Otherwise `LostPop` needs the record.
             self._pool.free_channel(ticket)
         if reply not in (FENCED, REPLY_NOT_STORED):
             return reply
