@@ -6,7 +6,7 @@ writes it in full.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Collection, Sequence
 
 import msgspec
@@ -18,6 +18,8 @@ WHOLE_GROUP = b"\0comity: all keys\0"
 """A lock on this name covers every key of the group. Commands such as FLUSHDB and DBSIZE take it."""
 MAX_KEPT_REPLY_BYTES = 4 << 20
 """The limit on the total size of `TxnTable.replies`."""
+MAX_ABANDONED = 10_000
+"""The limit on `TxnTable.abandoned`, which nothing clears where a tool or a follower replays the log."""
 
 
 class PreparedTxn(msgspec.Struct, array_like=True):
@@ -95,7 +97,7 @@ class TxnTable:
         self._readers: Counter[bytes] = Counter()
         self.locks_released = False
         self.blocked_coordinators: set[int] = set()
-        self.abandoned: list[tuple[TxnId, bool, bytes]] = []
+        self.abandoned: deque[tuple[TxnId, bool, bytes]] = deque(maxlen=MAX_ABANDONED)
         """The outcomes that recovery has dropped, as (transaction, whether it committed, its replies)."""
         if data:
             record = _decode(data)

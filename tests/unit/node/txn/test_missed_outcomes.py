@@ -6,10 +6,11 @@ from itertools import permutations
 
 import pytest
 from tests.support.memory_client import OK, Client
-from tests.unit.node.dispatch.test_blocking_anywhere import GATEWAY, Queues
-from tests.unit.node.txn.test_recovery import delay
+from tests.support.queue_cluster import GATEWAY, Queues
+from tests.support.slow_coordinator import delay
 
 from comity.node.txn.commit import coordinator
+from comity.store.state.txn_table import MAX_ABANDONED, TxnTable
 from comity.units import SECOND_NS
 
 pytestmark = pytest.mark.slow
@@ -70,3 +71,11 @@ def test_client_gets_its_reply_after_the_outcome_was_collected(monkeypatch, work
     cluster.cut = set()
     assert worker.receive(len(commands), within_ms=10_000)[len(commands) - 1 :] == [reply]
     assert admin.pipeline(*lengths) == [0, 1]
+
+
+def test_table_without_a_node_keeps_a_bounded_number_of_dropped_outcomes():
+    table = TxnTable()
+    for number in range(MAX_ABANDONED + 1):
+        table.record_outcome((1, 1, number), False, [1, 2], 0)
+        table.forget((1, 1, number), exactly=True)
+    assert len(table.abandoned) == MAX_ABANDONED

@@ -6,6 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 from tests.support.memory_client import Client, started
+from tests.support.slow_coordinator import delay
 
 from comity.node.groups.idempotency import InflightRequest
 from comity.node.groups.internal_requests import COMMAND_INFO_BY_NAME
@@ -15,23 +16,6 @@ from comity.node.runtime.errors import INDETERMINATE
 from comity.node.txn.commit import coordinator as coordinator_module
 from comity.protocols.two_phase import Step
 from comity.store.commands.two_phase import PREPARE
-
-
-def delay(coordinator, is_delayed):
-    """Hold back the requests that `is_delayed` selects, and return a function that sends them."""
-    send, held = coordinator._send, []
-
-    def hold(requests):
-        held.extend(filter(is_delayed, requests))
-        send([request for request in requests if not is_delayed(request)])
-
-    def resume():
-        coordinator._send = send
-        send(held)
-        coordinator._schedule()
-
-    coordinator._send = hold
-    return resume
 
 
 def tables(cluster):
