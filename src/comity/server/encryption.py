@@ -172,6 +172,8 @@ class DataKeys:
                 raise DataDirectoryError(
                     f"another rotation has just changed {self.path}", "run this command again"
                 )
+            if to:  # The old master key would still decrypt most of it. The write syncs the directory.
+                Path(self.path + DAMAGED_SUFFIX).unlink(missing_ok=True)
             self._keys[number] = secrets.token_bytes(KEY_BYTES)
             self._write(master_key)
         return number

@@ -34,3 +34,10 @@ def test_rotation_of_the_master_key_can_be_undone_and_repeated(running, tmp_path
         assert not running.restore_if_damaged()
         Path(running.path).write_bytes(original)
         assert not running.restore_if_damaged()
+
+
+def test_rotation_leaves_no_damaged_copy_for_the_old_master_key(running, tmp_path):
+    Path(running.path).write_bytes(Path(running.path).read_bytes()[1:])
+    assert running.restore_if_damaged()
+    DataKeys(str(tmp_path), "env:OLD", created=False).rotate("env:NEW")
+    assert [each.name for each in tmp_path.iterdir()] == ["keys.json"]
