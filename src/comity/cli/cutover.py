@@ -15,6 +15,7 @@ from typing import Annotated, Any
 import typer
 
 from comity.cli.errors import exit_on_error, fail
+from comity.cli.import_report import rejection_fields, rejection_line
 from comity.cli.options import AsJson
 from comity.cli.partial_import import name_unfinished
 from comity.cli.progress import pluralize
@@ -118,6 +119,7 @@ def _force_promotion(url: str, as_json: bool) -> None:
 
     from comity.ops.follow import standby
     from comity.ops.transfer.destination import open_target
+    from comity.ops.transfer.stored_rejections import MAX_LISTED
 
     try:
         with closing(open_target(url)) as target:
@@ -125,6 +127,7 @@ def _force_promotion(url: str, as_json: bool) -> None:
             try:  # Only now can the follower add no more keys.
                 target.limits.read_keyspaces()
                 target.unfinished.load()
+                rejections = target.stored_rejections.listed()
             except (redis.RedisError, OSError) as error:
                 raise CommandError(
                     f"promoted the standby, but did not check its values: {error}", 1
@@ -135,10 +138,16 @@ def _force_promotion(url: str, as_json: bool) -> None:
     held = f"had caught up to {_utc(as_of_ms)}, and may have parts of later changes"
     text = f"promoted the standby; it {held if as_of_ms else 'had not finished its first copy'}"
     keys = [{"database": number, "key": key.decode(errors="backslashreplace")} for number, key in unfinished]
-    typer.echo(json.dumps({"as_of_ms": as_of_ms, "incomplete_keys": keys}) if as_json else text)
+    fields = {"as_of_ms": as_of_ms, "incomplete_keys": keys, "rejected": [*map(rejection_fields, rejections)]}
+    typer.echo(json.dumps(fields) if as_json else text)
     typer.echo(FORCED_WARNING, err=True)
+    name_unfinished(unfinished)
+    for each in rejections:
+        typer.echo(rejection_line(each), err=True)
+    if rejections:
+        more = ", and possibly more" if len(rejections) >= MAX_LISTED else ""
+        raise CommandError(f"the standby accepts writes, but lacks what is listed above{more}", 1)
     if unfinished:
-        name_unfinished(unfinished)
         raise CommandError("the standby accepts writes, but first delete or rewrite the keys listed above", 1)
 
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 
-from comity.ops.transfer.report import NO_DATABASE, ImportReport
+from comity.ops.transfer.report import NO_DATABASE, ImportReport, Rejection
 
 MAX_JSON_REJECTIONS = 1000
 """The number of rejections that the JSON result lists. Standard error lists all of them."""
@@ -14,14 +14,22 @@ MAX_JSON_REJECTIONS = 1000
 
 def report_fields(report: ImportReport, seconds: float, dry_run: bool) -> dict[str, Any]:
     """Return the JSON result."""
-    listed = [
-        {"database": None if number == NO_DATABASE else number, "key": decode_key(key), "reason": reason}
-        for number, key, reason in islice(report.rejections(), MAX_JSON_REJECTIONS)
-    ]
+    listed = list(map(rejection_fields, islice(report.rejections(), MAX_JSON_REJECTIONS)))
     counts = {"refused": report.rejected_count, "different": len(report.different)}
     result = {"keys": report.keys, "seconds": round(seconds, 1), **counts, "changing": report.changing}
     skipped = sorted(report.skipped_databases)
     return {**result, "dry_run": dry_run, "skipped_databases": skipped, "rejected": listed}
+
+
+def rejection_fields(rejection: Rejection) -> dict[str, Any]:
+    """Return a rejection for a JSON result."""
+    number, key, reason = rejection
+    return {"database": None if number == NO_DATABASE else number, "key": decode_key(key), "reason": reason}
+
+
+def rejection_line(rejection: Rejection) -> str:
+    """Return a rejection as a line of text."""
+    return f"rejected: {key_label(rejection.database, rejection.key)}: {rejection.reason}"
 
 
 def has_all_arrived(report: ImportReport, database: int | None) -> bool:
@@ -33,8 +41,7 @@ def has_all_arrived(report: ImportReport, database: int | None) -> bool:
 
 def problem_lines(report: ImportReport) -> Iterator[str]:
     """Yield a line for everything that did not arrive, or may not have."""
-    for number, key, reason in report.rejections():
-        yield f"rejected: {key_label(number, key)}: {reason}"
+    yield from map(rejection_line, report.rejections())
     for number, key in report.different:
         yield f"differs from the source: {key_label(number, key)}"
     if report.skipped_databases:

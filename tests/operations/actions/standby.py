@@ -13,6 +13,8 @@ from tests.operations.sites import PATIENCE_S, Refused, Unavailable
 from tests.support.waiting import until
 
 HAS_ENDED = r"no `comity import --follow` is running"
+LACKS_DEFINITION = r"(?s)rejected: definition .*the standby accepts writes"
+"""A forced promotion can find the follower unable to mirror a recent change. The data is still checked."""
 
 
 class Standby:
@@ -79,7 +81,13 @@ def _finish(world, random, standby: Standby, *words) -> dict | None:
     for _ in range(10):
         try:
             result = world.tool(
-                random, *words, "--url", standby.site.url, "--json", steps=3, refusals=HAS_ENDED
+                random,
+                *words,
+                "--url",
+                standby.site.url,
+                "--json",
+                steps=3,
+                refusals=f"{LACKS_DEFINITION}|{HAS_ENDED}",
             )
         except Refused:
             if standby.is_promoted():

@@ -126,6 +126,7 @@ class LiveTarget:
                 raise CommandError(f"database {self.database} was only partly restored: {text}", 1)
         if events:
             raise BackupError(interference_text(events[0], has_unpinned_writes=False))
+        target.check_unpinned()
 
     def _copy(
         self,

@@ -109,7 +109,7 @@ class StandbyDuties(ClusterDuties):
         self._standby = Standby(self._call, name, replaces)
         target.greet(self._standby.handshake)
         self._standby.claim()
-        target.unfinished.is_stored = True
+        target.unfinished.is_stored = target.stored_rejections.is_stored = True
         self._outdated: set[int] = set()
 
     def _mirror(self, catalogue: Catalogue, is_due: bool) -> list[str]:

@@ -88,6 +88,8 @@ class Follower:
         self._duties = duties or Duties()
         self._sender = Sender(target, self._is_followed, owns_libraries=owns_libraries)
         self._position = Position()
+        self._reported_as_of_ms = 0
+        """The time up to which a standby has every change, or has a record that it lacks some."""
         self._sent_as_of_ms = 0
         """The destination has every write that was acknowledged before this time."""
         self._is_loaded = False
@@ -180,9 +182,11 @@ class Follower:
         if time.monotonic() >= self._check_at_s:
             self._check_destination()
         if self._is_complete:
-            self._target.unfinished.clear()
             self._sent_as_of_ms = max(self._sent_as_of_ms, position.as_of_ms)
-        self._duties.report(self._sent_as_of_ms)
+            if self._target.stored_rejections.replace(self._target.report):
+                self._target.unfinished.clear()
+                self._reported_as_of_ms = self._sent_as_of_ms
+        self._duties.report(self._reported_as_of_ms)
 
     def _is_followed(self, database: int, key: bytes) -> bool:
         return self._duties.is_followed(database, key) and not self._source.may_be_moving(database, key)

@@ -72,11 +72,11 @@ class ImportReport:
         """Record that a key was read back with another value than was written."""
         self.different.append((database, key))
 
-    def rejections(self) -> Iterator[Rejection]:
+    def rejections(self, max_count: int = -1) -> Iterator[Rejection]:
         """Yield the rejections, ordered by database, and by key unless there are very many."""
         if not self._has_rejections:
             return
-        rows = self._table.execute("SELECT * FROM rejected ORDER BY db")
+        rows = self._table.execute("SELECT * FROM rejected ORDER BY db LIMIT ?", (max_count,))
         while batch := rows.fetchmany(SORTED_REJECTIONS):
             yield from sorted(starmap(self._decrypted, batch))
 

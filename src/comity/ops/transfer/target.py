@@ -25,11 +25,12 @@ from comity.ops.transfer.payloads import (
     string_payload,
 )
 from comity.ops.transfer.pins import Pins
-from comity.ops.transfer.report import NO_DATABASE, ImportReport
+from comity.ops.transfer.report import NO_DATABASE, ImportReport, Rejection
 from comity.ops.transfer.sample import WrittenSample
 from comity.ops.transfer.servers import SourceServers
 from comity.ops.transfer.spool import Rewindable
 from comity.ops.transfer.staging import Staging, is_staged_name
+from comity.ops.transfer.stored_rejections import StoredRejections
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import TargetLinks, is_unknown
 from comity.ops.transfer.transactions import Transaction, results_of
@@ -92,6 +93,7 @@ class Target:
         self.limits = TargetLimits(self._links)
         self._writer = PipelinedWriter(self._links, self.limits, fences_all=restoring or waiting is not None)
         self.unfinished = self._writer.unfinished
+        self.stored_rejections = StoredRejections(self._writer.lists)
         self._staging = Staging(self._links, self.limits, self._writer)
         self._replicas = GossipReplicas(self._links, self.limits, self.report)
         self._is_following = waiting is not None
@@ -119,6 +121,10 @@ class Target:
         """Pin `only_database` now, instead of on first use. Return whether the cluster supports that."""
         self._database_error(self.only_database)
         return bool(self._links.pins.identities)
+
+    def check_unpinned(self) -> None:
+        """Raise `TargetReplacedError` if a database without a pin has been swapped."""
+        self._links.pins.check_unpinned(partial(self.call, 0))
 
     def read_keyspaces(self) -> None:
         """Learn of a keyspace that was created before the first write."""
@@ -429,6 +435,7 @@ class Target:
                 self.report.reject(NO_DATABASE, b"keyspace " + keyspace, reason)
         if self.dry_run:
             return
+        self.check_unpinned()
         self.report_evictions()
         if not self._is_following and self.has_lost_writes():
             reason = "it restarted or changed its masters, and may have lost keys; import again"
@@ -498,7 +505,8 @@ class Target:
             self._evictions.forget(self._number(database), key)
         if error:
             self.report.reject(database, key, error)
-            if self._is_following and keys and not self._database_error(database):
+            deletes = self._is_following and keys and not self._database_error(database)
+            if deletes and self.stored_rejections.add(Rejection(database, key, error)):
                 self._delete_now(self._number(database), key)
         else:
             self.unfinished.discard(self._number(database), key)

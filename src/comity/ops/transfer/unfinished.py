@@ -6,38 +6,22 @@ the list on the standby, where `comity promote --force` finds it after the follo
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from functools import cache
-from typing import Any
+from collections.abc import Iterable
 
 import msgspec
-import redis
 
-from comity.ops.transfer.connection import Command, is_error
-from comity.ops.transfer.target_limits import TargetLimits
-from comity.ops.transfer.target_links import TargetLinks
-from comity.store.state.probe_keys import make_probe_key
+from comity.ops.transfer.standby_lists import StandbyLists
 
+LIST_NAME = "unfinished values"
 Names = set[tuple[bytes, bytes]]
 """Keys, each after the name of its keyspace, which SWAPDB does not change."""
-
-
-@cache
-def _list_key() -> bytes:
-    """Return the hidden key in the keyspace `default` that stores the list."""
-    return make_probe_key(b"unfinished-values")
 
 
 class UnfinishedValues:
     """Databases have the destination's numbers. Only `discard` and `listed` may overlap a batch in flight."""
 
-    def __init__(
-        self,
-        links: TargetLinks,
-        limits: TargetLimits,
-        write: Callable[[int, bytes, Sequence[Command]], list[Any]],
-    ) -> None:
-        self._links, self._limits, self._write = links, limits, write
+    def __init__(self, lists: StandbyLists) -> None:
+        self._lists, self._limits = lists, lists.limits
         self.is_stored = False
         """Whether to keep the list in the destination."""
         self._names: Names = set()
@@ -70,23 +54,12 @@ class UnfinishedValues:
 
     def load(self) -> None:
         """Add the keys that the destination lists. Raise an error reply."""
-        commands = [(b"COMITY.CONSISTENCY", b"linearizable"), (b"GET", _list_key())]
-        _, reply = self._links.repeat(self._limits.database_of(b"default"), commands)
-        self._links.close()  # Other keyspaces may not have that level.
-        _require(reply)
-        self._stored = msgspec.msgpack.decode(reply, type=Names) if reply else set()
+        self._stored = msgspec.msgpack.decode(self._lists.read(LIST_NAME), type=Names)
         self._names |= self._stored
 
     def store(self) -> None:
         """Bring the destination's list up to date, if it has one. Raise an error reply."""
         if self._stored in (None, self._names):
             return
-        key = _list_key()
-        command = (b"SET", key, msgspec.msgpack.encode(self._names)) if self._names else (b"DEL", key)
-        _require(*self._write(self._limits.database_of(b"default"), key, [command]))
+        self._lists.write(LIST_NAME, self._names)
         self._stored = set(self._names)
-
-
-def _require(reply: Any) -> None:
-    if is_error(reply):
-        raise redis.ResponseError(f"cannot use the standby's list of unfinished values: {reply}")

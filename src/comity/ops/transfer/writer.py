@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 
 from comity.client.errors import reply_code
 from comity.ops.transfer.connection import Command, is_error
+from comity.ops.transfer.standby_lists import StandbyLists
 from comity.ops.transfer.target_limits import TargetLimits
 from comity.ops.transfer.target_links import Flight, TargetLinks, is_unknown
 from comity.ops.transfer.transactions import Transaction
@@ -55,7 +56,8 @@ class PipelinedWriter:
         """The size of `_batch`."""
         self._in_flight: tuple[list[Write], Flight] | None = None
         """The batch whose replies have not been read."""
-        self.unfinished = UnfinishedValues(links, limits, partial(self.run, repeatable=True))
+        self.lists = StandbyLists(links, limits, partial(self.run, repeatable=True))
+        self.unfinished = UnfinishedValues(self.lists)
         self._may_transact: bool | None = None
 
     def can_transact(self, database: int, key: bytes) -> bool:

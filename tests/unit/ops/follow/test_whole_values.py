@@ -81,7 +81,9 @@ class Site:
         """Return the exit code."""
         done = run_in_process("promote", "--force", "--json")
         if done.returncode:
-            assert json.loads(done.stdout)["incomplete_keys"] == [{"database": 0, "key": "k:s"}]
+            fields = json.loads(done.stdout)
+            named = fields["incomplete_keys"] + fields["rejected"]
+            assert {(each["database"], each["key"]) for each in named} == {(0, "k:s")}
             assert "k:s" in done.stderr
         assert self.client("SET open 1") == self.client("COMITY.WRITES BLOCK") == OK
         return done.returncode
@@ -192,3 +194,41 @@ def test_interrupted_import_names_the_keys_that_it_was_writing(monkeypatch, sour
             opened.flush()
     text = capsys.readouterr().err
     assert ("begun" in text, "finished" in text) == (True, False)
+
+
+def become_list(source, _target):
+    source.write("DEL", "k:s")
+    source.write("RPUSH", "k:s", "a")
+
+
+def test_forced_promotion_names_a_rejected_key_until_it_has_arrived(monkeypatch, source):
+    site = Site(monkeypatch, source, "KEYSPACE CREATE k REPLICATION gossip")
+    for commands in count():
+        is_cut = site.interrupt(become_list, commands)
+        assert (code := site.promote()) or site.value == site.old
+        if not is_cut:
+            break
+    assert (code, site.value) == (1, set())
+    site.interrupt(replace, None)
+    assert site.promote() == 0
+
+
+def test_standby_that_cannot_list_a_rejected_key_keeps_its_value(monkeypatch, source):
+    site = Site(monkeypatch, source, "KEYSPACE CREATE k REPLICATION gossip")
+
+    def change(source, opened):
+        assert site.client("ACL SETUSER default -set") == OK
+        become_list(source, opened)
+
+    site.interrupt(change, None)
+    assert site.value == site.old
+
+
+def test_list_of_rejections_is_bounded(monkeypatch, source):
+    site = Site(monkeypatch, source, "KEYSPACE CREATE k REPLICATION gossip")
+    for number in range(110):
+        source.write("RPUSH", f"k:{number}", "a")
+    site.interrupt(replace, None)
+    done = run_in_process("promote", "--force")
+    assert (done.returncode, done.stderr.count("rejected: ")) == (1, 100)
+    assert "possibly more" in done.stderr
