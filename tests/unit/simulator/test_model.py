@@ -9,7 +9,7 @@ from comity.simulator.model import allowed, search
 from comity.simulator.model.data import Stored
 from comity.simulator.model.history import ConnectionHistory, Exchange, RoundHistory
 from comity.simulator.model.search import Undecided, find_fault
-from comity.simulator.model.server import Model, Rules
+from comity.simulator.model.server import Model, Request, Rules
 
 OK, QUEUED, NULL = resp.OK, b"+QUEUED\r\n", b"$-1\r\n"
 UNKNOWN, REFUSED = b"-INDETERMINATE no answer\r\n", b"-CLUSTERDOWN no quorum\r\n"
@@ -145,3 +145,13 @@ def test_unexecuted_requests_do_not_exhaust_the_search(monkeypatch: pytest.Monke
     monkeypatch.setattr(search, "RETRY_FACTOR", 1)
     lost: list[list[Sent]] = [[(f"APPEND a {number}", None, 0, 0)] for number in range(3, 8)]
     assert fits([[("SET a 1", OK, 0, 5)], [("SET a 2", OK, 1, 9)], *lost], {"a": "1"}, allowed.FAULTS)
+
+
+@pytest.mark.parametrize(("start_ms", "replies"), [(1000, [1]), (1950, [1, 0]), (3000, [0])])
+def test_hash_expires_with_its_last_field_during_or_before_a_round(start_ms: int, replies: list[int]) -> None:
+    model, rules = Model(), Rules(1000, 1100, {}, False, frozenset(), {})
+    commands = [b"HSET h a 1".split(), b"HPEXPIREAT h 2000 FIELDS 1 a".split()]
+    data = next(model.outcomes(Request(commands, is_transaction=True), {}, rules)).writes
+    later = rules._replace(earliest_ms=start_ms, latest_ms=start_ms + 100)
+    outcomes = model.outcomes(Request([[b"EXISTS", b"h"]]), data, later)
+    assert [each.reply for each in outcomes] == list(map(resp.integer, replies))

@@ -246,11 +246,13 @@ class _Execution:
         store.put(name, value, stored.expires_ms)
         if stored.kind and value.kind.has_field_ttls and 0 < (value.metadata or 0) <= self._rules.latest_ms:
             store.set_protocol(2)
+            store.now_ms = 1  # HKEYS would hide the fields that expired before the round.
             for field in parse(execute(store, [b"HKEYS", name])).items:
                 (time,) = parse(execute(store, [b"HPEXPIRETIME", name, b"FIELDS", b"1", field.text])).items
                 if self._has_ended(int(time.text)):
                     execute(store, [b"HDEL", name, field.text])
                     self._written[key] = None
+            store.now_ms = self._rules.earliest_ms
         store.index = _WRITTEN
         self._states[key] = [Change.of(stored if store.cell(name) else None)]
 
