@@ -27,6 +27,7 @@ _TOOL_COMMANDS = frozenset(
         b"COMITY.VERDICT",
         b"COMITY.BACKUP",
         b"COMITY.DESTRUCTIVE",
+        b"COMITY.PIN",
     }
 )
 
