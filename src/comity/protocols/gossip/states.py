@@ -44,6 +44,10 @@ class States:
         """Return the CRDT join of a state and a delta."""
         return self.semantics.join(state, delta)
 
+    def apply(self, key: bytes, delta: bytes) -> None:
+        """Merge a valid delta, or a part of a peer's state, into a key."""
+        self.store(key, self.merge(self.get(key), delta))
+
     def store(self, key: bytes, state: bytes) -> None:
         """Write a key's new state, and update the tombstone index."""
         self.disk.put(CLIENT + key, state)
