@@ -61,6 +61,10 @@ REPORT_INTERVAL_NS = 200 * MILLISECOND_NS
 FULL_CHECK_INTERVAL_NS = 5000 * MILLISECOND_NS
 """How often all locally led groups are compared with their views, even without a catalogue change."""
 READ_RETRY_NS = 100 * MILLISECOND_NS
+CATALOGUE_WAIT_NS = 20 * READ_RETRY_NS
+"""Once a starting node knows a leader, it serves some keys. Commands on the others then wait this long for
+the catalogue, which allows for one lost read.
+"""
 STABLE_PEER_NS = 10_000 * MILLISECOND_NS
 """A peer must have been connected for this long before leadership is transferred to it."""
 
@@ -124,6 +128,7 @@ class CatalogueReconciler:
         self._members = Members(())
         self._startup_read_index = -1
         """The metadata log index that this node must apply to become ready; -1 until it is known."""
+        self._startup_leader = 0
         self._read_request_id = 0
         self._read_retry_ns = NEVER
         self._next_report_ns = NEVER
@@ -175,12 +180,16 @@ class CatalogueReconciler:
         if machine.catalogue[0] != self.metadata.version:
             self.adopt_catalogue()
         if not self.metadata.ready and 0 <= self._startup_read_index <= machine.applied:
-            self.metadata.ready = True
+            self.metadata.ready, self.admission.catalogue_due_ns = True, 0
             self.context.timers.invalidate(TimerId.CATALOGUE)
             first = definition.FIRST_GROUP_ID
             self.factory.erase_dropped_groups(range(first, first + self.metadata.catalogue.numbers))
             self.static_keyspaces.check_catalogue()
             self._update_routing(self.metadata.catalogue.keyspaces.values())
+        if not self.metadata.ready and (leader := self.router.default.leader) != self._startup_leader:
+            self._startup_leader = leader
+            waits = leader and self.config.minds_waiting_clients
+            self.admission.catalogue_due_ns = self.context.now_ns + CATALOGUE_WAIT_NS if waits else 0
         self.acl_lease.tick()
         if self.confirmed_version < self.metadata.version and self._old_requests_drained():
             self.confirmed_version = self.metadata.version

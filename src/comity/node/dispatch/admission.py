@@ -19,7 +19,7 @@ from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import STALE_EPOCH, GroupHandle
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime.context import NodeContext
-from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, STOPPING
+from comity.node.runtime.errors import DISK_STALLED, HELD, LOADING, LOADING_ERROR, STOPPING
 from comity.node.storage.health import DiskHealth
 from comity.store.command_table import unknown_command, wrong_arity
 from comity.store.commands.databases import names_database
@@ -37,6 +37,8 @@ class Admission:
     disk: DiskHealth
     access: AccessControl
     command_index: CommandIndex
+    catalogue_due_ns: int = 0
+    """Until this time, commands wait for a starting node's catalogue instead of failing with LOADING."""
 
     def batchable_command(self, connection: Connection, args: list[bytes]) -> CommandInfo | None:
         """Return a command's metadata if it is valid, permitted and can be batched with others, else None."""
@@ -123,7 +125,8 @@ class Admission:
         ):
             error = STOPPING
         elif group.closed_reason:
-            error = resp.error(group.closed_reason)
+            waits = group.closed_reason == LOADING_ERROR and context.now_ns < self.catalogue_due_ns
+            error = HELD if waits else resp.error(group.closed_reason)
         write = read = error or group.rejection()
         write = removal = write or group.write_rejection()
         if error is None and self.disk.problems:

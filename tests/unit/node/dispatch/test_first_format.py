@@ -1,12 +1,13 @@
-"""A new cluster holds its clients' commands until it has negotiated its format."""
+"""A starting node holds its clients' commands until it has the cluster's format and catalogue."""
 
 from __future__ import annotations
 
 import pytest
-from tests.support.memory_client import OK, Client
+from tests.support.memory_client import OK, Client, started
 from tests.support.memory_cluster import Cluster
 
 from comity.formats.versions import FIRST
+from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.runtime.config import NodeLimits
 from comity.units import MILLISECOND_NS
 
@@ -46,3 +47,18 @@ def test_node_without_a_majority_answers_probes_and_rejects_held_commands_at_the
     cluster.elect()
     assert client("EXEC").startswith("EXECABORT")
     assert client("DBSIZE") == 0
+
+
+@pytest.mark.parametrize("command", ["GET t:k", "MGET t:k other:k", "INCR other:k", "DBSIZE"])
+def test_restarted_node_that_has_served_one_key_serves_all(command, monkeypatch):
+    cluster = started()
+    assert Client(cluster)("KEYSPACE CREATE t") == OK
+    cluster.kill(3)
+    cluster.elect()
+    with monkeypatch.context() as patch:  # The answer to the node's first read of the catalogue is lost.
+        patch.setattr(CatalogueReconciler, "_on_read_index", lambda *_: None)
+        cluster.start(3)
+        client = Client(cluster, 3)
+        assert client("GET k") is None
+    assert not cluster.hosts[3].router.ready
+    assert not isinstance(client(command), str)
