@@ -21,7 +21,7 @@ groups:
         expr: "comity_stuck_replicas > 0"
         for: 30s
         annotations:
-          summary: "A replica cannot finish catching up, so its keyspace has one copy fewer. `comity status` gives the reason. Check that node's link, disk and log. On the sender, free disk space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. Otherwise write less."
+          summary: "A replica cannot finish catching up, so its keyspace has one copy fewer. `comity status` gives the reason. Check that node's link, disk and log. On the sender, free disk space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. If that does not help, reduce the write load."
       - alert: ComitySlowDisk
         expr: "(increase(comity_journal_sync_seconds_count[4m]) - ignoring (le) increase(comity_journal_sync_seconds_bucket{le='0.1024'}[4m])) >= 18 > 0.01 * increase(comity_journal_sync_seconds_count[4m])"
         for: 30s

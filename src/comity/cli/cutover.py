@@ -52,10 +52,10 @@ def cutover(
     url: Destination = "",
     status: Annotated[bool, typer.Option("--status", help="Only show the progress and lag.")] = False,
     writers_stopped: Annotated[
-        bool, typer.Option("--writers-stopped", help="Block nothing, because you have stopped the writers.")
+        bool, typer.Option("--writers-stopped", help="Skip the write block; the writers are stopped.")
     ] = False,
     force: Annotated[bool, typer.Option("--force", help="Cut over despite rejected keys.")] = False,
-    lift: Annotated[str, typer.Option(metavar="URL", help="Only lift this server's write block.")] = "",
+    lift: Annotated[str, typer.Option(metavar="URL", help="Lift this server's write block and exit.")] = "",
     master: Annotated[str, typer.Option(help="With --lift, the sentinel's master.")] = "",
     max_lag: Annotated[
         float | None,
@@ -99,7 +99,7 @@ def promote(
     pid: ProcessId = 0,
     as_json: AsJson = False,
 ) -> None:
-    """Promote a standby whose primary is lost, and say up to what time it has the data.
+    """Promote a standby whose primary is lost, and print how recent its data is.
 
     Run it where `import --follow --standby` runs. If the primary is alive, use `comity cutover`.
 
@@ -169,10 +169,11 @@ def _followers(url: str, pid: int) -> dict[Path, Marker]:
     if found := {path: each for path, each in found.items() if pid in (0, each.pid)}:
         return found
     if everyone:
-        raise CommandError(f"no such import is running; there is {_listed(everyone)}", 2)
+        raise CommandError(f"no such import is running; running imports: {_listed(everyone)}", 2)
     raise CommandError(
         "no `comity import --follow` is running as this user on this machine. "
-        "If one ended before its cutover, start it again; only `comity promote --force` needs none",
+        "If one ended before its cutover, start it again. "
+        "To promote a standby without its import, run `comity promote --force`",
         2,
     )
 
@@ -240,7 +241,7 @@ def _finish(command: str, followers: dict[Path, Marker], request: dict[str, Any]
     if not result["complete"]:
         fail(
             command,
-            "not everything arrived, and the import has ended; its output lists all that is missing",
+            "the import has ended without copying all data; its output lists what is missing",
             1,
         )
 

@@ -25,7 +25,7 @@ PROGRESS_INTERVAL_S = 10.0
 
 def diff(
     a: Annotated[str, typer.Argument(metavar="A", help="The URL of a server, a sentinel or a cluster node.")],
-    b: Annotated[str, typer.Argument(metavar="B", help="The URL of the other one.")],
+    b: Annotated[str, typer.Argument(metavar="B", help="The URL of the server to compare with A.")],
     match: Annotated[str, typer.Option(help="Compare only keys that match this glob pattern.")] = "*",
     database: Annotated[
         int | None, typer.Option(min=0, help="Compare only this database. A number in a URL overrides it.")

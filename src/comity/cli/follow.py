@@ -127,8 +127,11 @@ def _objection(report: ImportReport, database: int | None) -> str:
     lines = list(islice(problem_lines(report), MAX_FORWARDED_PROBLEMS))
     if report.rejected_count > len(lines):
         lines.append(f"and {report.rejected_count - len(lines):,} more; `comity import --dry-run` lists keys")
-    advice = "Fix that, and restart the import if it is still listed. Or pass --force to cut over without it."
-    return "\n".join(["not everything would arrive", *lines, advice])
+    advice = (
+        "Fix these problems, and restart the import if they are still listed. "
+        "To cut over without this data, pass --force."
+    )
+    return "\n".join(["the destination would lack some data", *lines, advice])
 
 
 def _tell(text: str) -> None:
@@ -212,7 +215,7 @@ def _check_destination(
     if has_keys and is_source_empty:
         raise CommandError(
             f"the source is empty, so --follow would delete the keys of {url}; the source comes first, "
-            "and --url names the destination. If they are right, delete those keys yourself",
+            "and --url names the destination. If both are correct, delete those keys yourself",
             2,
         )
     if has_keys and was_cut_over:

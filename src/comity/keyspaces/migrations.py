@@ -83,7 +83,7 @@ def with_desired_state(catalogue: Catalogue, name: str, wanted: DesiredState) ->
     swapping = catalogue.swap is not None and 0 in (catalogue.swap.first, catalogue.swap.second)
     if name != DEFAULT and not is_database_keyspace(name) and (swapping or 0 in catalogue.databases):
         raise KeyspaceError(
-            "named keyspaces take their keys from `default`, which SWAPDB has taken out of database 0: swap "
+            "named keyspaces need the keyspace `default` in database 0, but SWAPDB has moved it: swap "
             "it back first"
         )
     # A keyspace dropped with KEEP counts, because its groups still exist. It can be created again and then

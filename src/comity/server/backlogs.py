@@ -374,7 +374,7 @@ class Backlogs:
             has_stopped, _, size = ranks[worst]
             if total <= (limit if has_stopped or is_overdue else limit + self.bounds.output_bytes):
                 break
-            self._drop(worst, f"the replies of all clients exceed bounds.output_bytes with {total} bytes")
+            self._drop(worst, f"the replies of all clients ({total} bytes) exceed bounds.output_bytes")
             total -= size
         self._checked_reply_bytes, self._added_reply_bytes = total, 0
         if total > limit or room.is_full or room.waiting:

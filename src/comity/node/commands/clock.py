@@ -34,7 +34,7 @@ class ClockCommands(Commands):
     def __post_init__(self) -> None:
         self.declare(
             NodeCommand("COMITY.RESETCLOCK [seconds]", -1, ADMIN_FLAGS, self._reset, "comity", "7.0.0",
-                "Propose a clock reset for each log that is ahead and led here; return the count",
+                "Propose a reset of each log clock that is ahead, where this node leads; return the count",
                 complexity="O(N) in the number of keys that expire within the given seconds"),
         )  # fmt: skip
 

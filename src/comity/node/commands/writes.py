@@ -66,11 +66,11 @@ class WriteCommands(Commands):
             subcommand("COMITY.WRITES CLAIM token source-name [source-id]", -4, ADMIN_FLAGS, self._claim,
                 "7.0.0", "Make the cluster a standby, to which only the follower with this token may write"),
             subcommand("COMITY.WRITES FOLLOW token", 3, _FOLLOWER_FLAGS, self._follow, "7.0.0",
-                "Mark this connection as a follower's"),
+                "Let this connection write to a standby as its follower"),
             subcommand("COMITY.WRITES REPORT token unix-time-milliseconds", 4, _FOLLOWER_FLAGS, self._report,
-                "7.0.0", "Record up to what time the standby has its source's data"),
+                "7.0.0", "Record how recent the standby's data is"),
             subcommand("COMITY.WRITES PROMOTE [token unix-time-milliseconds]", -2, ADMIN_FLAGS, self._promote,
-                "7.0.0", "Open a standby to all writers but its follower"),
+                "7.0.0", "Make a standby writable, and reject further writes from its follower"),
             subcommand("COMITY.WRITES HELP", 2, "loading stale", None, "7.0.0", "List the subcommands"),
         )  # fmt: skip
 

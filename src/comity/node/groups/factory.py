@@ -88,7 +88,7 @@ class ReplicaFactory:
         protocol = self.protocols[keyspace.replication]
         if not isinstance(protocol, Protocol) or protocol.views:
             raise ValueError(
-                f"keyspace {name} cannot be {keyspace.replication} from the start; create it with KEYSPACE"
+                f"the static keyspace {name} cannot use {keyspace.replication}; use KEYSPACE CREATE"
             )
         known = tuple(sorted(self.config.members))
         voters = () if self.config.joining else tuple(sorted(member.node for member in known))

@@ -352,7 +352,8 @@ RULES = (
         "catch-up-stuck",
         "A replica cannot finish catching up, so its keyspace has one copy fewer.",
         "`comity status` gives the reason. Check that node's link, disk and log. On the sender, free disk "
-        "space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. Otherwise write less.",
+        "space, or raise `bounds.backlog_bytes` or `bounds.transfer_rate_bytes`. If that does not help, "
+        "reduce the write load.",
         "comity_stuck_replicas > 0",
         stuck_replicas,
         30,

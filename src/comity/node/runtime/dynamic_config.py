@@ -427,8 +427,8 @@ SETTINGS = {
     "comity-outage": Setting(
         "error",
         one_of("error", "wait"),
-        "What clients get while a shard is unavailable: `error` replies, or with `wait` silence for up to a "
-        "minute and then a closed connection.",
+        "What clients get while a shard is unavailable. `error` sends error replies. `wait` holds their "
+        "commands for up to a minute, and then closes the connection.",
         per_node=True,
         since=WITH_CONNECTION_SETTINGS,
     ),

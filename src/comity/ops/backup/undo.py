@@ -174,7 +174,7 @@ class Undo:
             reason = f"it had keys of keyspace {quoted(min(written)[:-1])}, which was created since"
         else:
             return
-        advice = "to replace that, select it with " + (
+        advice = "to replace that data, select it with " + (
             "--keyspace" if key_prefix(part.keyspace) else "--database"
         )
         raise CommandError(f"{part.label}: {reason}, and has other data now; {advice}", 1)

@@ -80,8 +80,8 @@ class RdbFile:
             is_old = self._flavor.is_old
             others, prefix = (f"{version} and later", "") if is_old else (f"before {version}", "old-")
             found.append(
-                f"the stream {repr(self._ambiguous_stream[:100])[1:]} has a value of a length whose encoding "
-                f"has changed, and would crash {name} {others}; for those, use "
+                f"the stream {repr(self._ambiguous_stream[:100])[1:]} has a value whose encoding differs "
+                f"between versions, and would crash {name} {others}; for those, use "
                 f"`comity export --flavor {prefix}{name.lower()}`"
             )
         return found

@@ -180,7 +180,7 @@ class Sender:
         if denial and self._owns_libraries:
             number = info_fields(target.call(0, b"INFO", b"memory")).get("number_of_libraries")
             if number is None or int(number) > len(libraries):
-                reason = f"it may have some that the source lacks, and does not list them: {denial}"
+                reason = f"they cannot be listed, so some that the source lacks may remain: {denial}"
                 target.report.reject(NO_DATABASE, UNLISTED_LIBRARIES, reason)
 
     def _delete_unlisted(self, libraries: dict[bytes, bytes]) -> None:

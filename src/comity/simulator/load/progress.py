@@ -73,7 +73,9 @@ class ProgressChecks:
             self._other_observer(source, target, sent_ns, arrival_ns, envelopes)
         if arrival_ns - sent_ns > MAX_LINK_DELAY_NS:
             delay_ms = (arrival_ns - sent_ns) // MILLISECOND_NS
-            self._fail("backlog", f"the link from node {source} to {target} queues {delay_ms} ms", source)
+            self._fail(
+                "backlog", f"the link from node {source} to {target} has {delay_ms} ms of data queued", source
+            )
         for _, _, body in envelopes:
             for serial, size in VALUE_LABEL.findall(body):
                 if (source, target, serial) in self._sent_values:
@@ -114,7 +116,9 @@ class ProgressChecks:
     def check_traffic(self) -> None:
         """Check that few values have crossed a link twice, unless a fault has made that necessary."""
         if not self._faults and self._repeated_bytes > MAX_REPEATED_SHARE * self._first_bytes:
-            self._fail("resends", f"{self._first_bytes} bytes were sent, and {self._repeated_bytes} again")
+            self._fail(
+                "resends", f"{self._first_bytes} bytes were sent, and {self._repeated_bytes} were resent"
+            )
 
     def _hosts(self) -> list[Host]:
         return [process.host for process in self._cluster.processes.values() if process.host]

@@ -81,7 +81,7 @@ def _stuck_reason(peer: Progress, now_ns: int) -> str:
     if peer.was_outrun:
         return "its backlog outgrew the limit, so the transfer started again"
     if (transfer := peer.transfer) is None:
-        return "writes arrive faster than it takes them" if peer.pace.is_losing(now_ns) else ""
+        return "writes arrive faster than it can copy them" if peer.pace.is_losing(now_ns) else ""
     return "it accepts no data" if transfer.retry_ns >= MAX_BACKOFF_FACTOR * transfer.min_retry_ns else ""
 
 
