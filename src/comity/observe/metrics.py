@@ -26,7 +26,8 @@ LEADER_ROLES = frozenset({"leader", "primary", "head"})
 ERROR_CODES = (
     "BADCURSOR", "BUSY", "BUSYGROUP", "BUSYKEY", "CLUSTERDOWN", "CROSSSLOT", "ERR", "EXECABORT", "FAILED",
     "INDETERMINATE", "INVALIDOBJ", "LOADING", "MISCONF", "MOVED", "NOAUTH", "NOGROUP", "NOPERM", "NOPROTO",
-    "NOQUORUM", "NOSCRIPT", "NOTBUSY", "OOM", "REPLACED", "TRYAGAIN", "UNBLOCKED", "WRONGPASS", "WRONGTYPE",
+    "NOQUORUM", "NOSCRIPT", "NOTBUSY", "OOM", "READONLY", "REPLACED", "TRYAGAIN", "UNBLOCKED", "WRONGPASS",
+    "WRONGTYPE",
 )
 # fmt: on
 """The error codes whose counters start at 0. `rate` misses the events that create a series."""
