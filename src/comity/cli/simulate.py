@@ -207,8 +207,9 @@ def simulate(
     plan = simulations.plan(nodes or 0, int(seconds * 1000), rate, mutant)
     plan = simulations.with_byzantine_nodes(plan, byzantine, tuple(filter(None, lies.split(","))))
     if only and not plan.can_generate:
+        modes = "raft, chain or primary-backup" if load or change_feed or search else "a built-in mode"
         simulations.usage_error(
-            f"{only} requires raft, chain or primary-backup, and cannot be combined with --mutant, "
+            f"{only} requires {modes}, and cannot be combined with --mutant, "
             "--byzantine, --topology or --schedule"
         )
     if seed is not None:

@@ -16,6 +16,7 @@ from comity.simulator.errors import Violation
 from comity.simulator.faults.storage_swarm import with_storage_swarm
 from comity.simulator.generate import case_of, mutant_case, run_case, with_liars
 from comity.simulator.load.plan import load_case
+from comity.simulator.modes.plan import MODES, mode_case
 from comity.simulator.mutants import mutant_named
 from comity.simulator.mutants.crashes import CRASH
 from comity.simulator.plugins import include
@@ -80,7 +81,8 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     def can_generate(self) -> bool:
         """Whether the generated and the load workload suit the protocol and the other parameters."""
         is_fixed = self.source or self.mutant or self.liars or self.choice.story or self.choice.topology
-        return self.protocol in PROTOCOLS and not is_fixed
+        needs_log = self.feeds or self.searches or self.load == "only"
+        return self.protocol in (PROTOCOLS if needs_log else PROTOCOLS + MODES) and not is_fixed
 
     @property
     def trial(self) -> Trial:
@@ -109,7 +111,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 case = _with_optional_features(case)
             return self.choice.applied(with_liars(case, self.liars, self.lies))
         case = self.choice.applied(mutant_case(mutant_named(self.mutant), seed))
-        case = with_suitable_faults(case) if case.rounds else case
+        case = with_suitable_faults(case) if case.rounds and case.protocol in PROTOCOLS else case
         return case if self.bug else msgspec.structs.replace(case, mutant="")
 
     def generated_case(self, seed: int) -> Case:
@@ -117,20 +119,27 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         allowed, without = self.choice.only, self.choice.without
         may_upgrade = "upgrade" not in without and (allowed is None or "upgrade" in allowed)
         mixed = self.mixed if may_upgrade else None
+        if self.protocol in MODES:
+            return self._with_allowed_faults(mode_case(seed, self.protocol, self.duration_ms, mixed))
         case = generated_case(seed, self.protocol, self.duration_ms, mixed, self.feeds, self.searches)
         return with_suitable_faults(self.choice.applied(with_slow_hardware(with_deployment(case))))
 
     def load_case(self, seed: int) -> Case:
-        """Return the load part of `seed`. The user's choice can remove its faults, but adds none."""
-        case, allowed = load_case(seed, self.protocol), self.choice.only
-        faults = (fault for fault in case.faults if allowed is None or fault.kind in allowed)
-        return msgspec.structs.replace(
-            case, faults=tuple(fault for fault in faults if fault.kind not in self.choice.without)
+        """Return the load part of `seed`."""
+        return self._with_allowed_faults(load_case(seed, self.protocol))
+
+    def _with_allowed_faults(self, case: Case) -> Case:
+        """Remove the faults that the user's choice excludes, but add none."""
+        kinds, allowed = (
+            {"loss", "duplicate", "reorder", *(each.kind for each in case.faults)},
+            self.choice.only,
         )
+        excluded = set() if allowed is None else kinds - allowed
+        return Choice(without=self.choice.without | excluded).applied(case)
 
     def further_cases(self, seed: int) -> Iterator[Case]:
         """Yield the parts of `seed` that run after `case`."""
-        if not self.can_generate or self.load == "only":
+        if not self.can_generate or self.protocol in MODES or self.load == "only":
             return
         if self.generated == "also":
             yield self.generated_case(seed)

@@ -19,6 +19,8 @@ from comity.simulator.faults.mixed_versions import with_rolling_upgrade
 from comity.simulator.faults.write_bursts import plan_write_bursts
 from comity.simulator.load.plan import load_case
 from comity.simulator.load.simulation import LoadSimulation
+from comity.simulator.modes.plan import MODES, mode_case
+from comity.simulator.modes.simulation import ByzantineModeSimulation, ModeSimulation
 from comity.simulator.mutants import Mutant, inserted, mutant_named
 from comity.simulator.mutants.crashes import blame_crash, noting_crashes
 from comity.simulator.mutants.mutation import patched_attributes
@@ -144,6 +146,8 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     """Generate the case for a mutant and seed, using the mutant's own fault plan if it has one."""
     if mutant.load:
         return msgspec.structs.replace(load_case(seed, mutant.protocol, mutant.load), mutant=mutant.name)
+    if mutant.generated and mutant.protocol in MODES:
+        return msgspec.structs.replace(mode_case(seed, mutant.protocol), mutant=mutant.name)
     if mutant.generated:
         case = generated_case(seed, mutant.protocol, feeds=mutant.feeds, searches=mutant.searches)
         return msgspec.structs.replace(case, mutant=mutant.name)
@@ -169,17 +173,27 @@ def mutant_case(mutant: Mutant, seed: int) -> Case:
     return msgspec.structs.replace(with_liars(case, bool(mutant.lies), mutant.lies), mutant=mutant.name)
 
 
+def _simulation_type(case: Case) -> type[Simulation]:
+    if trial_of(case.protocol).chartered:
+        return ByzantineModeSimulation if case.rounds else ByzantineSimulation
+    if case.rounds:
+        return ModeSimulation if case.protocol in MODES else RoundsSimulation
+    return LoadSimulation if case.load else Simulation
+
+
 def run_case(case: Case, attach: Callable[[Simulation], None] | None = None) -> Result:
     """Run a case, inserting its mutant if it names one. `attach` is called with the simulation before it
     starts.
     """
     include(case.source)
     crashes: list[str] = []
-    patches = replacements_for(case.settings.thresholds) + (() if case.rounds else IDEAL_SIGNATURE_PATCHES)
+    kind = _simulation_type(case)
+    patches = replacements_for(case.settings.thresholds) + (
+        () if kind is RoundsSimulation else IDEAL_SIGNATURE_PATCHES
+    )
     mutant = noting_crashes(mutant_named(case.mutant), crashes) if case.mutant else None
     with patched_attributes(patches), inserted(mutant):
-        ordinary = ByzantineSimulation if trial_of(case.protocol).chartered else Simulation
-        simulation = (RoundsSimulation if case.rounds else LoadSimulation if case.load else ordinary)(case)
+        simulation = kind(case)
         if attach is not None:
             attach(simulation)
         result = simulation.run()

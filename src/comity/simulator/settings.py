@@ -199,6 +199,8 @@ class Session(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """For such a session, a part of its last reply in the notation of `generated.replies`."""
     moves: bool = False
     """Whether each step goes to the next node on a new connection, as behind a load balancer."""
+    level: str = ""
+    """In `modes`, the consistency level. A session continues the previous round's at its place and level."""
 
 
 class Round(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -62,7 +62,7 @@ def charter_of(case: Case) -> Charter:
     If the case has ordinary (non-BFT) clients, only honest replicas accept them. A Byzantine replica that
     accepted them could issue valid writes of its own, which no client history would contain.
     """
-    stock = not all(client.doubts for client in case.clients)
+    stock = bool(case.rounds) or not all(client.doubts for client in case.clients)
     replicas = {
         node: Replica(
             _public_key_of(signing_key_of(node)),
@@ -79,7 +79,7 @@ def charter_of(case: Case) -> Charter:
             operator=_public_key_of(signing_key_of("operator")),
             replicas=replicas,
             clients={"client": _public_key_of(signing_key_of("client"))},
-            options=SMALL_LOG_OPTIONS,
+            options=ByzantineOptions(**case.settings.options) if case.rounds else SMALL_LOG_OPTIONS,
         )
         .in_format(SUPPORTED.newest if case.seed % 3 == 2 else ORIGINAL_FORMAT)
         .signed(signing_key_of("operator"))

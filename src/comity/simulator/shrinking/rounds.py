@@ -63,6 +63,17 @@ def simpler_steps(case: Case, result: Result) -> Iterator[Case]:
                 )
 
 
+def fewer_steps(case: Case, result: Result) -> Iterator[Case]:
+    """Remove steps of each session. The others keep their words, so that written values stay unique."""
+    for at, each in enumerate(case.rounds):
+        for place, session in enumerate(each.sessions):
+            for steps in _fewer(session.steps):
+                changed = replace(session, steps=steps)
+                yield _with_round(
+                    case, at, sessions=(*each.sessions[:place], changed, *each.sessions[place + 1 :])
+                )
+
+
 def less_setup(case: Case, result: Result) -> Iterator[Case]:
     """Remove what the operator does. SCRIPT LOAD stays, because the model expects the script to be cached."""
     for at, each in enumerate(case.rounds):

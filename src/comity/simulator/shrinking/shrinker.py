@@ -11,6 +11,7 @@ import msgspec
 
 from comity.simulator.errors import Violation
 from comity.simulator.generate import run_case
+from comity.simulator.modes.plan import MODES
 from comity.simulator.settings import Case
 from comity.simulator.shrinking import load, reductions, rounds
 from comity.simulator.simulation import Result, Simulation
@@ -141,7 +142,10 @@ class _Shrinker:
             before = self.case
             self._apply(rounds.fewer_rounds)
             self._minimise_list("faults")
-            self._apply(rounds.fewer_sessions, rounds.simpler_steps, rounds.less_setup)
+            if self.case.protocol in MODES:
+                self._apply(rounds.fewer_sessions, rounds.fewer_steps)
+            else:
+                self._apply(rounds.fewer_sessions, rounds.simpler_steps, rounds.less_setup)
             self._apply(rounds.fewer_thresholds, reductions.milder_settings)
 
     def _spend_run(self) -> None:

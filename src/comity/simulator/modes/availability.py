@@ -1,0 +1,55 @@
+"""Works out from a keyspace's `Guarantees` which requests a node must serve during the present faults."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from comity.keyspaces.options import guarantees_of
+from comity.protocols.quorum.placement import preference
+from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, STAND_INS, Guarantees
+from comity.simulator.runtime.cluster import Cluster
+from comity.simulator.sim_profiles import NAME
+
+
+class Shard(NamedTuple):
+    """The shard of a key: its group, what EXPLAIN says of it, its nodes, and those that store the key."""
+
+    number: int
+    guarantees: Guarantees
+    nodes: tuple[int, ...]
+    holders: tuple[int, ...]
+
+    def must_serve(self, side: set[int], level: str, *, writes: bool) -> bool:
+        """Return whether a request must succeed where only the nodes of `side` can be reached."""
+        service = self.guarantees.at(level)
+        place = service.writes if writes else service.reads
+        present = len(side.intersection(self.nodes if place == STAND_INS else self.holders))
+        if place == STAND_INS and not writes and side.isdisjoint(self.holders):
+            return False
+        if place in (QUORUM, KNOWN, STAND_INS):
+            return present >= (service.write_quorum if writes else service.read_quorum)
+        return present > (0 if place == ANYWHERE else len(self.holders) // 2)
+
+
+def shard_of(cluster: Cluster, key: str) -> Shard:
+    """Return the shard of a key in a cluster at rest."""
+    mode, options, nodes = cluster.case.protocol, cluster.case.settings.options, tuple(cluster.processes)
+    number = 0
+    if not cluster.trial.chartered:
+        host = cluster.processes[1].host
+        assert host is not None
+        number = host.router.tables[0].route_key(key.encode()).number
+        group = next(each for each in host.metadata_group.catalogue.groups_of(NAME) if each.number == number)
+        mode, options, nodes = group.replication, group.options, group.nodes
+    guarantees = guarantees_of(cluster.protocols[mode], options, len(nodes))
+    assert guarantees is not None
+    return Shard(number, guarantees, nodes, preference(key.encode(), nodes)[: guarantees.holders or None])
+
+
+def sides_of(cluster: Cluster) -> dict[int, set[int]]:
+    """Return, for each running node, the running nodes that it can reach, including itself."""
+    running = [node for node, process in cluster.processes.items() if process.listening]
+    links = cluster.network.links
+    return {
+        node: {each for each in running if each == node or not links[node, each].cuts} for node in running
+    }

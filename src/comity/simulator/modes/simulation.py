@@ -1,0 +1,280 @@
+"""Runs the rounds of a case in one of `plan.MODES`.
+
+A round's clients run while its faults strike. With the lasting faults still in place, each node must then
+serve what the guarantees promise. The next round begins as soon as the faults end, so that its own faults
+strike the recovery. After a round without faults or with a change of the keyspace, the cluster comes to rest,
+and all nodes must return the same data.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from comity.checkers import Recorder
+from comity.keyspaces.options import LEVELS
+from comity.protocols.quorum.options import QuorumOptions
+from comity.replica import LINEARIZABLE, SeededRng
+from comity.simulator.byzantine.simulation import ByzantineSimulation
+from comity.simulator.errors import Violation, ViolationFound
+from comity.simulator.generated.steps import Pipeline, Step, command, wire
+from comity.simulator.modes.availability import Shard, shard_of, sides_of
+from comity.simulator.modes.calls import CART, PREFIX, Call, registers_of
+from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history
+from comity.simulator.modes.client import SessionClient
+from comity.simulator.modes.plan import LASTING_MS, ROUND_MS
+from comity.simulator.rounds.client import GeneratedClient
+from comity.simulator.settings import Case, Fault, Round, Session
+from comity.simulator.simulation import Result, Simulation
+from comity.units import MILLISECOND_NS, SECOND_NS
+
+POLL_NS = 50 * MILLISECOND_NS
+GRACE_NS = 5 * SECOND_NS
+"""The time, beyond the promised failover, in which a node must notice dead links and serve again."""
+CLOCK_SKEW_NS = 300 * MILLISECOND_NS
+"""A rest is longer than the skew of the clocks, so that later writes have later timestamps."""
+CHANGE_NS = 4 * SECOND_NS
+"""How long clients wait for a migration during a fault, which may block it."""
+PROBE_KEYS = tuple(f"{PREFIX}probe{number}" for number in range(4))
+_READ_AFTER = {"SET": ("GET", 2), "INCR": ("GET", 2), "HSET": ("HGET", 3), "SADD": ("SISMEMBER", 3)}
+"""For a write, the command that reads it back, and the number of that command's words."""
+
+
+class ModeSimulation(Simulation):
+    """Runs a case of `plan.mode_case`."""
+
+    def __init__(self, case: Case) -> None:
+        super().__init__(case)
+        options = case.settings.options
+        has_siblings = options.get("conflicts") == "siblings"
+        self.ledger = Ledger(QuorumOptions(**options).max_siblings if has_siblings else 0)
+        if 0 < options.get("n", 0) < case.nodes:  # The nodes hold different keys, so their digests differ.
+            self.cluster.trial = replace(self.cluster.trial, converges=False)
+        self._stream = SeededRng(case.seed, "probes")
+        self._session_clients: dict[tuple[int, str], SessionClient] = {}
+        self._layouts: list[dict[str, Shard]] = []
+        """For each rest, the shards of the probe keys and the registers."""
+        self._is_at_rest = False
+        self._rounds = 0
+
+    def _prepare(self) -> None:
+        """Do nothing: the first round creates the keyspace."""
+
+    def _start(self) -> None:
+        self.nemesis.heal()
+        self._prepare()
+        self._wait_until(self._rest_blocker)
+        for step in self.case.rounds[0].setup:
+            if (reply := self._administer(step))[:1] == b"-":
+                raise ViolationFound("reply", f"the keyspace was not created: {reply!r}")
+        self._rest()
+        self.began_ns = self.world.now_ns
+        for plan in (replace(self.case.rounds[0], setup=()), *self.case.rounds[1:]):
+            self._rounds += 1
+            self._run_round(
+                plan, [each for each in self.case.faults if 0 <= each.at_ms - plan.at_ms < ROUND_MS]
+            )
+
+    def _recover(self) -> None:
+        self._rest()
+
+    def _run_round(self, plan: Round, faults: list[Fault]) -> None:
+        steps = [*plan.setup, *(step for session in plan.sessions for step in session.steps)]
+        changes_keyspace = any(words[0] == b"KEYSPACE" for step in steps for words in wire(step))
+        if plan.setup:
+            self._rest()
+        is_calm = self._is_at_rest and not (faults or changes_keyspace)
+        self._is_at_rest, first_call = False, len(self.ledger.calls)
+        end_ns = self._inject(faults, plan.at_ms)
+        for step in plan.setup:
+            self._change_during_fault(step)
+        clients = [self._start_client(plan, number) for number in range(len(plan.sessions))]
+        self._await_clients(clients)
+        self.world.run_until(max(end_ns, self.world.now_ns))
+        if is_calm:
+            _require_success(self.ledger.calls[first_call:])
+        elif not changes_keyspace:
+            self._check_availability()
+        self.nemesis.heal()
+        if changes_keyspace or not faults:
+            self._rest()
+
+    def _inject(self, faults: list[Fault], round_ms: int) -> int:
+        """Schedule a round's faults, and return the time from which only the lasting ones remain."""
+        network, settings, end_ns = self.cluster.network, self.case.settings, 0
+        if faults:
+            self.cluster.healed = False
+            network.loss, network.duplicate, network.reorder = (
+                settings.loss,
+                settings.duplicate,
+                settings.reorder,
+            )
+        for fault in faults:
+            at_ns = self.world.now_ns + round((fault.at_ms - round_ms) * MILLISECOND_NS)
+            self.world.at(at_ns, self.nemesis.inject, fault)
+            end_ns = max(end_ns, at_ns + fault.duration_ms % LASTING_MS * MILLISECOND_NS + POLL_NS)
+        return end_ns
+
+    # -- clients
+
+    def _start_client(self, plan: Round, number: int) -> SessionClient | GeneratedClient:
+        session, pause_ns = plan.sessions[number], plan.pause_ms * MILLISECOND_NS
+        stream = SeededRng(self.case.seed, f"client {plan.at_ms} {number}")
+        if not session.is_checked:
+            return GeneratedClient(self.cluster, number, session, stream, pause_ns)
+        new = SessionClient(self.cluster, session.level, self.ledger.calls)
+        client = self._session_clients.setdefault((number, session.level), new)
+        client.start(session, stream, pause_ns)
+        return client
+
+    def _await_clients(self, clients: Sequence[SessionClient | GeneratedClient]) -> None:
+        self._wait_until(
+            lambda: next((f"node {each.node} does not reply" for each in clients if not each.is_done), None)
+        )
+        for client in clients:
+            if client not in self._session_clients.values():
+                client.close()
+
+    def _ask(self, requests: Sequence[tuple[int, str, Step]]) -> list[Call]:
+        """Send each step to its node at its level, all at once and each in a new session."""
+        clients = [SessionClient(self.cluster, level, self.ledger.calls) for _, level, _ in requests]
+        for client, (node, _, step) in zip(clients, requests, strict=True):
+            client.start(Session(node=node, steps=(step,)), self._stream)
+        self._await_clients(clients)
+        return [call for client in clients for call in client.latest]
+
+    def _administer(self, step: Step) -> bytes:
+        operator = GeneratedClient(self.cluster, 0, Session(node=1, steps=(step,)), self._stream, 0)
+        self._await_clients([operator])
+        return operator.histories[0].exchanges[-1].reply or b"-"
+
+    def _change_during_fault(self, step: Step) -> None:
+        end_ns = self.world.now_ns + CHANGE_NS
+        while self._administer(step)[:1] == b"-" and self.world.now_ns < end_ns:
+            self.world.run_until(self.world.now_ns + 5 * POLL_NS)
+        while (host := self.cluster.processes[1].host) and self.world.now_ns < end_ns:
+            if not (host.metadata_group.catalogue.migrations or host.metadata_group.catalogue.desired):
+                return
+            self.world.run_until(self.world.now_ns + POLL_NS)
+
+    # -- availability
+
+    def _check_availability(self) -> None:
+        """Check that each replica serves a read and a write at each level at which it must."""
+        self.cluster.healed, self.cluster.network.loss = True, 0.0
+        for process in self.cluster.processes.values():
+            process.crash_in_turn = False
+        sides, owed = sides_of(self.cluster), []
+        guarantees = self._layouts[-1][PROBE_KEYS[0]].guarantees
+        for node, side in sides.items():
+            for level in guarantees.levels:
+                for writes in (False, True):
+                    shard = self._layouts[-1][key := self._stream.pick(PROBE_KEYS)]
+                    can_route = node in shard.nodes or 2 * len(side) > self.case.nodes
+                    if can_route and shard.must_serve(side, level, writes=writes):
+                        words = ("SET", key, f"p{self._rounds}-{len(owed)}") if writes else ("GET", key)
+                        owed.append((node, level, command(*words)))
+        end_ns = self.world.now_ns + GRACE_NS + guarantees.failover_ns
+        while failed := [call for call in self._ask(owed) if call.outcome != "ok"]:
+            if (call := failed[0]).sent_ns > end_ns:
+                reached = sorted(sides_of(self.cluster)[call.node])
+                raise ViolationFound("unavailable", f"nodes {reached} must suffice, but {call}", call.node)
+            owed = [(call.node, call.level, command(*call.words)) for call in failed]
+            self.world.run_until(self.world.now_ns + 5 * POLL_NS)
+
+    # -- rest
+
+    def _wait_until(self, blocker: Callable[[], str | None]) -> None:
+        end_ns = self.world.now_ns + self.case.recovery_ms * MILLISECOND_NS
+        while reason := blocker():
+            if self.world.now_ns > end_ns:
+                raise ViolationFound("liveness", f"after {self.case.recovery_ms} ms, {reason}")
+            self.world.run_until(self.world.now_ns + POLL_NS)
+
+    def _rest_blocker(self) -> str | None:
+        links = self.cluster.network.links.values()
+        if any(link.wanted and not link.up for link in links):
+            return "a link is down"
+        for node, process in self.cluster.processes.items():
+            host = process.host
+            if host is None or not host.router.ready or host.context.stopping or host.disk.problems:
+                return f"node {node} does not serve clients"
+        return self._convergence_blocker()
+
+    def _rest(self) -> None:
+        """Wait until the replicas must agree, and read all data at every node."""
+        if self._is_at_rest:
+            return
+        self._wait_until(self._rest_blocker)
+        guarantees = shard_of(self.cluster, PREFIX).guarantees
+        # Where no digests show convergence, only its promised time does, which is approximate.
+        is_timed = self.ledger.calls and not self.cluster.trial.converges
+        self.world.run_until(
+            self.world.now_ns + CLOCK_SKEW_NS + (2 * guarantees.convergence_ns if is_timed else 0)
+        )
+        self._wait_until(self._rest_blocker)
+        registers = (key for level in LEVELS for key in registers_of(level))
+        self._layouts.append({key: shard_of(self.cluster, key) for key in (*PROBE_KEYS, *registers)})
+        guarantees = self._layouts[-1][PROBE_KEYS[0]].guarantees
+        self.ledger.allow(guarantees)
+        self.ledger.rests_ns.append(self.world.now_ns)
+        self._read_everything(guarantees.levels)
+        self._is_at_rest = True
+
+    def _read_everything(self, levels: Sequence[str]) -> None:
+        written = [(call, *_READ_AFTER[call.name]) for call in self.ledger.calls if call.name in _READ_AFTER]
+        reads = tuple(dict.fromkeys(command(name, *call.words[1:count]) for call, name, count in written))
+        if not reads:
+            return
+        calls = []
+        for node in self.cluster.processes:
+            carts = [key for _, key, *_ in (read.words for read in reads) if key.startswith(CART)]
+            siblings = [
+                command(SIBLINGS, key) for key in carts if node in shard_of(self.cluster, key).holders
+            ]
+            calls += self._ask([(node, self._stream.pick(levels), Pipeline((*siblings, *reads)))])
+        self.ledger.check()
+        _require_success(calls)
+        # A write with an unknown outcome may still take effect between two reads.
+        unsettled = {call.key for call in self.ledger.calls if call.outcome == "info"}
+        first: dict[tuple[str, ...], Call] = {}
+        for call in calls:
+            if first.setdefault(call.words, call).reply != call.reply and call.key not in unsettled:
+                raise ViolationFound("digest", f"at rest, {first[call.words]}, but {call}")
+
+    # -- the verdict
+
+    def _check_histories(self) -> int:
+        self.ledger.check()
+        # Weaker levels order the keys of one shard, so a history has the keys that were always together.
+        histories: dict[Recorder, list[Call]] = {}
+        for call in self.ledger.calls:
+            if call.key.startswith(PREFIX + call.level):
+                groups = [shards[call.key].number for shards in self._layouts]
+                is_strict = call.level == LINEARIZABLE
+                recorder = (
+                    self.cluster.recorder
+                    if is_strict
+                    else self.cluster.recorder_for(call.level, f"{groups}:")
+                )
+                histories.setdefault(recorder, []).append(call)
+        for recorder, calls in histories.items():
+            record_history(recorder, calls)
+        return super()._check_histories()
+
+    def _result(self, violation: Violation | None, unknown: int) -> Result:
+        result = super()._result(violation and replace(violation, is_generated=True), unknown)
+        outcomes = Counter(call.outcome for call in self.ledger.calls)
+        return replace(result, operations=dict(outcomes), rounds=self._rounds)
+
+
+class ByzantineModeSimulation(ByzantineSimulation, ModeSimulation):
+    """The same for a keyspace that a charter defines, which the operator amends."""
+
+
+def _require_success(calls: Sequence[Call]) -> None:
+    for call in calls:
+        if call.outcome != "ok":
+            raise ViolationFound("unavailable", f"without any fault, {call}", call.node)
