@@ -2,23 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import cache
+
 import msgspec
 
+from comity.protocols import load
 from comity.replica import LINEARIZABLE, KeyedProtocol, Protocol
-from comity.store.command import Command
-from comity.store.command_table import TABLE
-from comity.store.leaderless.semantics import Semantics
+from comity.store import crdt
+from comity.store.command import RANGE_SCAN_TIP, Command
+from comity.store.command_table import TABLE, keys_of
+from comity.store.commands.sorting import key_patterns
+from comity.store.types.write_options import READING_SET_OPTIONS
 
 KEY_BY_KEY = frozenset({"DEL", "UNLINK", "EXISTS", "TOUCH", "MGET", "MSET"})
 """Multi-key commands that can be executed as independent single-key commands."""
 
+_OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
+"""Commands that can change a key regardless of its value. Only these writes are safe without atomic
+read-modify-write, and SET only without a condition, GET or KEEPTTL.
+"""
+_RECOMMENDABLE_MODES = ("raft", "paxos", "chain", "primary-backup")
+"""The modes that lose no concurrent update, and need no charter or external backend."""
+
 _ONE_KEY = "only one key at a time, because a multi-key command would not be atomic"
 _EACH_KEY = "with several keys, the command runs separately for each key and is not atomic"
-_NEEDS_SEVERAL_KEYS = "the command needs several keys, and this mode replicates each key independently"
-_SCRIPTS = "scripts need a log-replicated keyspace (raft, chain or primary-backup)"
-_TRANSACTIONS = "transactions need a log-replicated keyspace (raft, chain or primary-backup)"
-_SET_THAT_READS = "SET with NX, XX, GET or KEEPTTL"
-_CONDITIONAL_SET = "SET with NX or XX"
+_SEVERAL_KEYS = "it accesses several keys, and this mode replicates each key separately"
+_READ_MODIFY_WRITE = "it depends on the current value, so one of two concurrent updates would be lost"
+
+_OPTIONS = {
+    b"SET": ("NX", "XX", "IFEQ", "IFNE", "IFDEQ", "IFDNE", "GET", "KEEPTTL"),
+    b"ZADD": ("NX", "XX", "GT", "LT", "INCR"),
+    b"GEOADD": ("NX", "XX"),
+}
+"""The options for which a mode may reject a command that it otherwise supports."""
 
 
 class CommandSupport(msgspec.Struct, frozen=True, kw_only=True):
@@ -40,25 +57,24 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
         return CommandSupport(
             possible=(*(entry.title for entry in names), "MULTI", "EXEC", "WATCH"), limited=(), refused=()
         )
-    semantics = Semantics(protocol.semantics)
     possible: list[str] = []
     limited: dict[str, list[str]] = {}
     refused: dict[str, list[str]] = {}
     for entry in names:
-        reason = _rejection_reason(semantics, protocol, entry)
-        if reason is not None:
+        if reason := rejection(protocol, level, entry, _simplest_call(entry)):
             refused.setdefault(reason, []).append(entry.title)
-        elif entry.title in KEY_BY_KEY and level != LINEARIZABLE:
+            continue
+        if entry.title in KEY_BY_KEY and level != LINEARIZABLE:
             limited.setdefault(_EACH_KEY, []).append(entry.title)
-        elif entry.last_key != entry.first_key:
+        elif entry.last_key != entry.first_key or entry.flags & {"stores", "reads_any_key"}:
             limited.setdefault(_ONE_KEY, []).append(entry.title)
         else:
             possible.append(entry.title)
-    conditions = _unsupported_set_options(semantics, protocol)
-    if conditions is not None:
-        name, reason = conditions
-        refused.setdefault(reason, []).append(name)
-    refused.setdefault(_TRANSACTIONS, []).extend(["MULTI", "EXEC", "WATCH"])
+        for reason, options in _rejected_options(protocol, level, entry).items():
+            refused.setdefault(reason, []).append(f"{entry.title} with {_either(options)}")
+    for name in (b"MULTI", b"EXEC", b"WATCH"):
+        if reason := rejection(protocol, level, TABLE[name], [name]):
+            refused.setdefault(reason, []).append(name.decode())
     return CommandSupport(
         possible=tuple(possible),
         limited=tuple((reason, tuple(titles)) for reason, titles in limited.items()),
@@ -66,31 +82,84 @@ def possible_commands(protocol: Protocol | KeyedProtocol, level: str) -> Command
     )
 
 
-def _rejection_reason(semantics: Semantics, protocol: KeyedProtocol, entry: Command) -> str | None:
-    """Return why the simplest form of a command is rejected, or None if it is supported."""
-    reason = semantics.rejection(protocol.atomic, [entry.name, b"key", b"value", b"value"])
-    if reason is None and "script" in entry.flags:
-        return _SCRIPTS
-    if reason is None and _min_keys(entry) > 1:
-        return _NEEDS_SEVERAL_KEYS
-    if reason is not None:
-        return reason
+def rejection(protocol: KeyedProtocol, level: str, command: Command, args: list[bytes]) -> str | None:
+    """Return why a leaderless mode rejects a call at a consistency level, and which modes accept it. Return
+    None if the call is supported.
+    """
+    if (found := _reason(protocol, level, command, args)) is None:
+        return None
+    modes = [
+        each.name
+        for each in _recommendable()
+        if not isinstance(each, KeyedProtocol) or _reason(each, LINEARIZABLE, command, args) is None
+    ]
+    reason, instead = found
+    return f"{reason}; {instead and instead + ', or '}use a {_either(modes)} keyspace"
+
+
+def _reason(
+    protocol: KeyedProtocol, level: str, command: Command, args: list[bytes]
+) -> tuple[str, str] | None:
+    """Return why a call is rejected and what to do instead in the same mode, which may be empty, or None."""
+    flags = command.flags
+    if feature := _feature_of_logs(command):
+        return f"{feature} needs a log", ""
+    if protocol.semantics == "lattice":
+        if found := crdt.rejection(command.name, args):
+            return found
+    elif command.first_key and "write" in flags and not (protocol.atomic or _overwrites(command, args)):
+        return _READ_MODIFY_WRITE, ""
+    if "names_database" in flags or ("reads_any_key" in flags and key_patterns(args)):
+        return _SEVERAL_KEYS, ""
+    if (count := len(keys_of(command, args))) <= 1:
+        return None if count else ("it has no key argument", "")
+    if "per_key" not in flags:
+        return _SEVERAL_KEYS, ""
+    if level == LINEARIZABLE:
+        return "it would not be atomic on several keys", "send one command per key"
     return None
 
 
-def _min_keys(entry: Command) -> int:
-    """Return the minimum number of keys that a command takes."""
-    if entry.numkeys_at:
-        return 1 + (entry.first_key < entry.numkeys_at)
-    if "streams" in entry.flags or entry.last_key == entry.first_key:
-        return 1
-    last = entry.last_key if entry.last_key > 0 else abs(entry.arity) + entry.last_key
-    return len(range(entry.first_key, last + 1, entry.step))
+def _feature_of_logs(command: Command) -> str:
+    """Name the feature of log-replicated modes that a command belongs to, or return ""."""
+    if "script" in command.flags:
+        return "a script"
+    if command.group == "transactions":
+        return "a transaction"
+    if command.name == b"CLIENT":
+        return "CLIENT ONCE"
+    return "PARTITION range" if command.tips == (RANGE_SCAN_TIP,) else ""
 
 
-def _unsupported_set_options(semantics: Semantics, protocol: KeyedProtocol) -> tuple[str, str] | None:
-    """Return the SET options that the protocol cannot support and the reason, or None if it supports all."""
-    if protocol.semantics == "lattice":
-        return _CONDITIONAL_SET, (_rejection_reason(semantics, protocol, TABLE[b"SETNX"]) or "")
-    reason = semantics.rejection(protocol.atomic, [b"SET", b"key", b"value", b"NX"])
-    return None if reason is None else (_SET_THAT_READS, reason)
+def _overwrites(command: Command, args: list[bytes]) -> bool:
+    if command.name == b"SET":
+        return READING_SET_OPTIONS.isdisjoint(map(bytes.upper, args[3:]))
+    return command.name in _OVERWRITES
+
+
+@cache
+def _recommendable() -> tuple[Protocol | KeyedProtocol, ...]:
+    return tuple(map(load().__getitem__, _RECOMMENDABLE_MODES))
+
+
+def _simplest_call(command: Command) -> list[bytes]:
+    """Return a call without options and with as few keys as possible, but at least one."""
+    args = [command.name, *[b"1"] * max(abs(command.arity) - 1, command.first_key)]
+    if "streams" in command.flags:
+        args[-3] = b"STREAMS"
+    return args
+
+
+def _rejected_options(protocol: KeyedProtocol, level: str, command: Command) -> dict[str, list[str]]:
+    """Return the options with which a supported command is rejected, by reason."""
+    found: dict[str, list[str]] = {}
+    for option in _OPTIONS.get(command.name, ()):
+        args = _simplest_call(command)
+        args.insert(3 if command.name == b"SET" else 2, option.encode())
+        if reason := rejection(protocol, level, command, args):
+            found.setdefault(reason, []).append(option)
+    return found
+
+
+def _either(words: Sequence[str]) -> str:
+    return " or ".join(filter(None, (", ".join(words[:-1]), words[-1])))

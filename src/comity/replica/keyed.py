@@ -90,13 +90,13 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RegisterSemantics(Protocol):
-    """The deterministic, side-effect-free execution of commands on a register that holds bytes."""
+    """The side-effect-free execution of commands on a register that holds bytes."""
 
     def change(self, payload: Any, value: bytes | None, now_ms: int) -> tuple[bytes | None, bytes]:
         """Execute `payload` on `value` and return (new value, reply). None stands for an absent key.
 
         If nothing changes, `value` itself is returned. `now_ms` decides expiry. The value records that time,
-        so it never runs backwards for a key.
+        so it never runs backwards for a key. A command such as SPOP chooses anew in each call.
         """
 
     def blind(self, payload: Any) -> bool:

@@ -121,7 +121,7 @@ def test_every_data_command_is_listed_as_supported_limited_or_rejected(kind: str
         listed += group["names"]
     assert len(set(listed)) == len(listed)
     on_data = {each.title for each in TABLE.values() if each.first_key and "connection" not in each.flags}
-    listed = [name for name in listed if not name.startswith("SET with")]
+    listed = [name for name in listed if " with " not in name]
     assert on_data | {"MULTI", "EXEC", "WATCH"} == set(listed)
 
 
@@ -144,13 +144,13 @@ def test_paxos_supports_only_single_key_commands() -> None:
 def test_quorum_rejects_read_modify_write_commands() -> None:
     found = refused("quorum")
     assert {"INCR", "APPEND", "SETNX", "GETSET", "EXPIRE"} <= set(found)
-    assert "SET with NX, XX, GET or KEEPTTL" in found
+    assert "SET with NX, XX, IFEQ, IFNE, IFDEQ, IFDNE, GET or KEEPTTL" in found
     assert not {"SET", "GET", "DEL", "TTL"} & set(found)
 
 
 def test_gossip_supports_counters_but_not_conditional_writes() -> None:
     found = refused("gossip")
-    assert {"SETNX", "APPEND", "SET with NX or XX"} <= set(found)
+    assert {"SETNX", "APPEND", "SET with NX, XX, IFEQ, IFNE, IFDEQ or IFDNE"} <= set(found)
     assert not {"INCR", "SET", "EXPIRE"} & set(found)
     for name in found:
         if name.encode() in TABLE and name not in {"MULTI", "EXEC", "WATCH"}:

@@ -24,7 +24,7 @@ from comity.node.dispatch.local import Commands
 from comity.node.dispatch.oom_votes import reject_prepares_if_full
 from comity.node.dispatch.removals import only_removes
 from comity.node.groups.base import GroupHandle
-from comity.node.groups.internal_requests import are_valid_group_commands, submit
+from comity.node.groups.internal_requests import are_valid_group_commands, submit, submit_and_gather
 from comity.node.groups.local import LogReplicaBase
 from comity.node.runtime import messages
 from comity.node.runtime.errors import MOVED, REPLICA_BEHIND, TIMEOUT_PREFIXES
@@ -123,7 +123,10 @@ class ProxyServer(Commands):
         elif relay.importing:
             connection.queue.clear()
             relayed.oom_votes = reject_prepares_if_full(group, relay.commands)
-            submit(group, relay.commands, None, connection)
+            if group.has_log:
+                submit(group, relay.commands, None, connection)
+            else:
+                submit_and_gather(group, relay.commands, partial(self._answer, connection), connection)
             return
         elif first not in (b"EXEC", b"WATCH") or len(relay.commands) > 1:
             self.dispatch(connection)
@@ -149,8 +152,11 @@ class ProxyServer(Commands):
                 return
             rejection = error
         connection.queue.clear()
-        for _ in relay.commands:
-            self.clients.answer(connection, rejection)
+        self._answer(connection, [rejection] * len(relay.commands))
+
+    def _answer(self, connection: Connection, replies: list[bytes]) -> None:
+        for reply in replies:
+            self.clients.answer(connection, reply)
 
     def _owns_transaction(self, group: GroupHandle, command: list[bytes]) -> bool:
         """Return whether a group has all keys of an encoded EXEC. The log cannot tell, because the batch will

@@ -89,30 +89,64 @@ def submit(
 
     The commands must be all reads or all writes. For a leaderless replica or a proxy, a large list is split
     into batches, and `done` is called with the replies of each batch. If `done` is None or returns them, the
-    replies go to the output of `session`. After a rejection, only the batches that were already full are
-    executed.
+    replies go to the output of `session`. After a rejection, nothing is executed.
     """
-    session = session or anonymous_session()
+    batches, error = _batches(group, commands, done, session or anonymous_session())
+    for batch in () if error else batches:
+        group.submit(batch)
+    return error
+
+
+def submit_and_gather(
+    group: GroupHandle, commands: list[list[bytes]], done: OnReplies, session: Connection
+) -> None:
+    """Like `submit`, but call `done` once, with one reply for each command and in their order. If a command
+    is rejected, the others get `OVERLOADED`, which says that nothing was done.
+    """
+    batches, error = _batches(group, commands, None, session)
+    if error:
+        accepted = sum(len(batch.commands) for batch in batches)
+        done([error if at == accepted else OVERLOADED for at in range(len(commands))])
+        return
+    finished: dict[int, list[bytes]] = {}
+
+    def finish(position: int, replies: list[bytes]) -> None:
+        finished[position] = replies
+        if len(finished) == len(batches):
+            done([reply for at in sorted(finished) for reply in finished[at]])
+
+    for position, batch in enumerate(batches):
+        batch.finish = partial(finish, position)
+        group.submit(batch)
+
+
+def _batches(
+    group: GroupHandle,
+    commands: list[list[bytes]],
+    done: Callable[[list[bytes]], list[bytes] | None] | None,
+    session: Connection,
+) -> tuple[list[ClientRequest], bytes]:
+    """Return the requests for the commands before the first that the group rejects, and its error or b""."""
     route = COMMAND_INFO_BY_NAME[commands[0][0]]
     size = size_of(commands)
     now_ns = group.context.now_ns
     mode, level = (READ, session.session.level or LINEARIZABLE) if route.kind == READ else (LOG, group.level)
     run = ClientRequest(session, group, route, mode, level, commands, now_ns, size, len(commands), done)
+    batches = [run]
     if group.validates_commands:
         run.commands = []
         for words in commands:
             args = words if words[0].isupper() else [words[0].upper(), *words[1:]]
             error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is OVERLOADED and run.commands:
-                group.submit(run)  # This batch is full.
                 run = ClientRequest(session, group, route, mode, level, [], now_ns, size, 0, done)
+                batches.append(run)
                 error = group.check_command(run, COMMAND_INFO_BY_NAME[args[0]], args)
             if error is not None:
-                return error
+                return batches, error
             run.commands.append(args)
             run.count = len(run.commands)
-    group.submit(run)
-    return b""
+    return batches, b""
 
 
 def submit_or_fail(

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import pairwise
 from typing import NamedTuple
 
 from comity.node.clients.command_info import READ, CommandInfo
 from comity.node.groups.base import GroupHandle
 from comity.store.command_table import keys_of
+from comity.store.commands.sorting import key_patterns
 from comity.store.leaderless.scan import LISTING_COMMANDS, keyspace_of
 
 MIN_BULK_KEYS = 4
@@ -113,9 +113,8 @@ class RoutingTable:
             return self.common_group([group for group, _, _ in self.split_range(args[1], args[2])])
         groups = self.route_keys(keys_of(route.command, args))
         if route.reads_patterns and groups[0].has_log:
-            for option, pattern in pairwise(args[2:]):
-                if option.upper() in (b"BY", b"GET") and b"*" in pattern:
-                    groups += self.groups_of_prefix(pattern.partition(b"*")[0])
+            for pattern in key_patterns(args):
+                groups += self.groups_of_prefix(pattern.partition(b"*")[0])
         return self.common_group(groups)
 
     def groups_of_prefix(self, prefix: bytes) -> Sequence[GroupHandle]:

@@ -24,7 +24,7 @@ TIMEOUT_NS = 6_000 * MILLISECOND_NS
 RECONNECT_NS = 20 * MILLISECOND_NS
 EXPECTED_ERRORS = ("CLUSTERDOWN", "TRYAGAIN", "LOADING", "MISCONF", "CROSSSLOT", "EXECABORT")
 """Prefixes of the errors with which a correct node may reject these clients' commands."""
-HARMLESS_ERROR_SUFFIXES = ("no such key", "this version of comity", "raft or paxos keyspace")
+HARMLESS_ERROR_SUFFIXES = ("no such key", "this version of comity", "or primary-backup keyspace")
 """Suffixes of the errors that commands on collections may legitimately get."""
 INDETERMINATE = "INDETERMINATE"
 ONCE_ATTEMPTS = 12

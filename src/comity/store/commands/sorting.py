@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import pairwise
 
 from comity.formats.resp import integer as number
 from comity.formats.versions import WITH_COLLECTIONS, WITH_CORRECTED_REPLIES
@@ -59,6 +60,12 @@ class _Options:
                 self.get_patterns.append(args.pop())
             else:
                 raise syntax_error()
+
+
+def key_patterns(args: Sequence[bytes]) -> list[bytes]:
+    """Return the BY and GET patterns through which a SORT may read other keys."""
+    pairs = pairwise(args[2:])
+    return [pattern for option, pattern in pairs if option.upper() in (b"BY", b"GET") and b"*" in pattern]
 
 
 def _elements(ctx: CommandContext, key: bytes) -> tuple[list[bytes], bool, bool]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from itertools import takewhile
 from types import MappingProxyType
 from typing import Any, cast
 
@@ -30,6 +31,7 @@ Write = Callable[[Change, bytes | None, bytes, int], None]
 """Applies a handler's `put` to a CRDT, given (change, old string, new string, new expiry time)."""
 
 _MULTIPLE_KEYS_ERROR = b"ERR a gossip keyspace executes multi-key commands one key at a time"
+_UNSUPPORTED_ERROR = b"ERR %b is not supported in a gossip keyspace: %b"
 _NOT_A_READ_ERROR = b"ERR '%b' is not a read"
 
 
@@ -65,8 +67,6 @@ docstrings.
 _CONDITIONAL_REASON = "replicas could evaluate its condition differently at the same time"
 _WHOLE_VALUE_REASON = "it rewrites the whole value, so one of two concurrent updates would be lost"
 _TWO_KEYS_REASON = "it changes two keys, which cannot be done atomically"
-_USE_STRONG_KEYSPACE = "use a raft or paxos keyspace"
-
 _FLOAT_SUM_REASON = "floating-point sums depend on the order of the additions"
 _POP_REASON = "two replicas could pop the same element"
 _MULTI_KEY_READ_REASON = "it needs a consistent snapshot of several keys"
@@ -78,82 +78,73 @@ _REMOVES = frozenset({*REMOVE_HANDLERS, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE",
 
 _UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
     {
-        b"SETNX": (_CONDITIONAL_REASON, f"use SET, or {_USE_STRONG_KEYSPACE}"),
-        b"MSETNX": (_CONDITIONAL_REASON, f"use MSET, or {_USE_STRONG_KEYSPACE}"),
-        b"MSETEX": (_CONDITIONAL_REASON, f"use SET, or {_USE_STRONG_KEYSPACE}"),
-        **dict.fromkeys((b"DELEX", b"DELIFEQ"), (_CONDITIONAL_REASON, f"use DEL, or {_USE_STRONG_KEYSPACE}")),
-        b"INCREX": (_CONDITIONAL_REASON, f"use INCRBY and EXPIRE, or {_USE_STRONG_KEYSPACE}"),
-        b"HGETDEL": (_POP_REASON, f"use HMGET and HDEL, or {_USE_STRONG_KEYSPACE}"),
-        b"APPEND": (
-            _WHOLE_VALUE_REASON,
-            f"write to separate keys and combine them when you read, or {_USE_STRONG_KEYSPACE}",
-        ),
-        b"SETRANGE": (_WHOLE_VALUE_REASON, _USE_STRONG_KEYSPACE),
-        b"INCRBYFLOAT": (
-            _FLOAT_SUM_REASON,
-            f"count in a smaller unit with INCRBY, or {_USE_STRONG_KEYSPACE}",
-        ),
-        b"HINCRBYFLOAT": (
-            _FLOAT_SUM_REASON,
-            f"count in a smaller unit with HINCRBY, or {_USE_STRONG_KEYSPACE}",
-        ),
-        b"ZINCRBY": (_FLOAT_SUM_REASON, f"count with HINCRBY, or {_USE_STRONG_KEYSPACE}"),
-        b"HSETNX": (_CONDITIONAL_REASON, f"use HSET, or {_USE_STRONG_KEYSPACE}"),
-        **dict.fromkeys((b"SPOP", b"ZPOPMIN", b"ZPOPMAX", b"ZMPOP"), (_POP_REASON, _USE_STRONG_KEYSPACE)),
+        b"SETNX": (_CONDITIONAL_REASON, "use SET"),
+        b"MSETNX": (_CONDITIONAL_REASON, "use MSET"),
+        b"MSETEX": (_CONDITIONAL_REASON, "use SET"),
+        **dict.fromkeys((b"DELEX", b"DELIFEQ"), (_CONDITIONAL_REASON, "use DEL")),
+        b"INCREX": (_CONDITIONAL_REASON, "use INCRBY and EXPIRE"),
+        b"HGETDEL": (_POP_REASON, "use HMGET and HDEL"),
+        b"APPEND": (_WHOLE_VALUE_REASON, "write to separate keys and combine them when you read"),
+        b"SETRANGE": (_WHOLE_VALUE_REASON, ""),
+        b"INCRBYFLOAT": (_FLOAT_SUM_REASON, "count in a smaller unit with INCRBY"),
+        b"HINCRBYFLOAT": (_FLOAT_SUM_REASON, "count in a smaller unit with HINCRBY"),
+        b"ZINCRBY": (_FLOAT_SUM_REASON, "count with HINCRBY"),
+        b"HSETNX": (_CONDITIONAL_REASON, "use HSET"),
+        **dict.fromkeys((b"SPOP", b"ZPOPMIN", b"ZPOPMAX", b"ZMPOP"), (_POP_REASON, "")),
         **dict.fromkeys(
             (b"SETBIT", b"BITFIELD"),
-            (_WHOLE_VALUE_REASON, f"keep the numbers in a set, or {_USE_STRONG_KEYSPACE}"),
+            (_WHOLE_VALUE_REASON, "keep the numbers in a set"),
         ),
         **dict.fromkeys(
-            (b"PFADD", b"PFMERGE", b"PFCOUNT", b"PFDEBUG"),
-            (_WHOLE_VALUE_REASON, f"use SADD and SCARD, or {_USE_STRONG_KEYSPACE}"),
+            (b"PFADD", b"PFMERGE", b"PFDEBUG"),
+            (_WHOLE_VALUE_REASON, "use SADD and SCARD"),
         ),
         **dict.fromkeys(
             (b"HEXPIRE", b"HPEXPIRE", b"HEXPIREAT", b"HPEXPIREAT", b"HPERSIST", b"HGETEX", b"HSETEX"),
-            (
-                _FIELD_EXPIRY_REASON,
-                f"use a separate key for each value that expires, or {_USE_STRONG_KEYSPACE}",
-            ),
+            (_FIELD_EXPIRY_REASON, "use a separate key for each value that expires"),
         ),
-        b"RENAME": (_TWO_KEYS_REASON, f"use GET, SET and DEL, or {_USE_STRONG_KEYSPACE}"),
-        b"RENAMENX": (_TWO_KEYS_REASON, _USE_STRONG_KEYSPACE),
-        b"COPY": (_TWO_KEYS_REASON, f"use GET and SET, or {_USE_STRONG_KEYSPACE}"),
+        b"RENAME": (_TWO_KEYS_REASON, "use GET, SET and DEL"),
+        b"RENAMENX": (_TWO_KEYS_REASON, ""),
+        b"COPY": (_TWO_KEYS_REASON, "use GET and SET"),
         **dict.fromkeys(
             (b"FLUSHALL", b"FLUSHDB"), (_FLUSH_REASON, "use KEYSPACE DROP, or delete the keys with DEL")
         ),
-        b"WATCH": (_CONDITIONAL_REASON, _USE_STRONG_KEYSPACE),
-        b"COMITY.RANGE": ("the keys are not stored in order", "use a raft or chain keyspace"),
+        b"WATCH": (_CONDITIONAL_REASON, ""),
+        b"COMITY.RANGE": ("the keys are not stored in order", ""),
     }
 )
 
-CONDITIONS_REFUSED = b"ERR SET with NX or XX is not supported in a gossip keyspace: %b; %b" % (
-    _CONDITIONAL_REASON.encode(),
-    _USE_STRONG_KEYSPACE.encode(),
-)
-COMPARISONS_REFUSED = CONDITIONS_REFUSED.replace(b"NX or XX", b"IFEQ, IFNE, IFDEQ or IFDNE")
+_ZADD_OPTIONS = frozenset({b"NX", b"XX", b"GT", b"LT", b"INCR", b"CH"})
 
 
-def rejection(name: bytes) -> str | None:
-    """Return why a gossip keyspace rejects a command and what to use instead, or None if it is supported."""
+def rejection(name: bytes, args: Sequence[bytes] = ()) -> tuple[str, str] | None:
+    """Return why a gossip keyspace rejects a command and what to do there instead, which may be empty, or
+    None if it is supported. With the whole command as `args`, its options count too.
+    """
     name = name.upper()
-    if name in _WRITES or name in ADD_HANDLERS or name in _REMOVES or name == EXPORT_KEY:
+    if name == b"SET" and _has_condition(args):
+        return _CONDITIONAL_REASON, "use SET without a condition"
+    if name in (b"ZADD", b"GEOADD"):
+        options = set(takewhile(_ZADD_OPTIONS.__contains__, map(bytes.upper, args[2:]))) - {b"CH"}
+        if options:
+            return _FLOAT_SUM_REASON if b"INCR" in options else _CONDITIONAL_REASON, "use no option but CH"
+    if name in _WRITES or name in ADD_HANDLERS or name in _REMOVES or name in (EXPORT_KEY, b"PFCOUNT"):
         return None
     entry = TABLE.get(name)
     found = _UNSUPPORTED_COMMANDS.get(name)
     data_type = TYPE_BY_GROUP.get(entry.group) if entry else None
     if found is None and data_type and data_type.gossip_rejection:
         reason, instead = data_type.gossip_rejection
-        found = reason, f"use {instead}, or {_USE_STRONG_KEYSPACE}"
+        found = reason, f"use {instead}"
     if found is None and entry is not None and entry.first_key and "readonly" in entry.flags:
         if entry.min_format == FIRST or (len(entry.key_access) == 1 and entry.last_key == entry.first_key):
             return None
-        found = _MULTI_KEY_READ_REASON, f"read each key separately, or {_USE_STRONG_KEYSPACE}"
-    reason, instead = found or ("it needs a total order of writes", _USE_STRONG_KEYSPACE)
-    return f"{name.decode('utf-8', 'replace')} is not supported in a gossip keyspace: {reason}; {instead}"
+        found = _MULTI_KEY_READ_REASON, "read each key separately"
+    return found or ("it needs a total order of writes", "")
 
 
 def merge_rule(name: bytes) -> str:
-    """Return the reference text on how a write command merges in a gossip keyspace, or why it is rejected."""
+    """Return the reference text on how a write command merges in a gossip keyspace."""
     write = (
         _WRITES.get(name)
         or ADD_HANDLERS.get(name)
@@ -161,7 +152,7 @@ def merge_rule(name: bytes) -> str:
     )
     if write is not None:
         return " ".join((write.__doc__ or "").split())
-    return f"Not supported: {(rejection(name) or '').partition(': ')[2]}."
+    return "Not supported."
 
 
 _READS = frozenset(name for name, entry in TABLE.items() if "readonly" in entry.flags)
@@ -204,7 +195,7 @@ class CrdtContext:
         self._writable = writable
         self._command_name = b""
         self._key: bytes | None = None
-        self._random_counter = 0
+        self.random_counter = 0
         self._cached_visible_value: tuple[tuple[Any, int] | None] | None = None
         """The key's value and expiry time as clients see them, cached until the next write."""
 
@@ -216,16 +207,12 @@ class CrdtContext:
         entry = TABLE.get(name) or INTERNAL.get(name)
         if entry is None:
             return unknown_command(args)
-        reason = rejection(name)
-        if reason is not None:
-            return replies.error(b"ERR " + reason.encode())
+        if rejected := rejection(name, args):
+            return replies.error(_UNSUPPORTED_ERROR % (name, rejected[0].encode()))
         if not arity_fits(entry, len(args)):
             return wrong_arity(entry)
         if "write" in entry.flags and not self._writable:
             return replies.error(_NOT_A_READ_ERROR % name)
-        if name == b"SET" and _has_condition(args):
-            compares = any(option.upper() in COMPARISONS for option in args[3:])
-            return replies.error(COMPARISONS_REFUSED if compares else CONDITIONS_REFUSED)
         self._command_name = name
         write = ADD_HANDLERS.get(name) or REMOVE_HANDLERS.get(name)
         try:
@@ -266,6 +253,9 @@ class CrdtContext:
     def charge_local_visits(self, count: int) -> None:
         """Ignore scan work, as `charge_visits` does."""
 
+    def add_finished_work(self, generated_bytes: int, scanned_count: int) -> None:
+        """Ignore the work, as `charge_visits` does."""
+
     def prefetch(self, wanted: list[bytes]) -> None:
         """Do nothing, because the only key is already loaded."""
 
@@ -273,9 +263,9 @@ class CrdtContext:
         """Return a 64-bit pseudo-random number determined by the time, the operation's timestamp, the key and
         the number of earlier calls.
         """
-        self._random_counter += 1
+        self.random_counter += 1
         return xxh3_64_intdigest(
-            b"%d %d %b" % (self.key_change.stamp, self._random_counter, self._key or b""), self.now_ms
+            b"%d %d %b" % (self.key_change.stamp, self.random_counter, self._key or b""), self.now_ms
         )
 
     def cell(self, key: bytes) -> Cell | None:
@@ -354,7 +344,7 @@ class CrdtContext:
         return existed
 
 
-def _has_condition(args: list[bytes]) -> bool:
+def _has_condition(args: Sequence[bytes]) -> bool:
     """Return whether a SET has NX, XX or a comparison option such as IFEQ."""
     position = 3
     while position < len(args):

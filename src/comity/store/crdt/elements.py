@@ -15,7 +15,7 @@ from comity.store.crdt.cells import OWN_CELL_NAME, element_cell_name, kind_of
 from comity.store.crdt.changes import Changes
 from comity.store.errors import CommandError
 from comity.store.state.context import WRONG_TYPE
-from comity.store.types.elements import parse_double
+from comity.store.types.elements import parse_score
 from comity.store.types.sorted_sets.changes import parse_zadd_options
 from comity.store.types.sorted_sets.geo import as_zadd_arguments
 from comity.store.types.sorted_sets.order import sortable_score
@@ -26,11 +26,6 @@ Add = Callable[[Changes, list[bytes]], bytes]
 """A handler that adds or removes elements: it takes the pending changes and the arguments, and returns the
 reply.
 """
-
-CONDITIONS_REFUSED = (
-    b"ERR ZADD with conditions or INCR is not supported in a gossip keyspace: replicas could "
-    b"evaluate them differently at the same time; use plain ZADD, or a raft or paxos keyspace"
-)
 
 
 def _prepare_write(changes: Changes, kind: Kind) -> None:
@@ -85,9 +80,7 @@ def hincrby(changes: Changes, args: list[bytes]) -> bytes:
 def zadd(changes: Changes, args: list[bytes]) -> bytes:
     """Each score is a last-writer-wins register, ordered by timestamp and then node ID."""
     options, pairs = parse_zadd_options(args)
-    if options - {b"CH"}:
-        raise CommandError(CONDITIONS_REFUSED)
-    scores = [sortable_score(parse_double(text)) for text in pairs[::2]]
+    scores = [sortable_score(parse_score(None, text)) for text in pairs[::2]]
     _prepare_write(changes, SORTED_SET)
     before = [
         (_put(changes, SORTED_SET, member, score), score)

@@ -9,7 +9,7 @@ from comity.formats.resp import OK, bulk
 from comity.formats.versions import SUPPORTED
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Change, Changes
-from comity.store.crdt.commands import CrdtContext, rejection
+from comity.store.crdt.commands import CrdtContext
 from comity.store.limits import ENCODING_LIMITS
 from comity.store.payloads.reclaim import Marker, Reclaim
 
@@ -63,12 +63,10 @@ class CrdtSemantics:
         self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
         self._cache_bytes = 0
+        self._random_counter = 0
+        """The random numbers drawn so far, so that reads in one millisecond choose differently."""
         self.made_deadline = False
         """Whether a command has ever given a key a TTL."""
-
-    def rejection(self, name: bytes) -> str | None:
-        """Return why a command is rejected and what to use instead, or None if it is supported."""
-        return rejection(name)
 
     def mutate(
         self,
@@ -113,8 +111,9 @@ class CrdtSemantics:
     def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
         protocol, commands = payload
         key = CrdtContext(changes, protocol, held_bytes, self._cluster_format(), writable=writable)
-        key.encoding_limits = self._encodings
+        key.encoding_limits, key.random_counter = self._encodings, self._random_counter
         reply = key.run(commands[0]) if len(commands) == 1 else b"".join([key.run(args) for args in commands])
+        self._random_counter = key.random_counter
         if key.made_deadline:
             self.made_deadline = True
         return reply

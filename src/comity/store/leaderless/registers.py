@@ -14,11 +14,13 @@ from contextlib import suppress
 from struct import Struct
 
 import msgspec
+from xxhash import xxh3_64_intdigest
 
 from comity.formats.resp import OK, bulk
 from comity.formats.versions import SUPPORTED, WITH_ENTRY_FORMATS
 from comity.store.engines.layout import ABSENT, Cell
 from comity.store.engines.memory import MemoryEngine
+from comity.store.errors import CommandError
 from comity.store.execution import execute_guarded, execute_nested
 from comity.store.limits import ENCODING_LIMITS, ReplicatedLimits
 from comity.store.payloads.reclaim import Reclaim
@@ -35,7 +37,7 @@ from comity.store.values.value import KINDS, Value, decode_collection
 
 _HEADER = Struct(">BQQ")
 """A register's type number, the time of its last change, and its expiry time."""
-_BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX"})
+_BLIND_SET_COMMANDS = frozenset({b"SETEX", b"PSETEX", b"MSET"})
 """The commands besides SET that overwrite a key without depending on its old value."""
 _WITH_FIELD_TTLS = frozenset(bytes((number,)) for number, kind in KINDS.items() if kind.has_field_ttls)
 _METADATA = 3
@@ -51,6 +53,9 @@ TOO_LARGE = (
     b"or primary-backup keyspace\r\n" % MAX_REGISTER_BYTES
 )
 
+_OTHER_KEY = b"ERR a leaderless keyspace executes each command on one key"
+_LATEST_MS = 1 << 44
+"""Later than any clock. A TTL that does not overflow at this time does not overflow now."""
 _OFFSET_DIGITS = 10
 _MAX_VALUE_BYTES = 1 << 62
 
@@ -130,6 +135,31 @@ class _NullCreatedKeys(CreatedKeys):
         """Ignore the keys."""
 
 
+class _RegisterContext(CommandContext):
+    """A context whose only key is the one in `dirty`."""
+
+    __slots__ = ("_draws",)
+
+    def __init__(self, encodings: Mapping[str, int]) -> None:
+        limits, engine = ReplicatedLimits(), MemoryEngine()
+        super().__init__(engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits)))
+        self.expiry = self.field_expiry = _NullExpiryIndex()
+        self.created_keys = _NullCreatedKeys()
+        self.execute, self.encoding_limits = execute_nested, encodings
+        self.rows.set_inline_limit(0)
+        self.index = 1
+        self._draws = 0
+
+    def load(self, key: bytes) -> Cell:
+        """Fail the command, because any other key would wrongly look absent."""
+        raise CommandError(_OTHER_KEY)
+
+    def random_word(self) -> int:
+        """Return a new 64-bit pseudo-random number. Replicas need not agree: they receive the result."""
+        self._draws += 1
+        return xxh3_64_intdigest(b"%d %d" % (self.now_ms, self._draws))
+
+
 class Registers:
     """Implements `replica.RegisterSemantics` with the Redis commands. Not thread-safe."""
 
@@ -139,14 +169,7 @@ class Registers:
         encodings: Mapping[str, int] = ENCODING_LIMITS,
     ) -> None:
         self._cluster_format = cluster_format
-        limits, engine = ReplicatedLimits(), MemoryEngine()
-        self._context = CommandContext(
-            engine, b"", 0, SessionTable(limits, ExpiredSessions(engine, b"", limits))
-        )
-        self._context.expiry = self._context.field_expiry = _NullExpiryIndex()
-        self._context.created_keys = _NullCreatedKeys()
-        self._context.execute, self._context.encoding_limits = execute_nested, encodings
-        self._context.rows.set_inline_limit(0)
+        self._context = _RegisterContext(encodings)
         self.made_deadline = False
         """Whether a command has ever left a key or a hash field with a TTL."""
 
@@ -166,7 +189,6 @@ class Registers:
         context = self._context
         changed_ms, before = _decode_register(value, context.rows)
         context.now_ms = max(now_ms, changed_ms)
-        context.index = 1
         # No command is replayed here, so only the changes of format 9 and later wait for the upgrade.
         context.format = max(self._cluster_format(), WITH_ENTRY_FORMATS)
         context.reset_work_counters()
@@ -227,10 +249,14 @@ class Registers:
 
     def blind(self, payload: Payload) -> bool:
         """Return True if the operation is a blind write: neither the new value nor the reply depends on the
-        old value.
+        old value. A command with an invalid argument is not blind, because it keeps that value.
         """
         commands = payload[1]
-        return _is_blind(commands[0]) if len(commands) == 1 else all(map(_is_blind, commands))
+        if len(commands) == 1 and len(commands[0]) == 3:
+            return _is_blind(commands[0])
+        return all(map(_is_blind, commands)) and self.change(payload, None, _LATEST_MS)[1] == OK * len(
+            commands
+        )
 
 
 def _fast_path(

@@ -1,15 +1,14 @@
-"""Command semantics for leaderless keyspaces: which commands are allowed, and how they become payloads."""
+"""Command semantics for leaderless keyspaces: their size limits, and how commands become payloads."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 
 from comity.formats.versions import SUPPORTED
-from comity.store.command_table import INTERNAL, find
+from comity.store.command_table import find
 from comity.store.crdt import CrdtSemantics
 from comity.store.crdt import Payload as LatticePayload
 from comity.store.crdt import payload_of as lattice_payload_of
-from comity.store.crdt import rejection as lattice_refusal
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
 from comity.store.leaderless.registers import (
     MAX_REGISTER_BYTES,
@@ -22,19 +21,6 @@ from comity.store.leaderless.registers import (
     type_of,
 )
 from comity.store.limits import ENCODING_LIMITS
-from comity.store.types.write_options import READING_SET_OPTIONS
-
-OVERWRITES = frozenset({b"SET", b"SETEX", b"PSETEX", b"MSET", b"DEL", b"UNLINK"})
-"""Commands that can change a key regardless of its value. Only these writes are safe without atomic
-read-modify-write, and SET only without a condition, GET or KEEPTTL.
-"""
-
-
-READ_MODIFY_WRITE_REASON = (
-    "it depends on the current value, so one of two concurrent updates would be lost; use a raft, "
-    "paxos, chain or primary-backup keyspace"
-)
-NO_KEY = "it has no key argument"
 
 MAX_KEY_BYTES = 4096
 """The longest key that a client can create in a leaderless keyspace. Format 1 had no such limit, so longer
@@ -120,21 +106,3 @@ class Semantics:
         if isinstance(self.implementation, CrdtSemantics):
             return self.implementation.read(lattice_payload_of(2, commands), value, 0)
         return self.implementation.change(payload_of(2, commands, key), value, 0)[1]
-
-    def rejection(self, atomic: bool, args: Sequence[bytes]) -> str | None:
-        """Return why a command is not supported, or None. `atomic` says whether the protocol has
-        read-modify-write.
-        """
-        command = find(args[0]) or INTERNAL.get(args[0])
-        if self.kind == "lattice":
-            error = lattice_refusal(args[0].upper())
-            return error and error.partition(": ")[2]  # The caller names the command and the keyspace.
-        if command is None or not command.first_key:
-            return NO_KEY
-        if atomic or "write" not in command.flags:
-            return None
-        if command.name not in OVERWRITES:
-            return READ_MODIFY_WRITE_REASON
-        if command.name == b"SET" and any(option.upper() in READING_SET_OPTIONS for option in args[3:]):
-            return READ_MODIFY_WRITE_REASON
-        return None

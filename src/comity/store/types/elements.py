@@ -303,15 +303,16 @@ def parse_double(text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
     return float(text)
 
 
-def parse_score(ctx: CommandContext, text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
+def parse_score(ctx: CommandContext | None, text: bytes, error_text: bytes = NOT_A_DOUBLE) -> float:
     """Call `parse_double`, and also reject a number that is too large or too small for a double.
 
-    Before format 10 it became an infinity or 0, and a script that ran then may commit now.
+    Before format 10 it became an infinity or 0, and a script that ran then may commit now. A command that
+    is never replayed needs no `ctx`.
     """
     score = parse_double(text, error_text)
     if (score and not isinf(score)) or text == b"0" or _ZERO_OR_INFINITY.fullmatch(text):
         return score
-    if ctx.format >= WITH_CORRECTED_REPLIES and not ctx.inside_effects:
+    if ctx is None or (ctx.format >= WITH_CORRECTED_REPLIES and not ctx.inside_effects):
         raise CommandError(error_text)
     return score
 

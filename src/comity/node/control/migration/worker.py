@@ -35,7 +35,13 @@ from comity.node.control.migration.targets import UnusedTargets
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
 from comity.node.groups.external.replica import ExternalGroup
-from comity.node.groups.internal_requests import new_session, size_of, submit, submit_empty_read
+from comity.node.groups.internal_requests import (
+    new_session,
+    size_of,
+    submit,
+    submit_and_gather,
+    submit_empty_read,
+)
 from comity.node.groups.keyed.replica import KeyedReplica
 from comity.node.groups.local import LogReplicaBase, Replica
 from comity.node.groups.router import KeyRouter
@@ -59,6 +65,7 @@ FREEZE_THRESHOLD_KEYS = 64
 MAX_CATCH_UP_ROUNDS = 20
 """After this many catch-up rounds the source is frozen, however many changed keys are left."""
 POLL_INTERVAL_NS = 20 * MILLISECOND_NS
+MAX_SHOWN_KEY_BYTES = 256
 
 
 class InflightCopy(msgspec.Struct, eq=False):
@@ -502,8 +509,23 @@ class MigrationWorker:
         sent = InflightCopy(
             group, connection, len(commands), size, now_ns, at_full_speed, keys or [], on_done
         )
-        if rejection := submit(group, commands, partial(self._on_replies, sent), connection):
-            self.fatal_error = rejection[5:].strip().decode("utf-8", "replace")
+        if keys and not group.has_log:
+            names = [args[1] for args in commands]
+            submit_and_gather(group, commands, partial(self._on_leaderless_copy, sent, names), connection)
+        elif rejection := submit(group, commands, partial(self._on_replies, sent), connection):
+            self._cancel(rejection)
+
+    def _on_leaderless_copy(self, sent: InflightCopy, keys: list[bytes], replies: list[bytes]) -> None:
+        """Cancel the migration if the target cannot hold a key. Outages have other codes than ERR."""
+        for key, reply in zip(keys, replies, strict=False):
+            if reply.startswith(b"-ERR"):
+                self._cancel(reply, b"key '%b' cannot be copied: " % key[:MAX_SHOWN_KEY_BYTES])
+        self._on_replies(sent, replies)
+
+    def _cancel(self, error: bytes, prefix: bytes = b"") -> None:
+        """Have the controller abort the migration because of an ERR reply. The first reason is kept."""
+        reason = prefix + reworded(error)[5:].strip()
+        self.fatal_error = self.fatal_error or reason.decode("utf-8", "backslashreplace")
 
     def _on_replies(self, sent: InflightCopy, replies: list[bytes]) -> None:
         """Collect replies to a batch. Once all have arrived, adapt the batch size and handle any errors."""
@@ -532,7 +554,7 @@ class MigrationWorker:
                 *([b"-INDETERMINATE"] if _preserves_write_order(group) else []),
             )
             if group.number in self.target_namespaces and failed[0].startswith(b"-ERR"):
-                self.fatal_error = reworded(failed[0])[5:].strip().decode("utf-8", "replace")
+                self._cancel(failed[0])
             elif group.number in self.target_namespaces and failed[0].startswith(b"-CLUSTERDOWN the engine"):
                 self.error = reworded(failed[0])[13:].strip().decode("utf-8", "replace")
             elif unexpected := [reply for reply in failed if not reply.startswith(transient)]:

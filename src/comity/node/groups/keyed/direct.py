@@ -9,11 +9,12 @@ from __future__ import annotations
 from functools import partial
 from operator import itemgetter
 
+from comity.keyspaces.command_support import rejection
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.keyed.interface import DirectReplica
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest
-from comity.replica import Answered, KeyOperation, Outcome
+from comity.replica import LINEARIZABLE, Answered, KeyOperation, Outcome
 from comity.store.leaderless.semantics import MAX_KEY_BYTES
 
 PADDING_COMMANDS = frozenset({"setrange", "setbit"})
@@ -45,7 +46,7 @@ class DirectOperations:
             return False
         if "basic" in flags and length <= 3:
             return True
-        return not any(map(partial(self.group.semantics.rejection, self.group.protocol.atomic), commands))
+        return not any(map(partial(rejection, self.group.protocol, LINEARIZABLE, info.command), commands))
 
     def submit(self, requests: list[ClientRequest]) -> None:
         """Start accepted commands that have the same name, RESP version and consistency level."""

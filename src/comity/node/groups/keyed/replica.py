@@ -17,6 +17,7 @@ from typing import Any
 
 from comity.formats import resp
 from comity.formats.requests import SINGLE_BYTES
+from comity.keyspaces import command_support
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
@@ -38,7 +39,6 @@ from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED
 from comity.node.runtime.spans import SpanContext, parse_traceparent
 from comity.replica import (
     CAUSAL,
-    LINEARIZABLE,
     NEVER,
     REASON_INVALID,
     REASON_OVERLOADED,
@@ -193,25 +193,14 @@ class KeyedReplica(KeyedReplicaBase):
             return error
         if "basic" in route.command.flags and len(args) <= 3:
             return None
-        reason = self.semantics.rejection(self.protocol.atomic, args)
-        if reason is None and len(keys) != 1:
-            if "per_key" not in route.command.flags:
-                reason = "it accesses several keys, and this mode replicates each key separately"
-            elif request.level == LINEARIZABLE:
-                reason = "it would not be atomic on several keys; send one command per key"
-            elif route.name == "mget":
-                max_bytes = self.bounds.waiting_bytes
-                return (
-                    None
-                    if self._estimate_bytes(route, args, keys) <= max_bytes
-                    else resp.error(REPLY_TOO_LARGE % max_bytes)
-                )
+        reason = command_support.rejection(self.protocol, request.level, route.command, args)
         if reason is None:
+            max_bytes = self.bounds.waiting_bytes
+            if route.name == "mget" and len(keys) > 1 and self._estimate_bytes(route, args, keys) > max_bytes:
+                return resp.error(REPLY_TOO_LARGE % max_bytes)
             return None
         if route.name == "client" and args[2].startswith(NODE_CLIENT_PREFIX):
             return INDETERMINATE  # A log may have executed it before the keys were migrated here.
-        if route.name == "client":
-            reason = "CLIENT ONCE needs a log; use a raft, chain or primary-backup keyspace"
         name = "copying this value" if "internal" in route.command.flags else route.name.upper()
         place = f"keyspace '{self.keyspace_name}' ({self.protocol.name})"
         return resp.error(f"ERR {name} is not supported in {place}: {reason}")
