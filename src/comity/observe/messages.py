@@ -53,6 +53,7 @@ MESSAGES = {
     "format of the cluster": "Activated a cluster format version",
     "gateway not known yet": "Gateway is waiting to register with the cluster",
     "gossip.clock": "Rejected a gossip write with a timestamp in the future",
+    "gossip.salvaged": "No gossip replica has a complete state, so this one serves the keys that it has",
     "gossip.start_over": "Gossip replica is restarting synchronization",
     "gossip.transfer": "Started a full resync of a gossip replica",
     "export cancelled": "Cancelled the export of an RDB file",

@@ -44,6 +44,10 @@ def _no_clock() -> int:
     return 0
 
 
+def _allowed() -> bool:
+    return True
+
+
 def _no_extension() -> int:
     return 0
 
@@ -77,6 +81,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
       or its answer may still be under way. A timer must then not resend it, but ask again later.
     - `is_arriving`: returns whether a large message from a peer is partly here, and advancing.
     - `backlog_room_bytes`: returns how much more the node may keep on disk for replicas that catch up.
+    - `may_stage_resync`: returns whether the cluster format lets a gossip replica stage a state transfer.
     - `keys_of`: kept for older protocols. It always returns None, meaning that a payload may touch any key.
     """
 
@@ -96,6 +101,7 @@ class CoreContext(msgspec.Struct, frozen=True, kw_only=True):
     in_transit: Callable[[NodeId, int], bool] = never_in_transit
     is_arriving: Callable[[NodeId], bool] = never_in_transit
     backlog_room_bytes: Callable[[], int] = int
+    may_stage_resync: Callable[[], bool] = _allowed
 
 
 class Recovered(msgspec.Struct, frozen=True, kw_only=True):

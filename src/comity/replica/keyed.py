@@ -131,6 +131,9 @@ class LatticeSemantics(Protocol):
         Later writes of that dot's node could not supersede it.
         """
 
+    def origins(self, state: bytes) -> set[NodeId]:
+        """Return the nodes whose dots a state or delta contains."""
+
     def collect(self, state: bytes) -> bytes | None:
         """Return `state` without its tombstones, or None if nothing remains.
 
@@ -143,6 +146,10 @@ class LatticeSemantics(Protocol):
 
 class KeyedCore(BaseCore):
     """The replication state machine of one replica in a protocol without a shared log."""
+
+    def unready_reason(self) -> str:
+        """Return why this replica's own state keeps it from serving, as in "is catching up", or ""."""
+        return ""
 
     @abc.abstractmethod
     def view(self, now_ns: int, view: View) -> None:

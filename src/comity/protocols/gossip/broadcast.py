@@ -79,8 +79,8 @@ class CausalBroadcast:
     # -- delivering
 
     def on_batch(self, now_ns: int, sender: NodeId, batch: Batch) -> bool:
-        """Deliver a received batch and return True. Buffer it instead if its dependencies are missing, or
-        drop it if it is invalid or old.
+        """Deliver or stage a received batch and return True. Buffer it instead if its dependencies are
+        missing, or drop it if it is invalid or old.
         """
         if batch.last <= self.vector.get(batch.origin, 0):
             self.report.count("duplicates")
@@ -88,6 +88,8 @@ class CausalBroadcast:
             self.report.drop(sender, batch, reason)
         elif not self.may_deliver(batch):
             exchange = self.exchange
+            if exchange.incoming.stage_batch(now_ns, batch):
+                return True
             exchange.retry_deadline_ns = min(exchange.retry_deadline_ns, now_ns + self.options.retry_ns)
             if not self.buffer.add(batch):
                 self.report.count("overflows")
@@ -112,7 +114,7 @@ class CausalBroadcast:
 
     def may_deliver(self, batch: Batch) -> bool:
         """Return True if the batch's causal dependencies are applied and no state transfer awaits chunks."""
-        is_paused = self.exchange.incoming.receiving
+        is_paused = self.exchange.incoming.pauses_delivery
         return not is_paused and self.is_next_from_origin(batch) and self.dependencies_delivered(batch)
 
     def is_next_from_origin(self, batch: Batch) -> bool:
@@ -165,6 +167,17 @@ class CausalBroadcast:
                     buffer.remove(batch)
                     if not self.deliver(now_ns, origin, batch):
                         break
+                    progress = True
+
+    def stage_buffered(self, now_ns: int) -> None:
+        """Stage the buffered batches that follow the staged state, until that is complete."""
+        incoming, progress = self.exchange.incoming, True
+        while progress and not incoming.complete() and not self.states.disk.cells.full:
+            progress = False
+            for origin in sorted(self.buffer.by_origin):
+                batch = self.buffer.batch_after(origin, incoming.reached.get(origin, 0))
+                if batch is not None and incoming.stage_batch(now_ns, batch):
+                    self.buffer.remove(batch)
                     progress = True
 
     def log_batch(self, now_ns: int, batch: Batch) -> None:

@@ -24,7 +24,9 @@ from comity.protocols.gossip.records import (
     encode,
 )
 from comity.protocols.gossip.requests import ClientRequests
+from comity.protocols.gossip.salvage import RETIRED, Salvage
 from comity.protocols.gossip.stability import Stability
+from comity.protocols.gossip.staging import Staging
 from comity.protocols.gossip.states import States
 from comity.protocols.gossip.transfer import IncomingState
 from comity.protocols.gossip.vectors import Counts, decode_token, dominates, joined_tokens, pointwise_max
@@ -78,7 +80,9 @@ class GossipCore(RegisterCore):
         self.buffer = CausalBuffer(options.max_buffer_bytes)
         self.membership = Membership(self.node, metadata)
         self.stability = Stability(metadata, self.membership, self.logs)
-        self.incoming = IncomingState(metadata, self.states, self.clock, 2 * options.round_ns)
+        self.staging = Staging(self.states, options.max_message_bytes)
+        self.salvage: Salvage | None = None
+        self.incoming = IncomingState(metadata, self.states, self.staging, self.clock, 2 * options.round_ns)
         """The receiving side of a full state transfer."""
         random = context.stream("gossip")
         self.exchange = Exchange(
@@ -104,9 +108,8 @@ class GossipCore(RegisterCore):
         """
         metadata = self.metadata
         self.report.remember("start", now_ns, metadata.view.epoch, metadata.counter)
+        self.incoming.start(now_ns)
         self.view(now_ns, self.context.view)
-        if self.incoming.receiving:
-            self.incoming.deadline_ns = now_ns
         if self.membership.is_member and not metadata.joined and metadata.transfer is None:
             self.bootstrap_deadline_ns = now_ns + self.options.alone_ns
         self.exchange.pull_from_all(now_ns)
@@ -119,7 +122,9 @@ class GossipCore(RegisterCore):
             # No peer with state answered in time. Prefer availability, and start empty.
             if not self.metadata.joined and self.metadata.transfer is None:
                 self.bootstrap()
-                self.requests.recheck_waiting = True
+        if now_ns >= self.staging.deadline_ns:
+            self.staging.step(now_ns)
+            self.requests.recheck_waiting = True
         if now_ns >= self.exchange.round_deadline_ns:
             self.begin_round(now_ns)
         if now_ns >= self.exchange.retry_deadline_ns:
@@ -132,6 +137,7 @@ class GossipCore(RegisterCore):
             self.exchange.round_deadline_ns,
             self.exchange.retry_deadline_ns,
             self.incoming.deadline_ns,
+            self.staging.deadline_ns,
             self.bootstrap_deadline_ns,
         )
 
@@ -144,8 +150,11 @@ class GossipCore(RegisterCore):
         if published is not None:
             self.metadata_dirty = True
             self.stability.adopt_delivered_reports()
-        if self.states.collectable and (
-            collected := self.stability.collect_tombstones(self.options.collect_keys)
+        # A staged part may hold a value that only a tombstone keeps from coming back.
+        if (
+            self.states.collectable
+            and not self.is_staging
+            and (collected := self.stability.collect_tombstones(self.options.collect_keys))
         ):
             self.report.count("collected", collected)
             self.metadata_dirty = True
@@ -193,7 +202,7 @@ class GossipCore(RegisterCore):
         """
         self.now_ns = now_ns
         peer = self.membership.peers.get(sender)
-        if type(message) is not Gossip:
+        if not isinstance(message, Gossip):
             self.report.drop(sender, message, "not a message of gossip")
         elif peer is None:
             self.report.drop(sender, message, "not of this view")
@@ -218,8 +227,10 @@ class GossipCore(RegisterCore):
         requests.
         """
         same_view = message.epoch == self.metadata.view.epoch
+        if message.joined:
+            self.salvage = None
         if same_view:
-            self.on_peer_status(now_ns, message)
+            self.on_peer_status(now_ns, peer, message)
         for batch in message.batches:
             if self.disk.cells.full:
                 peer.send_pull = True  # This turn's storage budget is spent; pull the rest afterwards.
@@ -229,12 +240,13 @@ class GossipCore(RegisterCore):
         if message.part is not None:
             self.on_chunk(now_ns, peer, message.part)
         peer.reported_vector = dict(message.vector)
-        self.logs.backlog.on_peer_status(now_ns, message.ready, peer.reported_vector)
         # Stability counts only reports made in the current view, which include all of its members' writes.
         if same_view:
             self.stability.on_report(peer, peer.reported_vector)
         self.exchange.on_requests(now_ns, peer, message)
-        peer.send_pull = peer.send_pull or (message.more and not self.incoming.receiving)
+        peer.send_pull = peer.send_pull or (message.more and not self.incoming.pauses_delivery)
+        if self.incoming.staged and not self.exchange.is_receiving():
+            self.incoming.give_up_if_stalled(now_ns, peer.reported_vector, behind=message.behind)
         if message.behind:
             self.on_fell_behind(now_ns, peer)
         if message.batches or peer.reported_vector != self.vector:
@@ -247,7 +259,9 @@ class GossipCore(RegisterCore):
         self.broadcast.deliver_buffered(now_ns)
         self.metadata_dirty = True
         self.requests.recheck_waiting = True
-        if self.incoming.complete():
+        if self.incoming.staged:
+            self.advance_staged_transfer(now_ns)
+        elif self.incoming.complete():
             self.finish_transfer()
         self.stability.adopt_delivered_reports()
 
@@ -271,6 +285,9 @@ class GossipCore(RegisterCore):
         self.metadata_dirty = True
         self.report.remember("view", view.epoch, view.nodes, view.joining, view.outgoing)
         membership.adopt(view)
+        self.salvage = None
+        if self.incoming.staged and not set(before.everyone()) <= set(view.everyone()):
+            self.incoming.end_staging(now_ns, commit=False)  # It may wait for writes that are lost.
         if not membership.is_member:
             self.bootstrap_deadline_ns = NEVER
             return
@@ -278,8 +295,8 @@ class GossipCore(RegisterCore):
             self.reset_replica(now_ns)
         elif metadata.joined:
             # We may have been absent from a view that we never saw. Stop serving until a peer rules that out.
-            skipped = before.epoch and view.epoch > before.epoch + 1 and membership.peers
-            membership.confirmed = membership.confirmed and not skipped
+            skipped = before.epoch and view.epoch > before.epoch + 1
+            membership.confirmed = (membership.confirmed and not skipped) or not membership.peers
         elif view.epoch == 1 or not membership.peers:
             # No other replica can have any state to fetch.
             self.bootstrap()
@@ -288,11 +305,11 @@ class GossipCore(RegisterCore):
         self.exchange.pull_from_all(now_ns)
 
     def bootstrap(self) -> None:
-        """Join the keyspace with an empty state, without a state transfer."""
+        """Join the keyspace without a state transfer."""
         self.report.remember("found", self.metadata.view.epoch)
         self.metadata.joined = self.metadata.view.epoch
         self.bootstrap_deadline_ns = NEVER
-        self.metadata_dirty = True
+        self.metadata_dirty = self.requests.recheck_waiting = True
 
     def reset_replica(self, now_ns: int) -> None:
         """Reset this replica: start replacing its state with a peer's, and write under a new origin ID."""
@@ -302,7 +319,16 @@ class GossipCore(RegisterCore):
         seen = max((peer.reported_vector.get(metadata.origin, 0) for peer in peers), default=0)
         metadata.discarded += max(self.vector.get(metadata.origin, 0) - seen, 0)
         self.requests.fail_unanswered("this node was removed from the keyspace and is resetting its replica")
+        if self.is_staging:
+            self.incoming.end_staging(now_ns, commit=False)
+        self.change_origin()
+        self.begin_transfer(now_ns, wipe=True)
+
+    def change_origin(self) -> None:
+        """Forget which writes were delivered, and take a new origin ID. The keys stay."""
+        metadata, epoch = self.metadata, self.metadata.view.epoch
         self.broadcast.reset()
+        self.salvage = None
         metadata.stable = {}
         metadata.joined = metadata.counter = 0
         # The old origin's counters may collide with writes that peers never saw, so use a fresh ID. Its low
@@ -310,7 +336,6 @@ class GossipCore(RegisterCore):
         metadata.origin = (max(epoch, (metadata.origin >> NODE_BITS) + 1) << NODE_BITS) | self.node
         self.membership.confirmed = True
         self.membership.reset_peers()
-        self.begin_transfer(now_ns, wipe=True)
 
     def learn_admissions(self, now_ns: int, message: Gossip) -> None:
         """Merge a peer's list of the epochs in which nodes were added. Reset this replica if it was
@@ -321,7 +346,7 @@ class GossipCore(RegisterCore):
         if self.membership.must_reset():
             self.reset_replica(now_ns)
 
-    def on_peer_status(self, now_ns: int, message: Gossip) -> None:
+    def on_peer_status(self, now_ns: int, peer: Peer, message: Gossip) -> None:
         """Handle the status of a peer in the same view.
 
         It may confirm this replica's membership. A replica without state starts a state transfer, or starts
@@ -331,16 +356,17 @@ class GossipCore(RegisterCore):
         if not membership.confirmed and (message.ready or membership.all_peers_in_view()):
             membership.confirmed = True  # A serving peer, or every peer, knows of no view without us.
             self.report.remember("confirmed", metadata.view.epoch)
+            self.requests.recheck_waiting = True
         if metadata.joined or metadata.transfer is not None:
             return
         if message.joined:
             self.bootstrap_deadline_ns = NEVER
             self.begin_transfer(now_ns, wipe=False)
-        elif membership.all_peers_in_view() and not any(
-            peer.joined_epoch for peer in membership.peers.values()
-        ):
+        elif membership.may_found():
             # Every replica is new, so there is no state to fetch.
             self.bootstrap()
+        elif membership.all_peers_in_view() and membership.is_senior(peer):
+            self.bootstrap_deadline_ns = now_ns + self.options.alone_ns  # The peer will salvage its keys.
 
     @property
     def current(self) -> View:
@@ -375,6 +401,7 @@ class GossipCore(RegisterCore):
         self.logs.backlog.on_round(now_ns)
         if self.is_transfer_stuck():
             self.reset_replica(now_ns)
+        self.salvage_if_abandoned(now_ns)
         self.exchange.pull_from_some(now_ns)
 
     def send(self, peer: NodeId, message: Gossip) -> None:
@@ -388,30 +415,44 @@ class GossipCore(RegisterCore):
         """Start a state transfer if `peer` has writes that we lack and no longer has their deltas."""
         if (
             peer.joined_epoch
-            and not self.incoming.receiving
+            and not (self.incoming.receiving or self.is_staging)
             and not dominates(self.vector, peer.reported_vector)
         ):
-            self.begin_transfer(now_ns, wipe=False)
+            self.begin_transfer(now_ns, wipe=False, goal=peer.reported_vector if self.can_stage() else None)
 
-    def begin_transfer(self, now_ns: int, *, wipe: bool) -> None:
+    def can_stage(self) -> bool:
+        """Return True if this replica has a complete state to serve, and all nodes know staged transfers."""
+        has_state = self.metadata.joined > 0 and self.metadata.transfer is None
+        return has_state and self.context.may_stage_resync()
+
+    @property
+    def is_staging(self) -> bool:
+        """Whether a staged transfer is being fetched or merged."""
+        return self.incoming.staged is not None or self.staging.is_merging
+
+    def begin_transfer(self, now_ns: int, *, wipe: bool, goal: Counts | None = None) -> None:
         """Start fetching the full state. With `wipe` it replaces the local state instead of merging
-        into it.
+        into it. With `goal`, the writes that it must have, it is staged.
         """
         self.report.remember("transfer", wipe)
         self.context.note("gossip.transfer", wipe=wipe)
         self.report.count("transfers")
-        self.incoming.begin(now_ns, wipe=wipe)
+        if goal is None:
+            self.incoming.begin(now_ns, wipe=wipe)
+        else:
+            self.incoming.begin_staging(now_ns, goal)
         self.metadata_dirty = True
 
     def on_chunk(self, now_ns: int, peer: Peer, part: Part) -> None:
         """Apply a chunk of the full state if it is the expected one, and request the next."""
-        transfer = self.metadata.transfer
+        transfer = self.incoming.transfer
         if transfer is None or part.start != transfer.cursor:
             return
-        if not dominates(dict(part.vector), self.metadata.stable):
-            # The chunk predates a stable write, so it could resurrect a key whose tombstone was collected.
+        if self.incoming.is_stale(part):
             self.report.count("stale_parts")
-        elif reason := self.incoming.apply_chunk(part):
+        elif not self.metadata.joined and self.incoming.predates_salvage(part):
+            self.reset_replica(now_ns)
+        elif reason := self.incoming.apply_chunk(now_ns, part):
             self.report.drop(peer.node, part, reason)
         else:
             self.metadata_dirty = True
@@ -424,17 +465,34 @@ class GossipCore(RegisterCore):
     def on_last_chunk(self, now_ns: int, start: Counts) -> None:
         """Finish receiving the full state, and resume delivering deltas.
 
-        The version vector advances to `start`, the writes that every chunk reflects.
+        `start` has the writes that every chunk reflects.
         """
-        self.vector.update(pointwise_max(self.vector, start))
-        self.logs.skip_to_vector()
-        self.buffer.purge(self.vector)
+        if not self.incoming.staged:
+            self.skip_to(start)
         self.incoming.deadline_ns = NEVER
         self.after_delivery(now_ns)
         self.exchange.pull_from_all(now_ns)
 
+    def skip_to(self, vector: Counts) -> None:
+        """Advance the version vector past writes that are in the state, but whose batches are not logged."""
+        self.vector.update(pointwise_max(self.vector, vector))
+        self.logs.skip_to_vector()
+        self.buffer.purge(self.vector)
+
+    def advance_staged_transfer(self, now_ns: int) -> None:
+        """Commit the staged state if it is causally complete, or discard it if deltas made it needless."""
+        incoming = self.incoming
+        self.broadcast.stage_buffered(now_ns)
+        if incoming.complete():
+            self.skip_to(incoming.reached)
+            incoming.end_staging(now_ns, commit=True)
+            self.finish_transfer()
+            self.broadcast.deliver_buffered(now_ns)
+        elif dominates(self.vector, incoming.goal):
+            incoming.end_staging(now_ns, commit=False)
+
     def finish_transfer(self) -> None:
-        """End the state transfer and resume serving, now that the state is causally consistent."""
+        """End the state transfer and serve its state, which is now causally consistent."""
         metadata = self.metadata
         self.report.remember("transferred", metadata.view.epoch)
         metadata.transfer = None
@@ -448,13 +506,48 @@ class GossipCore(RegisterCore):
         """Return True if a fully received transfer waits for deltas that no peer has.
 
         That happens if a source was removed with writes that only it had. Every peer has the same vector as
-        we do, so a reset loses nothing.
+        we do, so a reset loses nothing. It keeps the keys until chunks replace them, or they are salvaged.
         """
-        membership = self.membership
-        waits = self.metadata.transfer is not None and not self.incoming.receiving
-        return waits and bool(membership.peers) and membership.all_peers_in_view() and membership.in_sync()
+        membership, metadata = self.membership, self.metadata
+        if metadata.transfer is None or self.incoming.receiving:
+            return False
+        # Replicas with incomplete states give way one by one, and the last salvages its keys.
+        peers = membership.peers.values()
+        has_source = any(peer.joined_epoch if metadata.joined else peer.ready for peer in peers)
+        return has_source and membership.all_peers_in_view() and membership.in_sync()
+
+    def salvage_if_abandoned(self, now_ns: int) -> None:
+        """Work towards serving the local keys as they are, while no peer has a state to send."""
+        metadata, membership = self.metadata, self.membership
+        if not (metadata.transfer and membership.is_member and membership.may_found()):
+            self.salvage = None
+            return
+        salvage = self.salvage = self.salvage or Salvage(
+            self.states, membership, now_ns + self.options.alone_ns
+        )
+        if salvage.advance(self.options.max_message_bytes):
+            self.context.note("gossip.salvaged", epoch=metadata.view.epoch)
+            origins = sorted({*salvage.origins, *self.vector, self.node})
+            self.change_origin()
+            # The keys count as one write that is in no log, so every peer needs our full state, even one
+            # that has just salvaged its own.
+            metadata.counter = 1
+            self.buffer.clear()
+            self.skip_to({**dict.fromkeys(origins, RETIRED), metadata.origin: 1})
+            self.incoming.deadline_ns = NEVER
+            self.finish_transfer()
+            self.requests.recheck_waiting = True
 
     # -- introspection
+
+    def unready_reason(self) -> str:
+        if self.membership.ready or self.node not in self.metadata.view.nodes:
+            return ""
+        if not self.membership.confirmed:
+            return "is waiting for another replica to confirm that this one is still a member"
+        if self.metadata.transfer is None or self.incoming.receiving:
+            return "is catching up: it needs the full state of another replica"
+        return "is catching up: it needs writes from another replica; remove that node if it is lost"
 
     def client_value(self, cell: bytes) -> bytes | None:
         """Return the stored CRDT state `cell` without its tombstones, or None if its key is deleted."""
@@ -478,6 +571,7 @@ class GossipCore(RegisterCore):
             **self.membership.status(),
             **self.logs.status(),
             **{name: self.report.counts.get(name, 0) for name in STATUS_COUNTERS},
+            "resync": "fetching" if self.incoming.transfer else "merging" if self.staging.is_merging else "",
             "origin": metadata.origin,
             "vector": {str(node): count for node, count in sorted(self.vector.items())},
             "stable": {str(node): count for node, count in sorted(metadata.stable.items())},

@@ -14,7 +14,7 @@ from typing import Any
 from comity.protocols.gossip.buffer import CausalBuffer
 from comity.protocols.gossip.log import DeltaLogs
 from comity.protocols.gossip.membership import Membership, Peer
-from comity.protocols.gossip.messages import Batch, Cells, Gossip
+from comity.protocols.gossip.messages import Batch, Cells, Gossip, StagingGossip
 from comity.protocols.gossip.options import GossipOptions
 from comity.protocols.gossip.transfer import HASH_SPACE_SIZE, IncomingState
 from comity.protocols.gossip.vectors import dominates, pointwise_max, sorted_pairs
@@ -91,7 +91,9 @@ class Exchange:
             self.incoming.expect_chunk_from(now_ns, self.incoming.source)
             return
         self.incoming.on_timeout()
-        sources = self.membership.state_transfer_sources(self.incoming.source)
+        sources = self.membership.state_transfer_sources(
+            self.incoming.source, self.incoming.goal, now_ns - self.options.alone_ns
+        )
         if sources:
             source = self.random.pick(sources)
             source.send_status = True
@@ -102,7 +104,7 @@ class Exchange:
 
     def schedule_round(self, now_ns: int) -> None:
         """Schedule the next round, less often when idle, and with jitter to desynchronize the nodes."""
-        if not self.membership.peers:
+        if not self.membership.peers and not (self.metadata.transfer and self.membership.is_member):
             self.round_deadline_ns = NEVER
             return
         interval_ns = self.options.idle_ns if self.is_idle() else self.options.round_ns
@@ -171,7 +173,13 @@ class Exchange:
 
     def on_requests(self, now_ns: int, peer: Peer, message: Gossip) -> None:
         """Record what a peer asks for, and what it thereby acknowledges."""
-        if peer.deltas and peer.deltas.acknowledge(now_ns, partial(dominates, peer.reported_vector)):
+        peer.pull_vector = peer.reported_vector
+        if type(message) is StagingGossip and self.logs.is_behind(peer.reported_vector):
+            peer.pull_vector = dict(message.staged)
+        self.logs.backlog.on_peer_status(
+            now_ns, message.ready and type(message) is Gossip, peer.reported_vector
+        )
+        if peer.deltas and peer.deltas.acknowledge(now_ns, partial(dominates, peer.pull_vector)):
             peer.pull_received = True
         elif message.pull:
             peer.pull_received = True
@@ -202,7 +210,7 @@ class Exchange:
 
     def next_batches(self, now_ns: int, peer: Peer, news: list[Batch]) -> tuple[list[Batch], bool, bool]:
         """Return (batches, more, behind) for the next message that answers a pull, and record it as sent."""
-        vector = pointwise_max(peer.reported_vector, peer.deltas.next_position({}))
+        vector = pointwise_max(peer.pull_vector, peer.deltas.next_position({}))
         batches, more, behind = self.logs.missing_batches(vector, self.options.max_message_bytes)
         if more:
             peer.deltas.on_sent(now_ns, {**vector, **{batch.origin: batch.last for batch in batches}})
@@ -215,6 +223,8 @@ class Exchange:
         """Return the next chunk of the full state that may go to a peer, and record it as sent."""
         if peer.chunk_requested < 0 or not (self.membership.confirmed and self.metadata.joined):
             return None
+        if self.incoming.staging.is_merging:  # The stored keys lack writes that our vector covers.
+            return None
         start = peer.chunks.next_position(peer.chunk_requested)
         if start == HASH_SPACE_SIZE or not peer.chunks.has_room:
             return None
@@ -226,7 +236,10 @@ class Exchange:
         """Build a message with `batches` and this replica's current status."""
         metadata = self.metadata
         admitted = sorted_pairs(metadata.admitted)
-        return Gossip(
+        kind = Gossip
+        if self.incoming.staged is not None:
+            kind, more["staged"] = StagingGossip, sorted_pairs(self.incoming.reached)
+        return kind(
             metadata.view.epoch,
             metadata.joined,
             self.membership.ready,

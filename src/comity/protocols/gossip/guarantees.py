@@ -68,6 +68,7 @@ def promise(options: GossipOptions, replicas: int) -> Guarantees:
         majority=(
             "when the partition heals, the replicas merge the writes of both sides. A replica that is more "
             f"than {options.max_log_bytes / (1 << 20):.4g} MiB behind another replica's writes does a full "
-            "resync, and serves only eventual reads until the resync ends"
+            "resync, and keeps serving meanwhile. Only commands that list or count keys wait, while it "
+            "merges what it has fetched. A new replica serves once it has the full state"
         ),
     )

@@ -155,21 +155,29 @@ class DeltaLogs:
                     self.forget_oldest(log)
                 log.floor = count
 
+    def is_behind(self, reported: Counts) -> bool:
+        """Return True if a peer with the version vector `reported` needs batches that are no longer kept."""
+        for origin, log in self.by_origin.items():
+            have = reported.get(origin, 0)
+            if have < log.floor and (
+                have < self.metadata.stable.get(origin, 0) or not self.backlog.covers(origin, have, log.floor)
+            ):
+                return True
+        return False
+
     def missing_batches(self, reported: Counts, max_bytes: int) -> tuple[list[Batch], bool, bool]:
         """Return (batches, more, behind) for a peer whose version vector is `reported`.
 
         The batches are in a valid delivery order. `more` means that `max_bytes` cut the list short. `behind`
         means that the peer needs batches that are no longer logged; the list is then empty.
         """
+        if self.is_behind(reported):
+            return [], False, True
         found: list[Iterable[LogEntry]] = []
         for origin in sorted(self.by_origin):
             log = self.by_origin[origin]
             have = reported.get(origin, 0)
             if have < log.floor:
-                if have < self.metadata.stable.get(origin, 0) or not self.backlog.covers(
-                    origin, have, log.floor
-                ):
-                    return [], False, True
                 evicted = self.backlog.batches_after(origin, have)
                 found.append(chain((LogEntry(each.position, each.batch, 0) for each in evicted), log.entries))
             elif have < log.last:

@@ -33,6 +33,8 @@ class Peer:
         """Whether the peer last reported that it is serving, and is not fenced."""
         self.reported_vector: dict[int, int] = {}
         """The version vector in the peer's last message."""
+        self.pull_vector: Counts = {}
+        """The version vector from which the peer's pulls are answered; see `StagingGossip`."""
         self.last_contact_ns = -1
         """Arrival time of the peer's last message, or -1 if there was none."""
         self.delivered_report: Counts | None = None
@@ -116,9 +118,7 @@ class Membership:
 
     @property
     def ready(self) -> bool:
-        """Whether this replica may serve: it has joined, is confirmed, and has no state transfer in
-        progress.
-        """
+        """Whether this replica may serve: it has joined, is confirmed, and has no unstaged transfer."""
         return self.metadata.joined > 0 and self.metadata.transfer is None and self.confirmed
 
     def must_reset(self) -> bool:
@@ -146,9 +146,19 @@ class Membership:
             peer for peer in self.peers.values() if not dominates(self.metadata.vector, peer.reported_vector)
         ]
 
-    def state_transfer_sources(self, last: NodeId) -> list[Peer]:
-        """Return the candidates to send the full state, preferring ready peers and avoiding the `last`
-        source.
+    def is_senior(self, peer: Peer) -> bool:
+        """Return True if this replica has not joined, and `peer` was admitted earlier, so may have more."""
+        admitted = self.metadata.admitted
+        return not self.metadata.joined and admitted.get(peer.node, 0) < admitted.get(self.node, 0)
+
+    def may_found(self) -> bool:
+        """Return True if every peer has reported that it has no state, and none of them is senior."""
+        peers = self.peers.values()
+        return self.all_peers_in_view() and not any(p.joined_epoch or self.is_senior(p) for p in peers)
+
+    def state_transfer_sources(self, last: NodeId, goal: Counts, since_ns: int) -> list[Peer]:
+        """Return the candidates to send a full state with the writes `goal`. Prefer peers that were heard
+        after `since_ns`, then ready ones, and avoid the `last` source.
 
         A source need not be ready: two replicas that each need the other's state would otherwise deadlock.
         """
@@ -156,6 +166,8 @@ class Membership:
         able = [
             p for p in self.peers.values() if p.joined_epoch and p.epoch >= epoch and not self.is_fenced(p)
         ]
+        able = [peer for peer in able if dominates(peer.reported_vector, goal)]
+        able = [peer for peer in able if peer.last_contact_ns >= since_ns] or able
         able = [peer for peer in able if peer.ready] or able
         return [peer for peer in able if peer.node != last] or able
 

@@ -84,7 +84,19 @@ class Gossip(msgspec.Struct, frozen=True, array_like=True, tag=1):
     part: Cells | None = None
 
 
-CODEC = Codec(encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Gossip).decode)
+class StagingGossip(Gossip, frozen=True, tag=2):
+    """The message of a replica that is staging a full state.
+
+    `staged` is the version vector that it would have with that state. It pulls from there if the batches
+    after `vector` are no longer logged. It may yet discard that state, so only `vector` counts for stability.
+    """
+
+    staged: Vector = []
+
+
+CODEC = Codec(
+    encode=msgspec.msgpack.Encoder().encode, decode=msgspec.msgpack.Decoder(Gossip | StagingGossip).decode
+)
 """The message codec. Decoding raises `msgspec.DecodeError` for malformed input."""
 
 

@@ -13,6 +13,10 @@ DELTA_KEY_PREFIX = b"d"
 """The prefix of the storage keys of logged batches."""
 BACKLOG_KEY = b"b"
 """The storage key of the range of the backlog's block numbers, and the prefix of the blocks' keys."""
+STAGING_KEY = b"s"
+"""The storage key of the `StagingRecord`, and the prefix of the staged parts' keys."""
+NEWEST_PART_PREFIX = b"t"
+"""With a client key, the storage key of the number of that key's newest staged part."""
 NODE_BITS = 24
 """The number of low bits of an origin (the ID under which a replica writes) that hold the node ID."""
 NODE_MASK = (1 << NODE_BITS) - 1
@@ -33,6 +37,27 @@ class Transfer(msgspec.Struct, array_like=True):
     """Whether the transfer replaces the local keys instead of merging into them, because this replica was
     reset.
     """
+
+
+class StagingRecord(msgspec.Struct, array_like=True):
+    """A transfer beside the served state. Its parts have the numbers in [`first_used`, `end`)."""
+
+    transfer: Transfer | None = None
+    """None once the parts are committed."""
+    goal: dict[int, int] = {}
+    """The version vector that the transfer is to reach. Every chunk must reflect it."""
+    first: int = 0
+    """The number of the oldest stored part. Those below `first_used` await their deletion."""
+    first_used: int = 0
+    end: int = 0
+
+
+class StagedPart(msgspec.Struct, array_like=True, frozen=True, gc=False):
+    """A state to merge into a key, with the number of the key's previous part, or -1."""
+
+    key: bytes
+    state: bytes
+    previous: int
 
 
 class Bookkeeping(msgspec.Struct, array_like=True):
@@ -81,6 +106,11 @@ decode_logged = msgspec.msgpack.Decoder(Logged).decode
 def delta_key(origin: NodeId, last: int) -> bytes:
     """Return the storage key of the batch of `origin` that ends at counter `last`."""
     return DELTA_KEY_PREFIX + origin.to_bytes(8, "big") + last.to_bytes(8, "big")
+
+
+def part_key(number: int) -> bytes:
+    """Return the storage key of a staged part."""
+    return STAGING_KEY + number.to_bytes(8, "big")
 
 
 def backlog_key(number: int) -> bytes:

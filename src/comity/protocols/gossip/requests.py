@@ -47,6 +47,7 @@ class ClientRequests:
         self.options, self.metadata, self.vector = broadcast.options, broadcast.metadata, broadcast.vector
         self.states, self.semantics, self.clock = broadcast.states, broadcast.semantics, broadcast.clock
         self.membership = broadcast.exchange.membership
+        self.staging = broadcast.exchange.incoming.staging
         self.waiting_for_session: dict[RequestId, tuple[KeyOperation, Counts]] = {}
         """Operations waiting for this replica to catch up with their session tokens, in order of arrival."""
         self.recheck_waiting = False
@@ -91,11 +92,15 @@ class ClientRequests:
     def can_execute(self, operation: KeyOperation, seen: Counts) -> bool:
         """Return True if the replica is serving and has all writes in the session's version vector `seen`.
 
-        Eventual reads can always execute.
+        Eventual reads can always execute. The key's committed parts of a transfer are merged first. A listing
+        of keys begins with a read of the empty key, which waits for all parts.
         """
+        is_merged = not self.staging.is_merging or (
+            operation.key != b"" and self.staging.merge_key(operation.key)
+        )
         if operation.level == EVENTUAL and not operation.writes:
             return True
-        return self.membership.ready and self.session_covered(seen)
+        return is_merged and self.membership.ready and self.session_covered(seen)
 
     def session_covered(self, seen: Counts) -> bool:
         """Return True if the writes in a session token have been delivered here, or are lost for good."""
@@ -154,7 +159,8 @@ class ClientRequests:
         """
         if self.waiting_for_session.pop(request, None) is not None:
             why = "this replica has not caught up with the session (the session's previous node has the data)"
-            return Refused(REASON_BUSY, why if self.membership.ready else "this replica is resynchronizing")
+            is_ready = self.membership.ready and not self.staging.is_merging
+            return Refused(REASON_BUSY, why if is_ready else "this replica is resynchronizing")
         writes = self.pending_acks.unanswered.pop(request, None)
         if writes is None:
             return Unknown("the reply is still pending")

@@ -17,5 +17,5 @@ TRIALS = (
 )
 """The configurations in which the simulator tests this protocol."""
 
-DRAWN = (DiagramStyle("gossip", "#d6336c", ("Gossip",)),)
+DRAWN = (DiagramStyle("gossip", "#d6336c", ("Gossip", "StagingGossip")),)
 """The label and colour of each kind of message in the simulator's diagrams."""

@@ -73,7 +73,7 @@ def send_at_once(self: GossipCore, peer: NodeId, message: Gossip) -> None:
 
 def complete_without_deltas(self: IncomingState) -> bool:
     """Treat a state transfer as complete without the deltas that its chunks depend on."""
-    return self.metadata.transfer is not None and not self.receiving
+    return self.transfer is not None and not self.receiving
 
 
 lossy_with_crashes = world(

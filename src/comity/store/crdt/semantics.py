@@ -158,6 +158,10 @@ class CrdtSemantics:
                 if entry.last > 2 * seen.get(node, 0):
                     raise ValueError(f"not a lattice value: a write of node {node} that was never made")
 
+    def origins(self, state: bytes) -> set[int]:
+        """Return the nodes whose writes, live or removed, a state contains."""
+        return {node for entries in self._decode(state).values() for node in entries}
+
     def collect(self, state: bytes) -> bytes | None:
         """Return a state without its tombstones, or None if nothing else is left."""
         found = self._decode(state)

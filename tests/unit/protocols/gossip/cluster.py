@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import msgspec
 from tests.support.protocols import register_cluster as registers
 from tests.support.protocols.cluster import MS, Faults, Node
 
 from comity.protocols.gossip import GossipCore, GossipOptions
 from comity.protocols.gossip.messages import CODEC
-from comity.replica import Answered, KeyOperation, Outcome
+from comity.replica import Answered, CoreContext, KeyOperation, Outcome
 from comity.store.crdt import CrdtSemantics, payload_of
 
 __all__ = ["MS", "Cluster"]
@@ -21,6 +22,7 @@ class Cluster(registers.Cluster[GossipCore]):
 
     codec, make = CODEC, GossipCore
     semantics, default_options = CrdtSemantics(), GossipOptions()
+    may_stage = True
 
     def __init__(
         self,
@@ -37,6 +39,9 @@ class Cluster(registers.Cluster[GossipCore]):
             delay=(MS // 5, 5 * MS), slow_delay=(MS, 300 * MS), sync=(MS // 5, sync_ms * MS), **chances
         )
         super().__init__(seed, nodes, options, faults=faults)
+
+    def context(self, node: Node) -> CoreContext:
+        return msgspec.structs.replace(super().context(node), may_stage_resync=lambda: self.may_stage)
 
     def set_clocks(self, node: Node) -> None:
         node.clock_ms = self.random.between(-self.skew_ms, self.skew_ms)

@@ -351,6 +351,7 @@ class FaultRun:
                 not core.membership.ready
                 or core.states.tombstones
                 or core.buffer.count
+                or core.is_staging
                 or core.requests.waiting_for_session
             ):
                 raise Violation(f"node {number} is not done: {dict(core.status())}")

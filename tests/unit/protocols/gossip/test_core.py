@@ -218,7 +218,7 @@ def test_read_after_state_transfer_returns_token_covering_transferred_data() -> 
     count = cluster[1].metadata.counter
     cluster.partition()
     core = cluster[3]
-    while not core.report.counts.get("transfers") or not core.membership.ready:
+    while not core.report.counts.get("transfers") or core.incoming.transfer:
         cluster.run(MS // 10)
         assert cluster.now_ns < 60_000 * MS
     outcomes: list[Outcome] = []

@@ -69,7 +69,9 @@ class DirtyKeyFeed:
         changed = len(keys)
         if self._scan_position is not None and len(keys) < MAX_PAGE_KEYS:
             keys += self._scan()
-        quiesced = group.idle and context.catalogue_version >= since and not group.core.status().get("hints")
+        status = group.core.status()
+        has_unlisted_keys = status.get("hints") or status.get("resync") == "merging"
+        quiesced = group.idle and context.catalogue_version >= since and not has_unlisted_keys
         more = bool(self.dirty_keys) or self._scan_position is not None
         self.last_response = DirtyKeysResponse(
             self.migration_id, number, keys, more, quiesced and not more, changed=changed

@@ -729,6 +729,9 @@ class KeyedReplica(KeyedReplicaBase):
     def view(self) -> View | None:
         return self.core.current
 
+    def health(self) -> str:
+        return self.core.unready_reason()
+
     def digest(self) -> tuple[int, bytes]:
         """Return the number of the last WAL record and a digest of the clients' values on this replica."""
         return self.machine.applied, self.machine.digest(self._client_value)

@@ -1,0 +1,127 @@
+"""A gossip replica stays available during a full state transfer, whatever happens to its source."""
+
+from __future__ import annotations
+
+import pytest
+from tests.unit.protocols.gossip.cluster import MS, Cluster
+from tests.unit.protocols.gossip.fault_run import PLANS, TINY, FaultRun
+
+from comity.replica import Answered, Refused, View
+
+KEYS = 60
+NIL, KEPT = b"$-1\r\n", b"$4\r\nkept\r\n"
+
+
+def in_transfer(*, staged: bool = True, seed: int = 1) -> Cluster:
+    """Return a cluster in which nodes 1 and 2 have fetched a part of what node 3 wrote in a partition."""
+    cluster = Cluster(seed, 3, TINY)
+    cluster.may_stage = staged
+    cluster.do(1, "SET", "old", "kept")
+    cluster.run(200 * MS)
+    cluster.isolate(3)
+    for key in range(KEYS):
+        cluster.do(3, "SET", f"key{key}", "kept")
+    cluster.run(20 * MS)
+    for number in (2, 1):
+        cluster.partition((number, 3), (3 - number,))
+        while not (transfer := cluster[number].incoming.transfer) or transfer.cursor < number << 61:
+            cluster.step()
+    cluster.isolate(3)
+    cluster.run(20 * MS)
+    assert all(cluster[number].incoming.receiving for number in (1, 2))
+    return cluster
+
+
+def values(cluster: Cluster, number: int) -> set[bytes]:
+    return {cluster.read(number, f"key{key}") for key in range(KEYS)}
+
+
+def restart(cluster: Cluster, number: int) -> None:
+    cluster.crash(number)
+    cluster.restart(number)
+
+
+def converged(cluster: Cluster) -> dict[bytes, bytes]:
+    """Return the data, after checking that all members serve it and store nothing else."""
+    cluster.run(8000 * MS)
+    members = cluster.latest.nodes
+    for number in members:
+        assert not cluster[number].unready_reason()
+        assert cluster.digest(number) == cluster.digest(members[0])
+        assert {key[:1] for _, key, _ in cluster.nodes[number].disk.walk()} == {b"k", b"m"}
+    return cluster.digest(members[0])
+
+
+@pytest.mark.parametrize("returns", [False, True])
+def test_replicas_serve_and_replicate_after_losing_their_source(returns: bool) -> None:
+    cluster = in_transfer()
+    restart(cluster, 1)
+    written = cluster.do(1, "SET", "new", "kept")
+    assert isinstance(written, Answered)
+    assert cluster.read(2, "new", token=written.token) == cluster.read(2, "old") == KEPT
+    assert values(cluster, 1) == values(cluster, 2) == {NIL}
+    if returns:
+        cluster.partition()
+    else:
+        cluster.issue_view(View(2, (1, 2)), but=(3,))
+    assert len(converged(cluster)) == 2 + returns * KEYS
+
+
+def test_transfer_from_lost_source_yields_to_another_one() -> None:
+    cluster = in_transfer()
+    cluster.partition((1,), (2,), (3,))
+    for key in range(KEYS):
+        cluster.do(2, "SET", f"other{key}", "v")
+    cluster.isolate(3)
+    cluster.run(5000 * MS)
+    assert cluster.digest(1) == cluster.digest(2)
+    assert values(cluster, 1) == {NIL}
+
+
+def test_committed_state_appears_at_once_and_survives_restart_without_peers() -> None:
+    cluster = in_transfer()
+    cluster.partition()
+    assert cluster.run(5000 * MS, lambda: cluster[1].staging.is_merging)
+    cluster.isolate(1)
+    cluster.read(1, "old")
+    restart(cluster, 1)
+    assert isinstance(cluster.do(1, "EXISTS", "", writes=False, timeout_ms=5), Refused), "a listing waits"
+    unmerged = [f"key{key}" for key in range(KEYS) if b"key%d" % key not in cluster.digest(1)]
+    assert cluster.read(1, unmerged[0], timeout_ms=10) == KEPT
+    cluster.do(1, "DEL", unmerged[1])
+    assert cluster[1].staging.is_merging
+    cluster.partition()
+    assert len(converged(cluster)) == KEYS
+
+
+@pytest.mark.parametrize("members", [(1,), (1, 2), (1, 2, 4)])
+@pytest.mark.parametrize("has_reset", [False, True])
+def test_keyspace_recovers_when_source_of_unstaged_transfers_is_removed(
+    members: tuple[int, ...], has_reset: bool
+) -> None:
+    cluster = in_transfer(staged=False)
+    assert "is catching up" in cluster[1].unready_reason()
+    token = cluster[1].pending_acks.token
+    cluster.crash(3)
+    cluster.partition()
+    if has_reset:  # The state in which version 0.2.0 leaves both replicas.
+        for number in (1, 2):
+            cluster[number].reset_replica(cluster.now_ns)
+    cluster.add(4)
+    cluster.issue_view(View(2, members), but=(3,))
+    converged(cluster)
+    for number in members:
+        assert cluster.read(number, "old", token=token) == KEPT
+        cluster.do(number, "INCR", "count")
+    for key in range(KEYS):
+        cluster.do(1, "DEL", f"key{key}")
+    assert converged(cluster) == {b"old": b"kept", b"count": b"%d" % len(members)}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+def test_transfers_stay_causal_across_the_finalize(seed: int) -> None:
+    run = FaultRun(seed, **PLANS["absences"])
+    run.cluster.may_stage = False
+    run.cluster.after(700 * MS, lambda: setattr(run.cluster, "may_stage", True))
+    run.verify()
