@@ -111,6 +111,7 @@ docs-generate: setup
 	$(BIN)/python tools/docs/monitoring.py
 	$(BIN)/python tools/docs/guarantees.py
 	$(BIN)/python tools/docs/replication_modes.py
+	$(BIN)/python tools/docs/mode_options.py
 	$(BIN)/python tools/docs/byzantine_table.py
 	$(BIN)/python -m tools.docs.course_picture
 	$(BIN)/python tools/docs/evidence.py

@@ -113,6 +113,7 @@ nav:
       - Values and URLs: reference/values.md
       - Python API: reference/python-api.md
       - Errors: reference/errors.md
+      - Mode options: reference/mode-options.md
       - Limits: reference/limits.md
       - Node errors: reference/node-errors.md
       - INFO and MEMORY: reference/info.md

@@ -21,14 +21,12 @@ def has_password(url: str) -> bool:
 
 
 class EngineOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """The options of a keyspace in an external backend.
-
-    The scheme of `url` selects the driver. `in_flight` limits a node's concurrent backend calls per shard;
-    further commands are batched for the next call.
-    """
+    """The options of a keyspace in an external backend."""
 
     url: str = ""
+    """The address of the backend, which is required. Its scheme selects the driver."""
     in_flight: int = 2
+    """The limit on a node's concurrent backend calls per shard. Further commands join the next call."""
 
     def __post_init__(self) -> None:
         if has_password(self.url):

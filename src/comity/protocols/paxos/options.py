@@ -25,7 +25,7 @@ class PaxosOptions(Options, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     and is at least the quorum RTT.
     """
     backoff_max_ns: int = 128 * MILLISECOND_NS
-    """The maximum backoff. On a slow network it grows to `BACKOFF_ROUNDS` RTTs, up to `retry_max_ns`."""
+    """The maximum backoff. On a slow network it grows to four RTTs, up to `retry_max_ns`."""
     max_waiting: int = 10_000
     """The limit on pending operations per replica, above which they are rejected as overloaded."""
     max_round_operations: int = 256

@@ -13,6 +13,7 @@ class RaftOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     also refuses votes for this long after hearing from its leader (thesis 4.2.3).
     """
     election_max_ns: int = 1000 * MILLISECOND_NS
+    """The maximum election timeout."""
     campaign_ns: int = 50 * MILLISECOND_NS
     """The initial minimum delay before a failed election is retried. It doubles per attempt, up to
     `election_ns`, and the actual delay is random between it and twice as much.
@@ -24,11 +25,13 @@ class RaftOptions(LogOptions, frozen=True, kw_only=True, forbid_unknown_fields=T
     maximum is `hint_max_ns`. With `lease_reads`, such hints start no early campaign.
     """
     hint_max_ns: int = 60 * MILLISECOND_NS
+    """The maximum delay before a follower campaigns after a hint that the leader has exited."""
     eager_commit: bool = True
     """Whether to notify all followers of a commit in the same event-loop iteration. If false, followers
     without waiting clients are notified by the next Append, or within `commit_notify_ns`.
     """
     commit_notify_ns: int = 2 * MILLISECOND_NS
+    """Without `eager_commit`, the longest delay before followers are notified of a commit."""
     pre_vote: bool = True
     """Whether to run a pre-vote before each election (thesis 9.6)."""
     check_quorum: bool = True
