@@ -17,6 +17,11 @@ groups:
         for: 15s
         annotations:
           summary: "A keyspace or one of its shards is unavailable on every node. Usually too many replicas are down. Find their nodes with `comity shards` and restart them."
+      - alert: ComityKeyspaceUnavailable
+        expr: "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) (comity_writes_blocked == 1 or comity_standby == 1))"
+        for: 15s
+        annotations:
+          summary: "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a majority. Start or reconnect the nodes that are down, or send clients to another node. `comity status` shows what each node can serve."
       - alert: ComityCatchUpStuck
         expr: "comity_stuck_replicas > 0"
         for: 30s

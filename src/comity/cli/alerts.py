@@ -65,7 +65,7 @@ def alerts(
     if silence or hear:
         _update_silences(url, silence, duration, hear)
     status: dict[str, Any] = json.loads(execute_or_exit("alerts", url, "COMITY.CLUSTER"))
-    lost = status.get("quorum_lost", "")  # Without a quorum, no alert can fire or resolve.
+    lost = status.get("quorum_lost", "")  # Without a quorum, most alerts cannot fire or resolve.
     if as_json:
         typer.echo(json.dumps({"alerts": status["alerts"], "silences": status["silences"]}))
     else:

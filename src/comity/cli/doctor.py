@@ -139,6 +139,7 @@ def _findings(settings: ServerConfig, here: list[LocalNode], url: str, own_url: 
     if any(each.status for each in seen):
         cluster_checks = (
             cluster.check_nodes,
+            cluster.check_keyspaces,
             cluster.check_disk_stalls,
             cluster.check_links,
             cluster.check_versions,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import textwrap
 import time
 from collections.abc import Sequence
 from pathlib import Path
@@ -14,6 +15,7 @@ from comity.cli.errors import fail, warn_of_lost_quorum
 from comity.cli.options import AsJson, Keyspace, Url
 from comity.cli.value_options import duration_option
 from comity.formats.keyspace_names import keyspace_of_group, label_of
+from comity.observe.availability import describe_faults, list_keyspaces, parse_availability
 from comity.observe.tables import format_table
 from comity.ops.node_status import (
     NodeStatus,
@@ -121,7 +123,7 @@ def _show(seen: Sequence[NodeStatus], keyspace: str, database: int | None = None
         leads = group.get("leader") == each.node
         ready = each.status is not None and each.status["ready"]
         typer.secho(line, bold=leads or None, fg=None if ready else "yellow" if each.status else "red")
-    for note in _health_notes(seen):
+    for note in (*_health_notes(seen), *_availability_notes(seen)):
         typer.echo(note)
     if (integrity := ClusterIntegrity.of(seen)).nodes:
         typer.secho(f"scrub: {integrity.headline()}", fg="yellow" if integrity.is_overdue else None)
@@ -180,6 +182,21 @@ def _health_notes(seen: Sequence[NodeStatus]) -> list[str]:
     wanted = [each.status["catalogue"].get("settings", {}) for each in seen if each.status is not None]
     errors = {name: found["error"] for settings in wanted for name, found in settings.items()}
     return notes + [f"configured keyspace {name!r}: {error}" for name, error in errors.items() if error]
+
+
+def _availability_notes(seen: Sequence[NodeStatus]) -> list[str]:
+    """Say what each node with an unavailable keyspace can and cannot serve."""
+    notes = []
+    for each in seen:
+        keyspaces = parse_availability(each.status)
+        phrases = describe_faults(keyspaces)
+        if phrases and (served := [name for name, one in keyspaces.items() if one.reads and one.writes]):
+            phrases.append(f"can read and write {list_keyspaces(served)}")
+        notes += [
+            textwrap.fill(f"node {each.node} {phrase}", 80, subsequent_indent="  ", break_on_hyphens=False)
+            for phrase in phrases
+        ]
+    return notes
 
 
 def _write_notes(statuses: Sequence[dict[str, Any]]) -> list[str]:

@@ -13,10 +13,12 @@ from typing import Any
 
 from comity.keyspaces.catalogue import ENGINE, KeyspaceError
 from comity.keyspaces.command_support import possible_commands
-from comity.keyspaces.options import LEVELS, AnyProtocol, guarantees_of
+from comity.keyspaces.options import LEVELS, AnyProtocol, guarantees_of, is_chartered, is_log_replicated
 from comity.protocols.engine.contract import Engine
 from comity.replica import Guarantees, KeyedProtocol
 from comity.replica.guarantees import ANYWHERE, RoundTrips, counted, spelled
+
+_RESTART_NOTE = ". A node that restarts on this side may reject all requests until it reaches a majority"
 
 WIDTH = 76
 """The text width. It leaves room within 80 columns for the line numbers that redis-cli adds."""
@@ -61,6 +63,7 @@ def explain(
     if promise.control_group:
         crashes = min(crashes, (voters - 1) // 2)
     commands = possible_commands(protocol, level)
+    waits_after_restart = replicas > 1 and is_log_replicated(protocol) and not is_chartered(protocol)
     return {
         "name": name,
         "replication": protocol.name,
@@ -90,7 +93,7 @@ def explain(
         "staleness": promise.staleness,
         "clocks": promise.clocks,
         "trust": promise.trust,
-        "minority": promise.minority,
+        "minority": promise.minority + (_RESTART_NOTE if waits_after_restart else ""),
         "majority": promise.majority,
         "per_key": isinstance(protocol, KeyedProtocol),
         "commands": {

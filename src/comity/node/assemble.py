@@ -107,6 +107,7 @@ from comity.node.search.commands import SearchCommands
 from comity.node.search.runner import Runner
 from comity.node.search.scope import Scopes
 from comity.node.status.alert_manager import AlertManager
+from comity.node.status.availability_alert import AvailabilityAlert
 from comity.node.status.cluster import ClusterStatus, Resources
 from comity.node.status.delivery_watch import DeliveryWatch
 from comity.node.status.history.keeper import HistoryKeeper
@@ -377,6 +378,9 @@ class Components:
         self.stalls = DiskStalls(context, self.jobs, peers, self.audit, hooks.data_path)
         self.repairs = Repairs(self.reconciler, hooks.repair, self.scrubber)
         integrity = IntegrityReport(context, self.router, self.scrubber.status, self.repairs.status)
+        self.readiness = Readiness(
+            context, config, self.router, peers, self.access, self.audit, self.reconciler, self.stalls
+        )
         local = LocalStatus(
             context,
             config,
@@ -391,11 +395,10 @@ class Components:
             integrity,
             self.stalls,
             self.repairs,
+            self.readiness,
         )
         self.health, self.status = local.health, local.status
-        self.readiness = Readiness(
-            context, config, self.router, peers, self.access, self.audit, self.reconciler, self.stalls
-        )
+        unavailable = AvailabilityAlert(context, self.readiness)
         self.delivery_watch = DeliveryWatch(context, self.router, self.readiness)
         self.backup = BackupCommands(*self._common_arguments, control, self.jobs, peers)
         self.exports = Exports(context, self.backup, hooks.export_launcher)
@@ -409,8 +412,9 @@ class Components:
             self.health,
             hooks.resources,
             self.backup.progress,
-            self.stalls.alerts,
+            lambda: self.stalls.alerts() | unavailable.alerts(),
             integrity,
+            self.readiness,
         )
         self.trace_collector = TraceCollector(context, peers.up)
         self.history = HistoryKeeper(context, self.cluster_status)
@@ -420,6 +424,7 @@ class Components:
             self.cluster_status,
             self.stalls,
             self.access.gate,
+            unavailable,
             hooks.send_alert,
             self.history.tick,
         )

@@ -70,6 +70,7 @@ MESSAGES = {
     "keyspace failed to start": "Could not start a keyspace",
     "keyspace has a leader": "Leader elected",
     "keyspace has no leader": "Leader lost",
+    "serving from the stored catalogue": "Found no majority; serving leaderless keyspaces",
     "waiting clients interrupted": "Interrupted waiting clients, because the replica is cut off or behind",
     "keyspace of the settings failed": "Could not create a keyspace from the configuration",
     "leftover of a keyspace removed": "Deleted the data of a removed replica",

@@ -187,11 +187,12 @@ class _Collector:
                 family.add_metric([name], float(status.get(field, 0)))
             yield family
         served = GaugeMetricFamily(
-            "comity_served", "1 if this node can serve the keyspace.", labels=["keyspace"]
+            "comity_served", "1 if this node's replica reports no fault.", labels=["keyspace"]
         )
         for name, group in self._named_replicas():
             served.add_metric([name], float(not group.health()))
         yield served
+        yield from self._availability_metrics()
         text = "Always 1. It gives the database number of each keyspace label, for joins."
         databases = GaugeMetricFamily("comity_database", text, labels=["keyspace", "database"])
         router = self.host.router
@@ -219,6 +220,15 @@ class _Collector:
                 for what, value in _numeric_fields(statuses[name]):
                     statistics.add_metric([name, group.protocol.name, what], value)
         yield statistics
+
+    def _availability_metrics(self) -> Iterable[Metric]:
+        text = "1 if this node can {} every shard of the keyspace now."
+        readable = GaugeMetricFamily("comity_keyspace_readable", text.format("read"), labels=["keyspace"])
+        writable = GaugeMetricFamily("comity_keyspace_writable", text.format("write"), labels=["keyspace"])
+        for name, each in self.host.readiness.availability().items():
+            readable.add_metric([name], each.reads)
+            writable.add_metric([name], each.writes)
+        return readable, writable
 
     def _feed_metrics(self) -> Iterable[Metric]:
         text = "Size of the events that a shard's change feed retains."
@@ -326,6 +336,7 @@ class _Collector:
             value=bool(backup and backup.refuted),
         )
         writes = host.access.gate.latest
+        yield GaugeMetricFamily("comity_standby", "1 on a standby.", value=bool(writes.follower))
         yield GaugeMetricFamily(
             "comity_standby_lag_seconds",
             "How far a standby's data is behind its source; 0 on any other cluster.",

@@ -9,6 +9,7 @@ import pytest
 
 from comity.cli import status
 from comity.cli.main import main
+from comity.ops.doctor.cluster import check_keyspaces
 from comity.ops.node_status import NodeStatus
 
 ADDRESSES = {str(node): {"redis": f"192.168.100.{node}:16379", "peer": "", "admin": ""} for node in (1, 2, 3)}
@@ -44,6 +45,17 @@ def run(
     with pytest.raises(SystemExit) as ended:
         main(["status", *words])
     return ended.value.code, *capsys.readouterr()
+
+
+def test_status_and_doctor_name_the_keyspaces_that_a_node_cannot_serve(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    availability = {"carts": {}, "default": {"writes": False, "reason": "the leader is unreachable"}}
+    seen = [node(1, "follower", 1, availability=availability), node(2, "follower", 1)]
+    fault = "node 1 cannot write default: the leader is unreachable"
+    assert f"{fault}\nnode 1 can read and write carts\n" in run(capsys, monkeypatch, seen)[1]
+    (finding,) = check_keyspaces(seen)
+    assert finding.text == fault
 
 
 def test_every_node_has_a_row_and_unreachable_node_exits_1(

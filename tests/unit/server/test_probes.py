@@ -90,7 +90,7 @@ def test_unknown_name_gets_the_same_response_as_a_known_one() -> None:
     assert (response.status, response.body) == (503, b"not ready\n")
 
 
-def test_node_that_starts_without_a_majority_is_alive_but_not_ready() -> None:
+def test_node_that_starts_without_a_majority_is_ready_once_it_stops_waiting_for_one() -> None:
     cluster = cluster_with("KEYSPACE CREATE carts REPLICATION gossip")
     isolate_first_node(cluster)
     cluster.kill(1)
@@ -99,6 +99,10 @@ def test_node_that_starts_without_a_majority_is_alive_but_not_ready() -> None:
     assert not accepts_write(cluster, 1, "carts")
     assert status(cluster, 1, "/readyz?keyspace=carts") == status(cluster, 1, "/readyz") == 503
     assert status(cluster, 1, "/livez") == 200
+    cluster.run(3000)
+    assert accepts_write(cluster, 1, "carts")
+    assert status(cluster, 1, "/readyz?keyspace=carts") == status(cluster, 1, "/readyz") == 200
+    assert status(cluster, 1, "/readyz?keyspace=default") == 503
 
 
 def test_stopping_node_is_not_ready() -> None:

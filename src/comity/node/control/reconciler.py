@@ -3,6 +3,7 @@
 The locally applied catalogue decides which keyspaces exist. The reconciler creates, updates and drops local
 replicas to match it, and confirms a version to the leader once no request from an older version is in flight.
 After a start, the node serves no catalogue keyspace until it has applied everything committed before.
+`StoredCatalogue` makes the exception for a node that finds no majority.
 """
 
 from __future__ import annotations
@@ -34,6 +35,7 @@ from comity.node.control.migration.worker import MigrationWorkers
 from comity.node.control.rebalancer import LoadMeter
 from comity.node.control.reconfiguration import follow_view
 from comity.node.control.static_keyspaces import StaticKeyspaces
+from comity.node.control.stored_catalogue import StoredCatalogue
 from comity.node.control.write_drain import WriteDrain
 from comity.node.dispatch.admission import Admission
 from comity.node.dispatch.catalogue_lease import CatalogueLease
@@ -97,7 +99,8 @@ class CatalogueReconciler:
         self.indexes = IndexActivation(context, router, metadata)
         self.controller = Controller(context, metadata, self.protocols, router, self.peers, self.seed, feeds)
         self.load_meter = LoadMeter(context, router, self.cpu_time_ns)
-        self.dirty_key_feeds = DirtyKeyFeeds(context, router)
+        self.stored = StoredCatalogue(context, router, self.peers, self.factory.jobs)
+        self.dirty_key_feeds = DirtyKeyFeeds(context, router, self.stored.is_synced)
         self.memory_limits = MemoryLimits(context, router, self.lease)
         self.migration_workers = MigrationWorkers(
             context, router, self._schedule_report, self.dirty_key_feeds, feeds, self.indexes
@@ -147,6 +150,7 @@ class CatalogueReconciler:
             self.access.set_users({b"default": b"off"})
             return
         self.adopt_catalogue()
+        self.stored.start()
         self._request_read_index()
 
     def _request_read_index(self) -> None:
@@ -190,8 +194,15 @@ class CatalogueReconciler:
             self._startup_leader = leader
             waits = leader and self.config.minds_waiting_clients
             self.admission.catalogue_due_ns = self.context.now_ns + CATALOGUE_WAIT_NS if waits else 0
+        if not self.metadata.ready and self.stored.stop_waiting_if_due():
+            self.context.log_event("serving from the stored catalogue", version=self.metadata.version)
+            self._update_routing(self.metadata.catalogue.keyspaces.values())
         self.acl_lease.tick()
-        if self.confirmed_version < self.metadata.version and self._old_requests_drained():
+        if (
+            self.confirmed_version < self.metadata.version
+            and not self.stored.delays_confirmation
+            and self._old_requests_drained()
+        ):
             self.confirmed_version = self.metadata.version
             self._changed_groups.clear()
             self._schedule_report()
@@ -342,6 +353,7 @@ class CatalogueReconciler:
         serving = [log for log in self.router.log_replicas() if not log.is_standby]
         for keyspace in changed:
             self._reconcile_group(keyspace)
+        self.stored.on_catalogue_changed(catalogue)
         if self.metadata.ready:
             self.static_keyspaces.check_catalogue()
         if changed or gone or _routing_state(before) != _routing_state(self.metadata.catalogue):
@@ -612,7 +624,7 @@ class CatalogueReconciler:
 
     def _closed_reason(self, keyspace: GroupSpec) -> str:
         """Return the error with which a group rejects commands, or an empty string if it is open."""
-        if not self.metadata.ready:
+        if not (self.metadata.ready or self.stored.serves(keyspace)):
             return LOADING_ERROR
         if not self._is_member:
             return NOT_A_MEMBER[1:-2].decode()

@@ -25,7 +25,7 @@ from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.deadlines import Deadlines
-from comity.replica import NEVER, View
+from comity.replica import NEVER, Guarantees, View
 
 STALE_EPOCH = -1
 """A value of `GroupHandle.admission_epoch` that is never current. Assigning it makes admission control
@@ -54,6 +54,8 @@ class GroupGuarantees(msgspec.Struct, frozen=True):
     """Whether both sides of a network partition keep serving the group."""
     may_lose_writes: bool = False
     """Whether an acknowledged write can be lost even though no disk fails."""
+    promise: Guarantees | None = None
+    """All that the protocol declares."""
 
 
 _DEFAULT_GUARANTEES = GroupGuarantees()
@@ -292,6 +294,7 @@ class ActiveGroup(GroupHandle):
             write_quorum=promise.write_quorum,
             partition_available=promise.partition == "A",
             may_lose_writes=promise.loses,
+            promise=promise,
         )
 
     @abc.abstractmethod

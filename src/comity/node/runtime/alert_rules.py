@@ -322,6 +322,16 @@ _MIN_SLOW_FSYNCS_IN_WINDOW = 6 * MIN_SLOW_FSYNCS
 """The fewest slow fsyncs that fire the built-in alert, which needs them in six evaluations in a row. A brief
 stall stays in a PromQL range for minutes, so the rule's `for` cannot filter it out.
 """
+KEYSPACE_UNAVAILABLE = Rule(
+    "keyspace-unavailable",
+    "A node cannot read or cannot write a keyspace. That node raises and lists the alert, even without a "
+    "majority.",
+    "Start or reconnect the nodes that are down, or send clients to another node. `comity status` shows "
+    "[what each node can serve](../operating/monitoring.md#keyspace-availability).",
+    "comity_keyspace_readable == 0 or (comity_keyspace_writable == 0 unless on (instance) "
+    "(comity_writes_blocked == 1 or comity_standby == 1))",
+    lambda _: {},  # `AvailabilityAlert` evaluates it on each node.
+)
 RULES = (
     Rule(
         "node-away",
@@ -348,6 +358,7 @@ RULES = (
         "unless on (keyspace) comity_served and on () up{job='comity'} == 0)",
         unavailable_groups,
     ),
+    KEYSPACE_UNAVAILABLE,
     Rule(
         "catch-up-stuck",
         "A replica cannot finish catching up, so its keyspace has one copy fewer.",

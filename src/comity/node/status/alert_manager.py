@@ -3,7 +3,7 @@
 The metadata leader checks the status of all nodes every few seconds. When a condition persists, it records an
 alert in the catalogue, sends the notification, and then marks the alert as notified. A new leader therefore
 continues where the previous one stopped, and at worst repeats a notification. Each node raises the alert for
-a missing leader by itself.
+a missing leader, and its `AvailabilityAlert`, by itself.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ from comity.keyspaces.catalogue import Alert, with_alerts
 from comity.node.auth.write_gate import WriteGate
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.metadata_group import MetadataGroup
-from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, RULES, AlertInput
+from comity.node.runtime.alert_rules import DISK_STALLED_ALERT, KEYSPACE_UNAVAILABLE, RULES, AlertInput
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.messages import NodeStatus
 from comity.node.runtime.timers import TimerId
+from comity.node.status.availability_alert import AvailabilityAlert
 from comity.node.status.cluster import ClusterStatus
 from comity.units import MILLISECOND_NS, SECOND_NS
 
@@ -45,6 +46,7 @@ class AlertManager:
     cluster_status: ClusterStatus
     stalls: DiskStalls
     gate: WriteGate
+    unavailable: AvailabilityAlert
     send_alert: Callable[[str, bytes, Callable[[bool], None]], None]
     """Sends a notification, see `DriverHooks.send_alert`."""
     on_tick: Callable[[], None] = lambda: None
@@ -88,6 +90,7 @@ class AlertManager:
         self.on_tick()
         self._check_leader(now_ns)
         self._check_own_disk()
+        self.unavailable.evaluate(self._send, KEYSPACE_UNAVAILABLE.name in self.cluster_status.silences())
         if not self.metadata.is_leader:
             self._detected_ns.clear()
             self._notified_alerts.clear()

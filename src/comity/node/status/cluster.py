@@ -34,6 +34,7 @@ from comity.node.runtime.metrics import BUCKETS_NS, Histogram
 from comity.node.status.ineffective_settings import ineffective_settings
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import REMEDY, quorum_loss
+from comity.node.status.readiness import Readiness
 from comity.observe.messages import message_of
 from comity.placement import HASH, UNLABELLED, WHOLE, Shards
 from comity.store.errors import EngineError
@@ -93,6 +94,7 @@ class ClusterStatus:
     unrecorded_alerts: Callable[[], dict[str, Alert]]
     """Returns the alerts that this node knows of by itself, and that its catalogue may lack."""
     integrity: IntegrityReport
+    readiness: Readiness
     verdicts: dict[str, Verdict] = field(default_factory=dict)
     """The latest result that the consistency probe (`comity probe`) reported for each keyspace."""
     _peer_statuses: dict[int, tuple[int, NodeStatus]] = field(default_factory=dict)
@@ -280,6 +282,7 @@ class ClusterStatus:
             ],
             "edges_ns": BUCKETS_NS,
             "leader": self.router.default.leader,
+            "availability": msgspec.to_builtins(self.readiness.availability()),
             "quorum_lost": quorum_loss(local.node, self.metadata.members, self.peers),
             "quorum_remedy": REMEDY,
             "version": catalogue.version,

@@ -20,6 +20,7 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.status.integrity import IntegrityReport
 from comity.node.status.quorum import quorum_loss
+from comity.node.status.readiness import Readiness
 from comity.node.storage.health import DiskHealth
 from comity.node.storage.wal import WriteAheadLog
 from comity.units import SECOND_NS
@@ -45,6 +46,7 @@ class LocalStatus:
     integrity: IntegrityReport
     stalls: DiskStalls
     repairs: Repairs
+    readiness: Readiness
 
     @property
     def is_insecure(self) -> bool:
@@ -117,6 +119,7 @@ class LocalStatus:
             "newest_format": config.formats.newest,
             "ready": healthy,
             "health": text,
+            "availability": msgspec.to_builtins(self.readiness.availability()),
             "quorum_lost": quorum_loss(config.node, self.reconciler.metadata.members, self.peers),
             "lacking": sorted(set(self.router.unsupported.values())),
             "insecure": self.is_insecure,

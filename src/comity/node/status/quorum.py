@@ -1,6 +1,6 @@
 """Tells an operator that a node cannot reach a majority of the cluster.
 
-Alerts cannot do this, because they are stored by that majority.
+Most alerts cannot do this, because they are stored by that majority.
 """
 
 from __future__ import annotations

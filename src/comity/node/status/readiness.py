@@ -1,4 +1,4 @@
-"""Whether a load balancer should send clients to this node.
+"""Which keyspaces this node can read and write, for load balancers, the status, metrics and alerts.
 
 `LocalStatus.health` fails as soon as one keyspace has no leader. That suits an operator, but behind a load
 balancer it would also take down the keyspaces that need no leader. The checks here use only what the node
@@ -11,17 +11,27 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from comity.formats.keyspace_names import number_in_name
+from comity.keyspaces import databases
+from comity.keyspaces.options import is_lattice
 from comity.node.auth.acl import AccessControl
 from comity.node.clients.audit import AuditTrail
 from comity.node.control.disk_stalls import DiskStalls
 from comity.node.control.reconciler import CatalogueReconciler
 from comity.node.groups.base import GroupHandle
+from comity.node.groups.external.replica import ExternalGroup
 from comity.node.groups.local import LocalReplica
 from comity.node.groups.peers import Peers
 from comity.node.groups.proxy import GroupProxy
 from comity.node.groups.router import KeyRouter
 from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
+from comity.node.runtime.errors import LOADING_ERROR
+from comity.observe.availability import Availability
+from comity.replica import LINEARIZABLE
+from comity.replica.guarantees import ANYWHERE, MAJORITY, PRIMARY, QUORUM
+
+_DISK_REJECTS = "the disk is full or failing"
+_LEADER_UNREACHABLE = "the leader is unreachable"
 
 
 @dataclass(eq=False)
@@ -37,10 +47,42 @@ class Readiness:
     reconciler: CatalogueReconciler
     stalls: DiskStalls
 
+    def availability(self) -> dict[str, Availability]:
+        """Return for each keyspace whether this node can read and write all of it now."""
+        catalogue = self.reconciler.metadata.catalogue
+        owners = {name.decode(): owner for name, owner in self.router.tables[0].owners.items()}
+        for database, name in databases.existing(catalogue).items():
+            owners[name] = self.router.tables[database].default_owner
+        obstacle = self._node_obstacle()
+        return {
+            name: Availability(False, False, obstacle) if obstacle else self._availability(owner.groups)
+            for name, owner in sorted(owners.items())
+        }
+
+    def _availability(self, shards: Sequence[GroupHandle]) -> Availability:
+        disk, state = self.reconciler.disk, self.access.gate.state
+        reads, writes = self._obstacle(shards, writes=False), self._obstacle(shards, writes=True)
+        # Probes ignore the rest. A node without clients might never learn that its backend is back.
+        if any(isinstance(group, ExternalGroup) and group.core.last_error for group in shards):
+            reads = writes = "the last call to the external backend failed"
+        if disk.write_rejection_reason:
+            writes = writes or _DISK_REJECTS
+            if disk.rejection(write=False, keyed=any(group.keyed for group in shards)):
+                reads = reads or _DISK_REJECTS
+        if reads or writes or not (state.is_blocked or state.follower):
+            return Availability(
+                not reads, not (writes or state.is_blocked or state.follower), reads or writes
+            )
+        reason = "writes are blocked for a cutover" if state.is_blocked else "this cluster is a standby"
+        return Availability(writes=False, reason=reason, is_intended=True)
+
     def can_serve(self) -> bool:
         """Return whether this node can serve at least one shard of one keyspace."""
         return self._accepts_clients() and any(
-            self._can_serve_group(group) for group in self.router.groups() if not group.frozen
+            not (group.frozen or self._group_obstacle(group, writes=True))
+            for table in self.router.tables.values()
+            for owner in (table.default_owner, *table.owners.values())
+            for group in owner.groups
         )
 
     def can_serve_keyspace(self, name: str) -> bool:
@@ -49,26 +91,32 @@ class Readiness:
         An unknown name gets the answer for `default`, which owns the keys with that prefix. The result
         therefore does not tell the caller whether the name exists.
         """
-        # A migration freezes a shard only briefly, and its commands wait instead of failing.
-        return self._accepts_clients() and all(
-            group.frozen or self._can_serve_group(group) for group in self._shards_of(name)
-        )
+        return self._accepts_clients() and not self._obstacle(self._shards_of(name), writes=True)
 
     def can_serve_shard(self, group: GroupHandle) -> bool:
         """Return whether this node can serve one group."""
-        return self._accepts_clients() and self._can_serve_group(group)
+        return self._accepts_clients() and not self._group_obstacle(group, writes=True)
 
     def _accepts_clients(self) -> bool:
-        context = self.context
+        reconciler = self.reconciler
         return (
-            context.serving
-            and not (context.fatal_error or context.bootstrapping or context.stopping)
-            and not (self.config.is_dormant or self.peers.removed)
-            and not (self.audit.write_error and self.audit.rejects_commands)
-            and not self.stalls.unready_reason
-            and self.reconciler.metadata.ready
-            and self.reconciler.cluster_version.is_negotiated()
+            not self._node_obstacle()
+            and (reconciler.metadata.ready or reconciler.stored.is_in_use)
+            and reconciler.cluster_version.is_negotiated()
         )
+
+    def _node_obstacle(self) -> str:
+        """Return why this node serves no keyspace at all, or ""."""
+        context = self.context
+        if context.fatal_error or context.stopping:
+            return "the node is stopping"
+        if not context.serving or context.bootstrapping:
+            return "the node is starting"
+        if self.config.is_dormant or self.peers.removed:
+            return "the node is not an active member of the cluster"
+        if self.audit.write_error and self.audit.rejects_commands:
+            return "the audit log cannot be written"
+        return "the disk is stalled" if self.stalls.unready_reason else ""
 
     def _shards_of(self, name: str) -> Sequence[GroupHandle]:
         database = number_in_name(name)
@@ -80,20 +128,70 @@ class Readiness:
             return (table.unknown_placeholder,)  # The keyspace is configured, but not created yet.
         return table.default_owner.groups
 
-    def _can_serve_group(self, group: GroupHandle) -> bool:
-        if group.closed_reason or (self.access.lease_expired and not group.guarantees.partition_available):
-            return False
+    def _obstacle(self, shards: Sequence[GroupHandle], writes: bool) -> str:
+        """Return why this node cannot read, or write, one of these shards, or ""."""
+        for group in shards:
+            if group.frozen:  # That is normally brief, and commands wait instead of failing.
+                if not self.router.default.leader:
+                    return "a migration waits for a majority of the nodes"
+            elif obstacle := self._group_obstacle(group, writes):
+                return obstacle
+        return ""
+
+    def _group_obstacle(self, group: GroupHandle, writes: bool) -> str:
+        if group.closed_reason or not (group.number or self.router.ready):
+            return (group.closed_reason or LOADING_ERROR).partition(" ")[2]
+        if obstacle := self._replica_obstacle(group, writes):
+            return obstacle
+        if self.access.lease_expired and not group.guarantees.partition_available:
+            return "permissions cannot be checked without a majority of the nodes"
+        return ""
+
+    def _replica_obstacle(self, group: GroupHandle, writes: bool) -> str:
+        place, quorum = _requirement(group, writes)
         if isinstance(group, GroupProxy):
-            return self._reaches_write_quorum(group, group.replica_nodes)
-        if not isinstance(group, LocalReplica) or group.health():
-            return False
+            if place == PRIMARY and not self.peers.is_in_service(group.preferred_leader):
+                return _LEADER_UNREACHABLE
+            return self._missing_quorum(group, group.replica_nodes, place, quorum)
+        if not isinstance(group, LocalReplica):
+            return "the node has no replica"
+        if place == ANYWHERE and group.has_log and not (group.leader or group.is_damaged):
+            return ""
+        if health := group.health():
+            return f"the replica {health}"
+        if is_lattice(group.protocol) and group.view and self.context.node not in group.view.nodes:
+            return "the replica is moving to another node"
         # A group that elects its leader loses it with the quorum. One that follows views keeps a dead leader
         # until the metadata group replaces it, and a leaderless one has none to lose.
-        if group.view is None:
-            return True
-        has_leader = not group.leader or self.peers.is_in_service(group.leader)
-        return has_leader and self._reaches_write_quorum(group, group.view.nodes)
+        if place == ANYWHERE or group.view is None:
+            return ""
+        if group.leader and not self.peers.is_in_service(group.leader):
+            return _LEADER_UNREACHABLE
+        obstacle = self._missing_quorum(group, group.view.nodes, place, quorum)
+        if group.keyed and group.view.outgoing:
+            return obstacle or self._missing_quorum(group, group.view.outgoing, place, quorum)
+        return obstacle
 
-    def _reaches_write_quorum(self, group: GroupHandle, nodes: Sequence[int]) -> bool:
-        needed = max(1, min(group.guarantees.write_quorum, len(nodes)))
-        return sum(map(self.peers.is_in_service, nodes)) >= needed
+    def _missing_quorum(self, group: GroupHandle, nodes: Sequence[int], place: str, quorum: int) -> str:
+        needed = max(1, min(quorum, len(nodes)))
+        if place == QUORUM:  # The nodes that do not store a key cannot answer for it.
+            needed += max(0, len(nodes) - group.guarantees.replication_factor)
+        reached = sum(map(self.peers.is_in_service, nodes))
+        return (
+            ""
+            if reached >= needed
+            else f"the node reaches {reached} of {len(nodes)} replicas, and needs {needed}"
+        )
+
+
+def _requirement(group: GroupHandle, writes: bool) -> tuple[str, int]:
+    """Return where a group promises reads, or writes, at its level, and how many replicas they need."""
+    promise = group.guarantees.promise
+    if promise is None or group.level not in promise.levels:
+        return MAJORITY, group.guarantees.write_quorum
+    service = promise.at(group.level)
+    if not writes:
+        # A read lease of a log needs the same replicas as a write.
+        return service.reads, service.write_quorum if service.reads == MAJORITY else service.read_quorum
+    reads_first = not group.has_log and group.level == LINEARIZABLE
+    return service.writes, max(service.write_quorum, service.read_quorum if reads_first else 0)

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from comity.formats.keyspace_names import keyspace_of_group, label_of
 from comity.node.groups.peers import LOST_STATE
+from comity.node.runtime.alert_rules import KEYSPACE_UNAVAILABLE
 from comity.node.status.quorum import REMEDY
+from comity.observe.availability import describe_faults, parse_availability
 from comity.ops import admin_http
 from comity.ops.doctor.findings import FINE, PROBLEM, WARNING, Finding, check_result
 from comity.ops.node_status import STATUS_TIMEOUT_S, NodeStatus, quorum_loss
@@ -47,6 +49,14 @@ def check_nodes(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
             yield Finding(WARNING, "nodes", text, "create certificates and an admin user with `comity init`")
     if all(each.status and each.status["ready"] for each in seen):
         yield Finding(FINE, "nodes", f"all members are healthy: {', '.join(str(each.node) for each in seen)}")
+
+
+def check_keyspaces(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
+    """Report the keyspaces that a responding node cannot read or write."""
+    for each in seen:
+        for fault in describe_faults(parse_availability(each.status)):
+            remedy = "start or reconnect the nodes that are down, or send clients to another node"
+            yield Finding(PROBLEM, "keyspaces", f"node {each.node} {fault}", remedy)
 
 
 def check_disk_stalls(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
@@ -129,6 +139,8 @@ def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
             with_database_numbers(name, numbers): ms for name, ms in reply.get("logs_ahead_ms", {}).items()
         }
         for alert in reply["alerts"]:
+            if alert["name"].partition(" ")[0] == KEYSPACE_UNAVAILABLE.name:
+                continue  # `check_keyspaces` reports it.
             remedy = reply["remedies"].get(alert["name"].partition(" ")[0], "see `comity alerts`")
             text = f"{with_database_numbers(alert['name'], numbers)}: {alert['text']}"
             alerts[alert["name"]] = Finding(PROBLEM, "alerts", text, remedy)
@@ -147,7 +159,7 @@ def check_clocks_and_alerts(seen: Sequence[NodeStatus]) -> Iterator[Finding]:
         text = f"the time of {name} is {log_ms // 1000:,} s ahead of the clocks, so its keys do not expire"
         yield Finding(PROBLEM, "clocks", text, "correct the clocks, then run `comity fix-clock`")
     if quorum_loss(seen):
-        alerts["quorum"] = Finding(WARNING, "alerts", "no alert can fire or resolve without a quorum")
+        alerts["quorum"] = Finding(WARNING, "alerts", "most alerts cannot fire or resolve without a quorum")
     yield from alerts.values() or [Finding(FINE, "alerts", "none")]
 
 

@@ -182,7 +182,7 @@ def test_node_sends_its_own_alert_when_the_metadata_group_has_no_leader(
         cluster.kill(node)
     run_until(cluster.run, lambda: bool(notifications), within_ms=60_000)
     cluster.run(60_000)
-    assert [each["alert"] for each in notifications] == ["no-control-group"]
+    assert [each["alert"] for each in notifications] == ["keyspace-unavailable", "no-control-group"]
 
 
 @pytest.mark.slow

@@ -101,6 +101,8 @@ class DirtyKeyFeeds:
 
     context: NodeContext
     router: KeyRouter
+    is_catalogue_synced: Callable[[], bool]
+    """Returns False while a restart could undo a freeze, and let the source accept writes again."""
     _feeds: dict[int, DirtyKeyFeed] = field(default_factory=dict)
     """The feeds, by the ID of their source group."""
     _sources: set[int] = field(default_factory=set)
@@ -138,7 +140,8 @@ class DirtyKeyFeeds:
         if feed is None or feed.dirty_keys.overflowed:
             on_page(DirtyKeysResponse(request.move, request.number, [], more=True, lost=True))
             return
-        response = feed.page(request.number, request.since, request.rewound)
+        since = request.since if self.is_catalogue_synced() else NEVER
+        response = feed.page(request.number, since, request.rewound)
         if group.protocol.semantics != "lattice" or not (
             response.over or response.keys or response.number == 1
         ):

@@ -94,6 +94,8 @@ export function underReplicatedText(shards) {
 /** Returns how to call a keyspace: by its database's number, or else by its name. */
 export const keyspaceLabel = ({ name, database }) => (database || name.startsWith(":") ? `database ${database} (${name})` : name);
 
+export const availabilityText = ({ reads, writes }) => (reads && writes ? "reads and writes" : reads ? "read-only" : writes ? "write-only" : "unavailable");
+
 export const keyspaceLink = (keyspace) => element("a", { href: `#keyspaces/${encodeURIComponent(keyspace.name)}` }, keyspaceLabel(keyspace));
 
 export const nodeLink = (node) => element("a", { href: `#nodes/${node}`, class: "unbroken" }, `node ${node}`);

@@ -1,6 +1,6 @@
 // The Keyspaces view, and the page of one keyspace.
 
-import { formatKeys, keyspaceLabel, keyspaceLink, sumOf, underReplicatedText } from "./cluster.js";
+import { availabilityText, formatKeys, keyspaceLabel, keyspaceLink, sumOf, underReplicatedText } from "./cluster.js";
 import { element, facts, formatBytes, formatCount, formatDuration, formatMilliseconds, styledText, table, tiles } from "./page.js";
 import { latestVerdicts } from "./problems.js";
 import { shardTable } from "./shards.js";
@@ -19,7 +19,18 @@ function guaranteeCell(cluster, { name, level }) {
   ];
 }
 
-const stateCell = ({ state, stage }) => (stage ? styledText("warn", `${state}: ${stage}`) : state);
+/** Shows what the dashboard's node can do with a keyspace, and any change that is in progress. */
+function stateCell(cluster, { name, state, stage }) {
+  const here = cluster.availability?.[name];
+  const change = stage ? `${state}: ${stage}` : state;
+  if (!here) return change;
+  return [
+    styledText(here.reads && here.writes ? "good" : here.reads || here.writes ? "warn" : "bad", availabilityText(here)),
+    here.reason && element("div", { class: "faint" }, here.reason),
+    change !== "active" && element("div", { class: "warn" }, change),
+  ];
+}
+
 const rateOf = ({ shards }, clusterRates) => shards.reduce((all, { number }) => all + clusterRates.groupRate(number), 0);
 const shardsOf = (keyspace, shards) => shards.filter((shard) => shard.keyspace === keyspace);
 const hasHeatMap = ({ partition, shards }) => partition === "hash" && shards.length > 1;
@@ -37,7 +48,7 @@ function keyspaceTable({ cluster, shards, clusterRates, keyspaceActions }) {
     ["Keyspace", keyspaceLink],
     ["Replication mode", ({ replication }) => replication],
     ["Guarantee", (row) => guaranteeCell(cluster, row)],
-    ["State", stateCell],
+    [`State at node ${cluster.node}`, (row) => stateCell(cluster, row)],
     ["Shards", (row) => formatCount(row.shards.length), true],
     ["ops/s", (row) => clusterRates.format(rateOf(row, clusterRates)), true],
     ["Keys", (row) => formatKeys(shardsOf(row, shards)), true],
@@ -64,7 +75,7 @@ function keyspacePage({ cluster, shards, clusterRates, keyspaceActions }, keyspa
     ]),
     facts([
       ["Replication mode", keyspace.replication],
-      ["State", stateCell(keyspace)],
+      [`State at node ${cluster.node}`, stateCell(cluster, keyspace)],
       ["Guarantee", guaranteeCell(cluster, keyspace)],
     ]),
     element("h2", {}, "Topology"),

@@ -1,9 +1,11 @@
 // Finds what needs an operator's attention in the cluster's status.
 
+import { availabilityText } from "./cluster.js";
 import { scrubProblems } from "./integrity.js";
 import { element, formatBytes, formatDateTime, formatDuration, shardName, styledText } from "./page.js";
 
 const CERTIFICATE_WARNING_S = 14 * 86400;
+const MAX_LISTED_KEYSPACES = 10;
 const MAX_VERDICT_AGE_S = 3600;
 
 /** Returns when the TLS certificate in a node's status expires. */
@@ -15,7 +17,7 @@ export function certificateText(cluster, status) {
 }
 
 /** Alerts that the dashboard detects itself, sooner than the server does. */
-const LOCAL_ALERTS = new Set(["node-away", "node-not-ready", "disk-full-soon", "certificate-ends", "promise-broken", "replicas-differ", "repair-waiting"]);
+const LOCAL_ALERTS = new Set(["node-away", "node-not-ready", "keyspace-unavailable", "disk-full-soon", "certificate-ends", "promise-broken", "replicas-differ", "repair-waiting"]);
 
 /** Returns the problems that need an operator's attention, as {kind, text, remedy}. */
 export function findProblems({ cluster, error }) {
@@ -35,6 +37,12 @@ export function findProblems({ cluster, error }) {
       if (sight.certificate_ends_s && secondsLeft < CERTIFICATE_WARNING_S)
         add("warn", "certificate-ends", `The TLS certificate of node ${node} ${secondsLeft > 0 ? `expires in ${formatDuration(secondsLeft)}` : "has expired"}.`);
     }
+  }
+  const faults = Object.entries(cluster.availability ?? {}).filter(([, here]) => here.reason && !here.is_intended);
+  if (faults.length) {
+    const listed = faults.slice(0, MAX_LISTED_KEYSPACES).map(([name, here]) => `${name} is ${availabilityText(here)}`);
+    const rest = faults.length > listed.length ? `, and ${faults.length - listed.length} more keyspaces are affected` : "";
+    add("bad", "keyspace-unavailable", `At node ${cluster.node}, ${listed.join(", ")}${rest}.`);
   }
   for (const { keyspace, level, holds, history } of latestVerdicts(cluster).values()) {
     if (!holds) add("bad", "promise-broken", `Keyspace ${keyspace} is not ${level}. The history is in ${history}.`);

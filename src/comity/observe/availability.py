@@ -1,0 +1,50 @@
+"""Whether a keyspace can be read and written at one node. `Readiness` decides that."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Mapping
+
+import msgspec
+
+MAX_LISTED_KEYSPACES = 10
+
+
+class Availability(msgspec.Struct, frozen=True):
+    """What a node can do now with all keys of a keyspace, at the keyspace's consistency level."""
+
+    reads: bool = True
+    writes: bool = True
+    reason: str = ""
+    """Why it cannot read, or else why it cannot write."""
+    is_intended: bool = False
+    """Whether only a write block or the role of standby prevents writes."""
+
+    @property
+    def is_faulty(self) -> bool:
+        """Whether an operator must act."""
+        return not ((self.reads and self.writes) or self.is_intended)
+
+
+def describe_faults(keyspaces: Mapping[str, Availability]) -> list[str]:
+    """Return a phrase for each kind of fault, such as "cannot write a, b: the disk is full"."""
+    names_by_fault: dict[Availability, list[str]] = defaultdict(list)
+    for name, each in keyspaces.items():
+        if each.is_faulty:
+            names_by_fault[each].append(name)
+    return [
+        f"cannot {'write' if each.reads else 'read' if each.writes else 'read or write'} "
+        f"{list_keyspaces(names)}: {each.reason}"
+        for each, names in names_by_fault.items()
+    ]
+
+
+def list_keyspaces(names: list[str]) -> str:
+    """Join the first few names, and count the rest."""
+    rest = len(names) - MAX_LISTED_KEYSPACES
+    return ", ".join(names[:MAX_LISTED_KEYSPACES]) + (f" and {rest:,} more" if rest > 0 else "")
+
+
+def parse_availability(status: Mapping[str, object] | None) -> dict[str, Availability]:
+    """Return the availability by keyspace from a node's status. An earlier release reports none."""
+    return msgspec.convert((status or {}).get("availability", {}), dict[str, Availability])
