@@ -128,7 +128,7 @@ def _feature_of_logs(command: Command) -> str:
         return "a transaction"
     if command.name == b"CLIENT":
         return "CLIENT ONCE"
-    return "PARTITION range" if command.tips == (RANGE_SCAN_TIP,) else ""
+    return "storing keys in order" if command.tips == (RANGE_SCAN_TIP,) else ""
 
 
 def _overwrites(command: Command, args: list[bytes]) -> bool:

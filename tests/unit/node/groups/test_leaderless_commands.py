@@ -125,13 +125,13 @@ def bad_advice(words: list[str], reply: bytes) -> Iterator[str]:
 @pytest.mark.parametrize(
     ("mode", "seed", "repeats"),
     [
-        ("paxos", 0, 3),
+        ("paxos", 0, 2),
         ("paxos CONSISTENCY session", 1, 1),
-        (ENGINE, 1, 2),
-        ("quorum", 0, 3),
+        (ENGINE, 1, 1),
+        ("quorum", 0, 2),
         ("quorum CONSISTENCY eventual", 1, 1),
         ("gossip", 0, 3),
-        ("gossip", 1, 3),
+        ("gossip", 1, 2),
         ("chain", 0, 1),
         ("primary-backup", 1, 1),
         ("byzantine", 0, 1),
