@@ -25,6 +25,9 @@ from comity.server.replacement import Replacement
         ("chain", {}, [3, 5], True),
         ("gossip", {}, [3], True),
         ("quorum", {}, [1, 2, 3], False),
+        ("quorum", {"n": 2, "r": 1, "w": 2, "sloppy": True}, [1, 2, 3], False),
+        ("quorum", {"n": 2, "r": 1, "w": 2, "sloppy": True}, [1, 2, 3, 4, 5], True),
+        ("quorum", {"n": 2, "r": 2, "w": 1}, [1, 2, 3], True),
         ("quorum", {"n": 1}, [1, 2, 3], True),
     ],
 )

@@ -67,6 +67,8 @@ class ClusterState:
             promise = guarantees_of(protocol, chosen, len(nodes))
             copies = (promise.holders if promise is not None else 0) or len(nodes)
             absent = [node for node in nodes if node in leaving or not self.is_healthy(node)]
+            if promise is not None and len(absent) < promise.write_quorum and 2 * len(absent) < len(nodes):
+                continue  # Every acknowledged write keeps a copy, and the group keeps its majority.
             if len(absent) * (1 if one_replica_suffices(protocol) else 2) >= copies:
                 yield (
                     f"keyspace {name!r} stores each key on {copies} of the nodes {_format_nodes(nodes)}, and "

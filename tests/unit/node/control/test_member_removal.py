@@ -19,7 +19,7 @@ MODES = ["paxos", "quorum", "gossip", "chain", "primary-backup", "raft"]
 def cluster_with(kind: str, nodes: int = 4) -> Cluster:
     cluster = Cluster(nodes)
     cluster.elect()
-    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", kind, "REPLICAS", 3)
+    args = ("KEYSPACE", "CREATE", "k", "REPLICATION", *kind.split(), "REPLICAS", 3)
     assert cluster.call(1, args, within_ms=3000) == OK
     cluster.run(500)
     assert cluster.call(1, ("SET", "k:a", 1), within_ms=500) == OK
@@ -67,6 +67,22 @@ def test_replica_of_a_removed_member_is_replaced(kind: str, dead: bool) -> None:
         # The removed node no longer receives catalogue updates.
         assert cluster.call(found.nodes[0], ("KEYSPACE", "DROP", "k", "DELETE"), within_ms=3000) == OK
         assert cluster.call(gone, ("GET", "k:a"), within_ms=6000) == NOT_A_MEMBER
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("sloppy", ["true", "false"])
+def test_keys_written_to_both_of_two_replicas_outlive_a_dead_member(sloppy: str) -> None:
+    cluster = cluster_with(f"quorum OPTION n 2 OPTION r 1 OPTION w 2 OPTION sloppy {sloppy}")
+    gone = next(node for node in keyspace(cluster).nodes if node != leader(cluster))
+    keys = [f"k:{number}" for number in range(20)]
+    for key in keys:
+        assert cluster.call(gone, ("SET", key, 1)) == OK
+    cluster.kill(gone)
+    cluster.run(3000)
+    remove(cluster, gone)
+    assert gone not in keyspace(cluster).view.everyone()
+    for node in cluster.hosts:
+        assert {cluster.call(node, ("GET", key)) for key in keys} == {b"$1\r\n1\r\n"}
 
 
 def administer(cluster: Cluster, operation: Operation) -> None:
