@@ -8,7 +8,7 @@ to it: a `RegisterSemantics` or `LatticeSemantics` executes the commands.
 from __future__ import annotations
 
 import abc
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
 import msgspec
@@ -142,6 +142,46 @@ class LatticeSemantics(Protocol):
 
     def worth_collecting(self, state: bytes) -> bool:
         """Return True if `collect` would shrink `state` enough to justify rewriting it."""
+
+
+class PagedLatticeSemantics(LatticeSemantics, Protocol):
+    """A CRDT that stores large states in pages, so that an operation costs only what it touches.
+
+    A paged state refers to local storage that changes in place. It must not be sent, joined or kept, and the
+    state that `absorb`, `page` or `sweep` returns must replace it at once.
+    """
+
+    slice_count: int
+    """The number of slices of a state. An element is in the same slice on every replica."""
+
+    def join_all(self, deltas: Sequence[bytes]) -> bytes:
+        """Return the least upper bound of valid deltas."""
+
+    def absorb(self, state: bytes | None, delta: bytes) -> bytes:
+        """Join a valid delta into a stored state. This is one edit."""
+
+    def covers(self, state: bytes | None, delta: bytes) -> bool:
+        """Return True only if joining a valid delta would not change a stored state."""
+
+    def page(self, state: bytes) -> bytes | None:
+        """Page a large state that was stored whole. Return None for any other state."""
+
+    def erase(self, state: bytes) -> None:
+        """Delete the pages of a state, if it has any."""
+
+    def page_counts(self, state: bytes) -> tuple[int, int] | None:
+        """Return the numbers of (edits, tombstones) of a paged state, or None for another."""
+
+    def sweep(self, state: bytes, last_edit: int, cursor: bytes, limit: int) -> tuple[bytes | None, bytes]:
+        """Examine `limit` tombstones of a paged state, and drop those that no edit after `last_edit` changed.
+
+        Return the remaining state, if any, and the next cursor. A pass begins and ends with the cursor b"".
+        """
+
+    def read_slices(self, state: bytes, first: int, max_bytes: float) -> tuple[bytes | None, int]:
+        """Return about `max_bytes` of a state from the slice `first` on, as a delta unless there is nothing,
+        and the next slice (0 at the end). A state that is not paged is returned whole.
+        """
 
 
 class KeyedCore(BaseCore):

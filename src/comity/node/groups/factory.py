@@ -331,7 +331,9 @@ class ReplicaFactory:
         machine = KeyedStore(number, self.engine, self.limits)
         machine.cache.rows.on_progress = self.context.timeout_extension.on_progress
         machine.restore((record.index, record.data) for record in self.wal.take_recovered(number))
-        semantics = Semantics(protocol.semantics, lambda: self.context.format, self.limits.encodings)
+        semantics = Semantics(
+            protocol.semantics, lambda: self.context.format, self.limits.encodings, machine.rows
+        )
         settings = msgspec.convert(options, protocol.options)
         core = protocol.build(surroundings, settings, machine, semantics.implementation)
         parts = self.context, self.clients, self.jobs, number, surroundings.group

@@ -13,8 +13,9 @@ from comity.ops.transfer.target_links import TargetLinks
 from comity.store.limits import MAX_STRING_BYTES
 from comity.store.types.registry import TYPE_BY_COMMAND, TYPES, open_payload
 
-MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 4 << 20}
+MAX_VALUE_BYTES_BY_MODE = {"paxos": 16 << 20, "quorum": 16 << 20, "gossip": 16 << 20}
 """The fixed value size limits of the paxos, quorum and gossip modes."""
+MAX_GOSSIP_STRING_BYTES = 4 << 20
 WRITES_BY_MODE = {
     "quorum": {b"SET", b"DEL"},
     "gossip": {b"SET", b"DEL", b"HSET", b"SADD", b"ZADD", b"PEXPIREAT"},
@@ -151,10 +152,11 @@ class TargetLimits:
         mode = self._modes.get(keyspace, "")
         if mode in WRITES_BY_MODE and command[0] not in WRITES_BY_MODE[mode]:
             return f"a {mode} keyspace cannot store {_feature(command)}"
-        if value_bytes > MAX_VALUE_BYTES_BY_MODE.get(mode, value_bytes):
-            return (
-                f"value too large: the limit in a {mode} keyspace is {MAX_VALUE_BYTES_BY_MODE[mode]:,} bytes"
-            )
+        max_bytes = MAX_VALUE_BYTES_BY_MODE.get(mode, value_bytes)
+        if mode == "gossip" and max(map(len, command)) > MAX_GOSSIP_STRING_BYTES:
+            max_bytes = MAX_GOSSIP_STRING_BYTES
+        if value_bytes > max_bytes:
+            return f"value too large: the limit in a {mode} keyspace is {max_bytes:,} bytes"
         if mode in ("paxos", "engine") and command[0] in TYPE_BY_COMMAND:
             check = TYPE_BY_COMMAND[command[0]].copying.leaderless_objection
             if check and (reason := check(command, mode)):

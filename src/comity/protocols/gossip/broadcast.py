@@ -21,8 +21,8 @@ class CausalBroadcast:
         self.options, self.metadata = exchange.options, exchange.metadata
         self.vector, self.semantics = self.metadata.vector, exchange.states.semantics
         self.states, self.logs, self.buffer = exchange.states, exchange.logs, exchange.buffer
-        self.deltas: dict[bytes, bytes] = {}
-        """The current turn's local writes, joined into one delta per key."""
+        self.deltas: dict[bytes, list[bytes]] = {}
+        """The deltas of the current turn's local writes, by key."""
         self.deltas_bytes = 0
         self.vector_at_last_publish: Counts = {}
         """The version vector when the last local batch was published. Empty after a restart, so that the
@@ -34,9 +34,8 @@ class CausalBroadcast:
     def write(self, now_ns: int, key: bytes, state: bytes | None, delta: bytes) -> None:
         """Apply a local delta, and queue it for publication at the end of the turn."""
         self.metadata.counter += 1
-        self.states.store(key, self.semantics.join(state, delta))
-        before = self.deltas.get(key)
-        self.deltas[key] = delta if before is None else self.semantics.join(before, delta)
+        self.states.store(key, self.semantics.absorb(state, delta))
+        self.deltas.setdefault(key, []).append(delta)
         self.deltas_bytes += len(key) + len(delta)
         self.exchange.expedite_round(now_ns)
 
@@ -51,7 +50,10 @@ class CausalBroadcast:
             metadata.counter,
             self.clock.time.pack(),
             self.dependencies(),
-            list(self.deltas.items()),
+            [
+                (key, self.semantics.join_all(some) if len(some) > 1 else some[0])
+                for key, some in self.deltas.items()
+            ],
         )
         self.deltas, self.deltas_bytes = {}, 0
         self.log_batch(now_ns, batch)
@@ -132,16 +134,14 @@ class CausalBroadcast:
         """Apply a batch atomically. Return False, applying nothing, if any delta is invalid."""
         states = self.states
         seen = {**self.vector, batch.origin: batch.last}
-        after: list[tuple[bytes, bytes]] = []
         try:
-            for key, delta in batch.deltas:
+            for _, delta in batch.deltas:
                 self.semantics.check_seen(delta, seen)
-                after.append((key, states.merge(states.get(key), delta)))
         except ValueError:
             self.report.drop(sender, batch, "illegible delta")
             return False
-        for key, state in after:
-            states.store(key, state)
+        for key, delta in batch.deltas:
+            states.apply(key, delta)
         rival = self.buffer.batch_after(batch.origin, batch.previous)
         if rival is not None:
             self.buffer.remove(rival)  # A different batch for the same counters can never be delivered now.

@@ -36,7 +36,6 @@ from comity.replica import (
     CoreContext,
     Effects,
     KeyOperation,
-    LatticeSemantics,
     NodeId,
     Refused,
     RequestId,
@@ -45,6 +44,7 @@ from comity.replica import (
     View,
 )
 from comity.replica.core import SharedBuffer
+from comity.replica.keyed import PagedLatticeSemantics
 from comity.replica.registers import RegisterCore
 from comity.units import MILLISECOND_NS
 
@@ -60,7 +60,7 @@ class GossipCore(RegisterCore):
     join_tokens = staticmethod(joined_tokens)
 
     def __init__(
-        self, context: CoreContext, options: GossipOptions, cells: Cells, semantics: LatticeSemantics
+        self, context: CoreContext, options: GossipOptions, cells: Cells, semantics: PagedLatticeSemantics
     ) -> None:
         super().__init__(context, cells)
         self.options = options

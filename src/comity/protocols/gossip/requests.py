@@ -129,11 +129,11 @@ class ClientRequests:
     def execute_now(self, now_ns: int, request: RequestId, operation: KeyOperation, seen: Counts) -> None:
         """Apply an operation to the local state, and reply once the data behind the reply is durable."""
         metadata, key = self.metadata, operation.key
-        state = self.states.get(key)
         now_ms = max(self.clock.context.wall_ms(), 0)
         if not operation.writes:
-            reply = self.semantics.read(operation.payload, state, now_ms)
+            reply = self.semantics.read(operation.payload, self.states.get_for_read(key), now_ms)
         else:
+            state = self.states.get(key)
             delta, reply = self.semantics.mutate(
                 operation.payload, state, metadata.origin, metadata.counter + 1, self.clock.next(), now_ms
             )

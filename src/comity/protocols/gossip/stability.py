@@ -80,4 +80,4 @@ class Stability:
         """
         if not self.membership.ready or not self.logs.evicted_are_stable():
             return 0
-        return self.logs.states.collect_tombstones(limit)
+        return self.logs.states.collect_tombstones(limit, self.metadata.vector, self.metadata.stable)

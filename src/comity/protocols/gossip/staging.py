@@ -44,8 +44,8 @@ class Staging:
         self._last_step_turn = 0
 
     def add(self, key: bytes, state: bytes) -> None:
-        """Store a part, unless it equals the key's local state. `save` must follow in the same turn."""
-        if self._states.get(key) != state:
+        """Store a part, unless the key's local state has it. `save` must follow in the same turn."""
+        if not self._states.semantics.covers(self._states.get(key), state):
             record, part = self.record, encode(StagedPart(key, state, self._newest_part(key)))
             self._disk.put(part_key(record.end), part)
             self._disk.put(NEWEST_PART_PREFIX + key, encode(record.end))

@@ -104,7 +104,6 @@ def as_element_commands(args: list[bytes]) -> list[list[bytes]]:
             % (key, kind.name)
         )
     commands = [[b"DEL", key]] if part.first else []
-    # Use one command, because each write to a CRDT costs time proportional to its whole value.
     places = [place for number, some, _ in part.trees if not number for place in some]
     values = [value for number, _, some in part.trees if not number for value in some]
     if places:

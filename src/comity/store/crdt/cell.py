@@ -31,8 +31,8 @@ STAMP_LIMIT = (1 << 64) - 1
 """The highest valid timestamp."""
 
 MAX_LATTICE_BYTES = 4 << 20
-"""The size limit of one string, and of the approximate encoded state of a collection. After concurrent
-writes, a key stores and replicates one string per node.
+"""The size limit of one string, and before format 11 of the approximate encoded state of a collection. After
+concurrent writes, a key stores and replicates one string per node.
 """
 
 TOO_LARGE_FOR_LATTICES = (

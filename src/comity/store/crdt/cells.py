@@ -29,6 +29,9 @@ from comity.store.values.value import HASH, KINDS, SET, SORTED_SET, Kind, Value
 OWN_CELL_NAME = b""
 """The name under which a key's CRDT map holds the key's own string or counter and its expiry time."""
 
+ENTRY_BYTES = 32
+"""The minimum overhead of an element in the encoded state, in addition to its own bytes."""
+
 Cells = Mapping[bytes, Entries]
 """The CRDT state of a key: the entries of each cell, by the cell's name."""
 
@@ -57,6 +60,11 @@ def element_cell_name(kind: Kind, element: bytes) -> bytes:
     return bytes((kind.number,)) + element
 
 
+def element_bytes(element: bytes, data: bytes | None) -> int:
+    """Return what an element with the value `data` adds to the size of its collection."""
+    return 0 if data is None else ENTRY_BYTES + len(element) + len(data)
+
+
 def encode(cells: Cells) -> bytes:
     """Encode a state canonically, so that equal states have equal bytes."""
     if len(cells) == 1 and OWN_CELL_NAME in cells:
@@ -74,6 +82,11 @@ def decode(state: bytes | None) -> Cells:
     except (msgspec.DecodeError, RecursionError) as error:
         raise ValueError(f"not a lattice value: {error}") from None
     return {name: _validate_cell(name, entries) for name, entries in found.items()}
+
+
+def has_elements(state: bytes) -> bool:
+    """Return True if an encoded state has cells of elements, live or not."""
+    return state[0] in _MSGPACK_MAP_MARKERS
 
 
 def has_own_cell(state: bytes) -> bool:
@@ -141,19 +154,6 @@ def elements(cells: Cells, kind: Kind) -> Iterator[tuple[bytes, bytes]]:
             data = cell.content(entries)
             if data is not None:
                 yield name[1:], data
-
-
-def visible(cells: Cells, now_ms: int) -> tuple[Any, int] | None:
-    """Return (string or `Value`, expiry time) as clients see it at `now_ms`, or None for no key."""
-    own = cells.get(OWN_CELL_NAME, {})
-    data: Any = cell.content(own)
-    expires_ms = cell.expiry_ms(own)
-    if 0 < expires_ms <= now_ms:
-        return None
-    if data is None and len(cells) > (OWN_CELL_NAME in cells):
-        kind = kind_of(cells)
-        data = None if kind is None else value_of(kind, dict(elements(cells, kind)))
-    return None if data is None else (data, expires_ms)
 
 
 def value_of(kind: Kind, found: Mapping[bytes, bytes]) -> Value:

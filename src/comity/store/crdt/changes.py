@@ -14,12 +14,15 @@ from comity.store.crdt.cell import (
     Entry,
     Register,
     canonical,
+    content,
+    expiry_ms,
     newest_stamp,
     visible,
 )
-from comity.store.crdt.cells import Cells
+from comity.store.crdt.cells import OWN_CELL_NAME, Cells, element_bytes, elements, kind_of, value_of
 from comity.store.errors import CommandError
 from comity.store.types.strings.commands import OVERFLOW
+from comity.store.values.value import Kind, Value
 
 
 class Changes:
@@ -49,10 +52,39 @@ class Changes:
         """Return the key's CRDT state with the pending writes applied."""
         return {**self.cells, **{name: change.entries for name, change in self._change_by_cell.items()}}
 
+    def kind(self) -> Kind | None:
+        """Return the type that clients see for the live elements, or None if there are none."""
+        return kind_of(self.current_cells())
+
+    def live_bytes(self) -> int:
+        """Return the total `element_bytes` of the live elements."""
+        found = self.current_cells()
+        return sum([element_bytes(name[1:], content(entries)) for name, entries in found.items() if name])
+
+    def collection(self) -> Value | None:
+        """Return the live elements of the type that clients see, for reading only."""
+        kind = self.kind()
+        return None if kind is None else value_of(kind, dict(elements(self.current_cells(), kind)))
+
+    def visible(self) -> tuple[bytes | Value, int] | None:
+        """Return (value, expiry time) as clients see it now, or None for no key."""
+        own = self.change_for(OWN_CELL_NAME).entries
+        expires_ms = expiry_ms(own)
+        if 0 < expires_ms <= self.now_ms:
+            return None
+        string = content(own)
+        data = self.collection() if string is None else string
+        return None if data is None else (data, expires_ms)
+
+    def remove_elements(self) -> None:
+        """Remove all observed writes to the key's elements."""
+        for name in filter(None, (*self.cells, *self._change_by_cell)):
+            self.change_for(name).remove()
+
     def remove(self) -> None:
         """Remove all observed writes to the key and to each of its elements."""
-        for name in (*self.cells, *self._change_by_cell):
-            self.change_for(name).remove()
+        self.change_for(OWN_CELL_NAME).remove()
+        self.remove_elements()
 
     def delta(self) -> Cells:
         """Return the changed entries as a delta that any replica can join."""
@@ -129,9 +161,8 @@ class Change:
 
     def increment(self, amount: int) -> None:
         """Add `amount` to the counter. Raise `CommandError` if this node's own sum would overflow 64 bits."""
-        fresh = visible(self.entries, self.now_ms) is None
-        if fresh:
-            self.remove()  # Remove the expired data on the other replicas too.
+        if visible(self.entries, self.now_ms) is None:
+            self.remove()  # A new counter inherits neither the expired value nor the TTL of an earlier key.
         own = self._own_entry()
         total = own.total + amount
         if not INTEGER_MIN <= total <= INTEGER_MAX:
@@ -145,8 +176,7 @@ class Change:
             total,
             position,
             own.register,
-            # A new counter has no TTL, whatever an earlier key of this name had.
-            Deadline(position, self.stamp, 0) if fresh else own.deadline,
+            own.deadline,
         )
 
     def _own_total(self) -> int:

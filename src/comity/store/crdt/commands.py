@@ -14,18 +14,18 @@ from comity.store.command_table import INTERNAL, TABLE, arity_fits, unknown_comm
 from comity.store.commands.migration import EXPORT_KEY
 from comity.store.compat import replies
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
-from comity.store.crdt.cells import NO_ROWS, OWN_CELL_NAME, element_cell_name, elements, value_of, visible
+from comity.store.crdt.cells import ENTRY_BYTES, NO_ROWS, OWN_CELL_NAME
 from comity.store.crdt.changes import Change, Changes
-from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS
+from comity.store.crdt.elements import ADD_HANDLERS, REMOVE_HANDLERS, remove_elements
 from comity.store.engines.layout import Cell
 from comity.store.errors import CommandError
 from comity.store.execution import ENVIRONMENT_ERRORS, INTERNAL_ERROR
 from comity.store.limits import ENCODING_LIMITS, MAX_ELEMENTS, ReplicatedLimits
 from comity.store.state.context import WRONG_TYPE, CommandContext, check_length
-from comity.store.types.elements import HASH_BYTES
 from comity.store.types.registry import TYPE_BY_GROUP
+from comity.store.types.sorted_sets.order import BY_LEX, BY_RANK, BY_SCORE, SCORE_BYTES, find_ranks
 from comity.store.types.write_options import COMPARISONS
-from comity.store.values.value import Kind, Value
+from comity.store.values.value import SORTED_SET, Kind, Value
 
 Write = Callable[[Change, bytes | None, bytes, int], None]
 """Applies a handler's `put` to a CRDT, given (change, old string, new string, new expiry time)."""
@@ -73,7 +73,8 @@ _MULTI_KEY_READ_REASON = "it needs a consistent snapshot of several keys"
 _FLUSH_REASON = "it could remove only the keys that one replica has seen"
 _FIELD_EXPIRY_REASON = "only whole keys can expire"
 
-_REMOVES = frozenset({*REMOVE_HANDLERS, b"ZREMRANGEBYRANK", b"ZREMRANGEBYSCORE", b"ZREMRANGEBYLEX"})
+_RANGE_REMOVES = {b"ZREMRANGEBYRANK": BY_RANK, b"ZREMRANGEBYSCORE": BY_SCORE, b"ZREMRANGEBYLEX": BY_LEX}
+_REMOVES = frozenset({*REMOVE_HANDLERS, *_RANGE_REMOVES})
 """Commands that remove elements. A range is evaluated against this replica's state."""
 
 _UNSUPPORTED_COMMANDS: Mapping[bytes, tuple[str, str]] = MappingProxyType(
@@ -160,10 +161,6 @@ _READS = frozenset(name for name, entry in TABLE.items() if "readonly" in entry.
 LIMITS = ReplicatedLimits()
 
 
-ENTRY_BYTES = 32
-"""The minimum overhead of an element in the encoded state, in addition to its own bytes."""
-
-
 class CrdtContext:
     """Presents one key of a gossip keyspace to command handlers, by implementing the part of `CommandContext`
     that they use.
@@ -180,12 +177,12 @@ class CrdtContext:
     """
 
     def __init__(
-        self, changes: Changes, protocol: int, held_bytes: int, cluster_format: int, *, writable: bool
+        self, changes: Changes, protocol: int, held_bytes: int | None, cluster_format: int, *, writable: bool
     ) -> None:
         self.format = cluster_format
         self.changes = changes
         self.state_bytes = held_bytes
-        """The approximate size of the key's encoded state."""
+        """The approximate size of the key's encoded state, or None if it can be paged and so has no limit."""
         self.key_change = changes.change_for(OWN_CELL_NAME)
         self.protocol = protocol
         self.now_ms = changes.now_ms
@@ -216,9 +213,11 @@ class CrdtContext:
         self._command_name = name
         write = ADD_HANDLERS.get(name) or REMOVE_HANDLERS.get(name)
         try:
+            if name in _RANGE_REMOVES:
+                return self._remove_range(_RANGE_REMOVES[name], args)
             if write is None:
                 return entry.apply(cast(CommandContext, self), args)
-            if name in ADD_HANDLERS:
+            if name in ADD_HANDLERS and self.state_bytes is not None:
                 self.state_bytes += sum([len(each) + ENTRY_BYTES for each in args])
                 if self.state_bytes > MAX_LATTICE_BYTES:
                     return TOO_LARGE_FOR_LATTICES
@@ -232,6 +231,11 @@ class CrdtContext:
         finally:
             if name not in _READS:
                 self._cached_visible_value = None
+
+    def _remove_range(self, by: bytes, args: list[bytes]) -> bytes:
+        order, start, stop = find_ranks(cast(CommandContext, self), by, *args[1:])
+        places = order.span_keys(start, stop) if order is not None and start < stop else []
+        return remove_elements(self.changes, SORTED_SET, [place[SCORE_BYTES:] for place in places])
 
     # -- the `CommandContext` interface
 
@@ -277,7 +281,7 @@ class CrdtContext:
         elif key != self._key:
             raise CommandError(_MULTIPLE_KEYS_ERROR)
         if self._cached_visible_value is None:
-            self._cached_visible_value = (visible(self.changes.current_cells(), self.now_ms),)
+            self._cached_visible_value = (self.changes.visible(),)
         seen = self._cached_visible_value[0]
         return None if seen is None else (seen[0], 0, seen[1])
 
@@ -305,22 +309,6 @@ class CrdtContext:
         value: Value = cell[0]
         return value
 
-    def for_update(self, key: bytes, kind: Kind) -> Value:
-        """Return a temporary collection from which a handler may remove elements before it calls `save`."""
-        return self.value(key, kind) or value_of(kind, {})
-
-    def save(self, key: bytes, value: Value) -> None:
-        """Apply a handler's removals: delete from the CRDT each element that is missing from `value`, the
-        copy that `for_update` returned.
-        """
-        kept = {place[HASH_BYTES:] for place in value.trees[0].span_keys()}
-        if not kept:
-            self.changes.remove()
-            return
-        for element, _ in [*elements(self.changes.current_cells(), value.kind)]:
-            if element not in kept:
-                self.changes.change_for(element_cell_name(value.kind, element)).remove()
-
     def put(self, key: bytes, data: Any, expires_ms: int = 0) -> None:
         """Translate a handler's write into the current command's CRDT operation: overwrite, expire or
         increment.
@@ -331,8 +319,8 @@ class CrdtContext:
         if 0 < expires_ms <= self.now_ms:
             self.changes.remove()
             return
-        if write is _overwrite and len(self.changes.cells) > 1:
-            self.changes.remove()
+        if write is _overwrite or (write is _increment and before is None):
+            self.changes.remove_elements()
         if expires_ms:
             self.made_deadline = True
         write(self.key_change, before, data, expires_ms)

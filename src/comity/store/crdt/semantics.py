@@ -6,12 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from comity.formats.resp import OK, bulk
-from comity.formats.versions import SUPPORTED
+from comity.formats.versions import SUPPORTED, WITH_PAGED_CRDTS
 from comity.store.crdt import cell, cells
 from comity.store.crdt.changes import Change, Changes
 from comity.store.crdt.commands import CrdtContext
+from comity.store.crdt.paged import PAGED, SLICE_BYTES, Header, PagedCells, PagedChanges, header_of
 from comity.store.limits import ENCODING_LIMITS
 from comity.store.payloads.reclaim import Marker, Reclaim
+from comity.store.values.logged_rows import LoggedRows
 
 MAX_CACHE_BYTES, CACHED_STATE_OVERHEAD_BYTES = 128 << 10, 128
 """The limit on the encoded size of the cached states, and what each is charged in addition. The limit is
@@ -21,6 +23,8 @@ MAX_CACHED_STATE_BYTES = 4096
 """Larger states are rare and are not cached."""
 MAX_TOMBSTONES = 8
 """A live key may keep this many tombstones, because collecting them rewrites its whole state."""
+MAX_INLINE_BYTES = 1024
+"""A collection with a larger encoded state is paged."""
 _OWN_CELL_ONLY = frozenset({cells.OWN_CELL_NAME})
 
 Payload = tuple[int, Sequence[list[bytes]]]
@@ -47,18 +51,26 @@ def _is_plain_set(commands: Sequence[list[bytes]]) -> bool:
     )
 
 
+def _changes(found: cells.Cells, node: int, counter: int, stamp: int, now_ms: int) -> Changes:
+    return (PagedChanges if type(found) is PagedCells else Changes)(found, node, counter, stamp, now_ms)
+
+
 class CrdtSemantics:
-    """Implements `replica.LatticeSemantics` with the Redis commands.
+    """Implements `replica.keyed.PagedLatticeSemantics` with the Redis commands.
 
     Each replica checks expiry against its own clock, so replicas can disagree about whether a key exists for
-    as long as their clocks differ.
+    as long as their clocks differ. Large collections are paged into `rows`, if those are given.
     """
+
+    slice_count = 1 << 8 * SLICE_BYTES
 
     def __init__(
         self,
         cluster_format: Callable[[], int] = lambda: SUPPORTED.newest,
         encodings: Mapping[str, int] = ENCODING_LIMITS,
+        rows: LoggedRows | None = None,
     ) -> None:
+        self._rows = rows
         self._cluster_format, self._encodings = cluster_format, encodings
         self._cache: dict[bytes, cells.Cells] = {}
         """A cache of recently decoded states, which must not be modified."""
@@ -81,14 +93,15 @@ class CrdtSemantics:
         delta is None if nothing changed.
         """
         found = self._decode(state)
-        if isinstance(payload, tuple) and found.keys() <= _OWN_CELL_ONLY and _is_plain_set(payload[1]):
+        if isinstance(payload, tuple) and _is_plain_set(payload[1]) and found.keys() <= _OWN_CELL_ONLY:
             change = Change(found.get(cells.OWN_CELL_NAME, {}), node, counter, stamp, now_ms)
             change.overwrite(payload[1][0][2], 0)
             entries = change.delta()
             return (self._encode({cells.OWN_CELL_NAME: entries}) if entries else None), OK
-        changes = Changes(found, node, counter, stamp, now_ms)
+        changes = _changes(found, node, counter, stamp, now_ms)
         if isinstance(payload, tuple):
-            reply = self._run(changes, payload, len(state or b""), writable=True)
+            held_bytes = None if self._may_page() else len(state or b"")
+            reply = self._run(changes, payload, held_bytes, writable=True)
         elif isinstance(payload, Marker):
             # The least entry of this node: joining it changes no value, and it is collected like a removal.
             return self._encode({cells.OWN_CELL_NAME: {node: cell.Entry(node, 0, 0, 0, 0)}}), OK
@@ -106,9 +119,9 @@ class CrdtSemantics:
             value = cell.lasting_string(found.get(cells.OWN_CELL_NAME, {}))
             if value is not None:
                 return bulk(value)
-        return self._run(Changes(found, 1, 1, 0, now_ms), payload, 0, writable=False)
+        return self._run(_changes(found, 1, 1, 0, now_ms), payload, 0, writable=False)
 
-    def _run(self, changes: Changes, payload: Payload, held_bytes: int, *, writable: bool) -> bytes:
+    def _run(self, changes: Changes, payload: Payload, held_bytes: int | None, *, writable: bool) -> bytes:
         protocol, commands = payload
         key = CrdtContext(changes, protocol, held_bytes, self._cluster_format(), writable=writable)
         key.encoding_limits, key.random_counter = self._encodings, self._random_counter
@@ -124,6 +137,8 @@ class CrdtSemantics:
             return {}
         found = self._cache.get(state)
         if found is None:
+            if state[:1] == PAGED:
+                return self._paged(header_of(state))
             found = cells.decode(state)
             self._cache_state(state, found)
         return found
@@ -151,8 +166,18 @@ class CrdtSemantics:
             return self._encode(arrived)
         return self._encode(cells.join(known.get(state) or cells.decode(state), arrived))
 
+    def join_all(self, deltas: Sequence[bytes]) -> bytes:
+        """Return the least upper bound of deltas, in time proportional to their total size."""
+        joined: dict[bytes, cell.Entries] = {}
+        for delta in deltas:
+            for name, entries in self._decode(delta).items():
+                joined[name] = cell.join(joined[name], entries) if name in joined else entries
+        return self._encode(joined)
+
     def check_seen(self, state: bytes, seen: Mapping[int, int]) -> None:
         """Raise `ValueError` if a state contains a write beyond the version vector `seen`."""
+        if state[:1] == PAGED:
+            raise ValueError("not a lattice value: a paged state")
         for entries in self._decode(state).values():
             for node, entry in entries.items():
                 if entry.last > 2 * seen.get(node, 0):
@@ -163,15 +188,22 @@ class CrdtSemantics:
         return {node for entries in self._decode(state).values() for node in entries}
 
     def collect(self, state: bytes) -> bytes | None:
-        """Return a state without its tombstones, or None if nothing else is left."""
+        """Return a state without its tombstones, or None if nothing else is left.
+
+        A paged state keeps them, because `sweep` removes them in steps.
+        """
         found = self._decode(state)
+        if type(found) is PagedCells:
+            return state if found.header.values or cell.without_tombstones(found.header.own_cell) else None
         if not cells.count_tombstones(found)[0]:
             return state
         kept = cells.without_tombstones(found)
         return self._encode(kept) if kept else None
 
     def worth_collecting(self, state: bytes) -> bool:
-        """Return True if a state has only tombstones, or more than `MAX_TOMBSTONES` of them."""
+        """Return True if a state has only tombstones, more than `MAX_TOMBSTONES`, or any in its pages."""
+        if state[:1] == PAGED:
+            return header_of(state).tombstones > 0
         removals, alive = cells.count_tombstones(self._decode(state))
         return not alive or removals > MAX_TOMBSTONES
 
@@ -190,10 +222,59 @@ class CrdtSemantics:
         found = self._decode(state)
         if cell.content(found.get(cells.OWN_CELL_NAME, {})) is not None:
             return b"string"
-        kind = cells.kind_of(found)
+        kind = _changes(found, 1, 1, 0, 0).kind()
         return b"" if kind is None else kind.name
 
     def value(self, state: bytes, now_ms: int = 0) -> Any:
         """Return the string or `Value` that clients see at `now_ms`, or None. A time of 0 ignores expiry."""
-        seen = cells.visible(self._decode(state), now_ms)
+        seen = _changes(self._decode(state), 1, 1, 0, now_ms).visible()
         return None if seen is None else seen[0]
+
+    # -- paged states; `PagedLatticeSemantics` documents the methods that the protocol calls
+
+    def _may_page(self) -> bool:
+        return self._rows is not None and self._cluster_format() >= WITH_PAGED_CRDTS
+
+    def _paged(self, header: Header) -> PagedCells:
+        assert self._rows is not None, "a paged state has left its replica"
+        return PagedCells(self._rows, header)
+
+    def absorb(self, state: bytes | None, delta: bytes) -> bytes:
+        if state is not None and state[:1] == PAGED:
+            return self._paged(header_of(state)).merge(self._decode(delta))
+        state = self.join(state, delta)
+        return state if len(state) <= MAX_INLINE_BYTES else self.page(state) or state
+
+    def covers(self, state: bytes | None, delta: bytes) -> bool:
+        if state is None or state[:1] != PAGED:
+            return state == delta
+        found = self._decode(state)
+        return all(found.get(name) == entries for name, entries in self._decode(delta).items())
+
+    def page(self, state: bytes) -> bytes | None:
+        if len(state) > MAX_INLINE_BYTES and cells.has_elements(state) and self._may_page():
+            return self._paged(Header()).merge(self._decode(state))
+        return None
+
+    def erase(self, state: bytes) -> None:
+        if state[:1] == PAGED:
+            self._paged(header_of(state)).erase()
+
+    def page_counts(self, state: bytes) -> tuple[int, int] | None:
+        if state[:1] != PAGED:
+            return None
+        header = header_of(state)
+        return header.edits, header.tombstones
+
+    def sweep(self, state: bytes, last_edit: int, cursor: bytes, limit: int) -> tuple[bytes | None, bytes]:
+        return self._paged(header_of(state)).sweep(last_edit, cursor, limit)
+
+    def read_slices(self, state: bytes, first: int, max_bytes: float) -> tuple[bytes | None, int]:
+        if state[:1] != PAGED:
+            return state, 0
+        found, following = self._paged(header_of(state)).read_slices(first, max_bytes)
+        return cells.encode(found) if found else None, following
+
+    def unpaged(self, state: bytes) -> bytes:
+        """Return a result of `collect` in the form that it has on a replica that has not paged it."""
+        return cells.encode(cells.without_tombstones(self._decode(state))) if state[:1] == PAGED else state

@@ -23,6 +23,7 @@ from comity.store.persistence.meta import Meta, decode_meta, encode_meta
 from comity.store.persistence.snapshots import SnapshotSender
 from comity.store.state.key_backlog import KeyBacklog
 from comity.store.state.write_back_cache import WriteBackCache
+from comity.store.values.logged_rows import LoggedRows, RowName
 
 GENERATION = 2
 """The number under which the data is stored (see `layout`). It is fixed, because no snapshot ever replaces
@@ -36,7 +37,7 @@ CLIENT = b"k"
 Put = tuple[bytes, bytes | None]
 
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(list[tuple[bytes, bytes | None]]).decode
+_decode = msgspec.msgpack.Decoder(list[tuple[bytes | RowName, bytes | None]]).decode
 
 
 class KeyedStore:
@@ -62,6 +63,8 @@ class KeyedStore:
         self._prefix = layout.generation_prefix(group, GENERATION)
         self._cells = WriteBackCache(engine, self._prefix, self.limits.cache_bytes)
         self._cells.join_pool(self.limits.cache_pool)
+        self.rows = LoggedRows(self._cells.rows, applied)
+        """The B-tree nodes of paged values. A turn that changes some must also `put` their key."""
         self._turn_writes: dict[bytes, bytes | None] = {}
         """The writes of the current event-loop iteration, with the last value for each key."""
         self.written_keys: KeyBacklog | None = None
@@ -160,7 +163,7 @@ class KeyedStore:
         """The approximate bytes by which the keys and values have grown since this store was opened. Negative
         if they shrank.
         """
-        return self._cells.weight
+        return self._cells.weight + self.rows.growth_bytes
 
     def take_keys_since_backup(self) -> list[bytes] | None:
         """Return the client keys written since the previous call, or None if they were not all tracked."""
@@ -180,7 +183,7 @@ class KeyedStore:
         self.applied += 1
         if 2 * self._cells.hot_bytes > self._cells.cache_bytes:
             self._cells.rotate()
-        return self.applied, _encode([*puts.items()])
+        return self.applied, _encode([*puts.items(), *(self.rows.take_writes() if self.rows.dirty else ())])
 
     def restore(self, records: Iterable[tuple[int, bytes]]) -> None:
         """Replay the WAL records that the engine lacks. Raise `StateError` for a gap or an
@@ -202,8 +205,12 @@ class KeyedStore:
                     f"it, or {REBUILD_ADVICE}"
                 ) from error
             for key, value in puts:
-                self._put(key, value)
+                if isinstance(key, bytes):
+                    self._put(key, value)
+                else:
+                    self.rows.replay(key, value)
             self.applied = number
+        self.rows.skip_ids_of(self.applied)
 
     # -- flushing, with the same interface as `StateMachine`
 
@@ -240,11 +247,14 @@ class KeyedStore:
             malformed=0,
             buckets=b"",
         )
+        cells, rows = self._cells.begin_flush(), self._cells.rows
+        erased = rows.flushing_deleted_collections
         self._flush_job = FlushJob(
             self.engine,
             index=self.applied,
             prefix=self._prefix,
-            cells=self._cells.begin_flush(),
+            cells=cells,
+            rows=(rows.flushing, erased),
             version=self._version,
             added={},
             removed={},
@@ -253,7 +263,7 @@ class KeyedStore:
             traces=[],
             meta_key=layout.meta_key(self.group),
             meta=encode_meta(meta),
-            clears=[],
+            clears=[layout.collection_rows_range(rows.family, each) for each in erased],
             sender=self._sender,
             stamp_ms=0,
         )

@@ -10,6 +10,7 @@ from comity.store.crdt import CrdtSemantics
 from comity.store.crdt import Payload as LatticePayload
 from comity.store.crdt import payload_of as lattice_payload_of
 from comity.store.crdt.cell import MAX_LATTICE_BYTES, TOO_LARGE_FOR_LATTICES
+from comity.store.crdt.paged import PAGED, header_of
 from comity.store.leaderless.registers import (
     MAX_REGISTER_BYTES,
     TOO_LARGE,
@@ -21,6 +22,7 @@ from comity.store.leaderless.registers import (
     type_of,
 )
 from comity.store.limits import ENCODING_LIMITS
+from comity.store.values.logged_rows import LoggedRows
 
 MAX_KEY_BYTES = 4096
 """The longest key that a client can create in a leaderless keyspace. Format 1 had no such limit, so longer
@@ -46,10 +48,13 @@ class Semantics:
         kind: str,
         cluster_format: Callable[[], int] = lambda: SUPPORTED.newest,
         encodings: Mapping[str, int] = ENCODING_LIMITS,
+        rows: LoggedRows | None = None,
     ) -> None:
         self.kind = kind
-        self.implementation: Registers | CrdtSemantics = (Registers if kind == "register" else CrdtSemantics)(
-            cluster_format, encodings
+        self.implementation: Registers | CrdtSemantics = (
+            Registers(cluster_format, encodings)
+            if kind == "register"
+            else CrdtSemantics(cluster_format, encodings, rows)
         )
         register = kind == "register"
         self.first_deadline: Callable[[bytes], int] = (
@@ -89,6 +94,17 @@ class Semantics:
             if stores and any(len(key) > MAX_KEY_BYTES and not exempt(key) for key in keys):
                 return KEY_TOO_LONG
         return None
+
+    def paged_bytes(self, value: bytes, elements: int = 0) -> int:
+        """Return the size of a value's elements outside its record, or a bound for that many `elements`."""
+        if value[:1] != PAGED or self.kind != "lattice":
+            return 0
+        header = header_of(value)
+        return min(header.live_bytes, elements * header.largest_bytes) if elements else header.live_bytes
+
+    def comparable(self, value: bytes) -> bytes:
+        """Return a value in a form that does not depend on how this replica stores it."""
+        return self.implementation.unpaged(value) if isinstance(self.implementation, CrdtSemantics) else value
 
     def exists(self, value: bytes, now_ms: int) -> bool:
         """Return True if a key with this stored value is visible to clients at `now_ms`."""

@@ -290,6 +290,50 @@ def test_write_to_expired_collection_starts_empty() -> None:
     assert one.do("SMEMBERS", "k") == b"*1\r\n$3\r\nnew\r\n"
 
 
+@pytest.mark.parametrize("create", ["HSET k f v", "HINCRBY k f 1", "SADD k a", "ZADD k 1 a", "INCR k"])
+def test_new_key_does_not_inherit_ttl_that_outlived_deletion(create: str) -> None:
+    one, other = pair()
+    one.do("HSET", "k", "old", "1")
+    other.merge_from(one)
+    one.do("DEL", "k")
+    other.do("EXPIRE", "k", "20")
+    exchange(one, other)
+    one.do(*create.split())
+    exchange(one, other)
+    assert one.do("TTL", "k") == other.do("TTL", "k") == b":-1\r\n"
+
+
+def test_first_increment_keeps_concurrent_ttl() -> None:
+    one, other = pair()
+    one.do("INCR", "k")
+    one.do("EXPIRE", "k", "20")
+    other.stamp = 1000
+    other.do("INCR", "k")
+    exchange(one, other)
+    assert other.do("GET", "k") + other.do("TTL", "k") == b"$1\r\n2\r\n:20\r\n"
+
+
+def test_removal_at_replica_that_missed_ttl_renewal_keeps_other_fields() -> None:
+    one, other = pair()
+    one.do("HSET", "k", "kept", "1", "removed", "2")
+    one.do("EXPIRE", "k", "1")
+    other.merge_from(one)
+    one.do("EXPIRE", "k", "100")
+    other.now_ms += 2000
+    assert other.do("HDEL", "k", "missing", "removed") == b":0\r\n"
+    exchange(one, other)
+    assert other.do("HKEYS", "k") == b"*1\r\n$4\r\nkept\r\n"
+
+
+@pytest.mark.parametrize("commands", [["SET k replacement"], ["PEXPIRE k 1", "INCR k"]])
+def test_string_leaves_no_element_of_the_collection_that_it_replaces(commands: list[str]) -> None:
+    replica = Replica(1)
+    for command in ["SADD k member", *commands]:
+        replica.do(*command.split())
+        replica.now_ms += 10
+    assert b"member" not in CRDT.collect(replica.state)
+
+
 def test_total_collection_size_is_bounded() -> None:
     replica = Replica(1)
     for start in range(60):

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from comity.store.crdt import CrdtSemantics, payload_of
-from comity.store.crdt.cells import decode, join, visible
+from comity.store.crdt.cells import decode, join
 
 CRDT = CrdtSemantics()
 NOW_MS = 1_000
@@ -91,8 +91,8 @@ class Replicas:
 
 def visible_value(state: bytes | None) -> object:
     """Return the client-visible value, ignoring expiry."""
-    found = visible(decode(state), 0)
-    return found and (found[0] if isinstance(found[0], bytes) else [*found[0].content()])
+    found = None if state is None else CRDT.value(state)
+    return found if found is None or isinstance(found, bytes) else [*found.content()]
 
 
 def joined(*states: bytes | None) -> bytes | None:

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from comity.formats import resp
-from comity.node.clients.command_info import LOG
+from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.groups.disk_jobs import StorageJobs
@@ -136,6 +136,9 @@ class ExternalGroup(KeyedReplica):
     def key_size(self, key: bytes) -> int:
         """Return the last observed size of a large value, or 0 for any other key."""
         return self.core.large_value_sizes.get(key, 0)
+
+    def accessed_bytes(self, key: bytes, info: CommandInfo, args: list[bytes]) -> int:
+        return self.key_size(key)
 
     def count_keys(self, limit: int = 0) -> tuple[int | None, bool]:
         """Return an unknown count, because only the backend has the keys."""

@@ -61,7 +61,7 @@ class DirectOperations:
             session = request.session
             (args,) = request.commands
             key = args[1]
-            request.output_bytes = stored_bytes = group.key_size(key)
+            request.output_bytes = stored_bytes = group.accessed_bytes(key, info, args)
             if context.keyed_output_bytes >= max_output_bytes or request.trace is not None:
                 request.validated.append((info, args, [key]))
                 group.submit(request)

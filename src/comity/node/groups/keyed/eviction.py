@@ -148,7 +148,7 @@ class LeaderlessEviction:
                 replica.core.client_value(cell) if name[:1] == CLIENT and not is_probe_key(name[1:]) else None
             )
             if value is not None and replica.semantics.exists(value, replica.context.wall_ms):
-                found[name[1:]] = weight_of(name[1:], value)
+                found[name[1:]] = weight_of(name[1:], value) + replica.semantics.paged_bytes(value)
         self._counted_bytes += sum(found.values())
         return found, following
 

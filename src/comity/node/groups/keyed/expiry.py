@@ -261,7 +261,7 @@ class ExpiryReclaimer:
             examined += 1
             cell = None if key is None else self.group.machine.peek(CLIENT + key)
             if key is not None and cell is not None:
-                size += len(cell)
+                size += len(cell) + self.group.semantics.paged_bytes(cell)
                 self._reclaim_key(key, cell, before_ms)
         if index.has_due(before_ms - MAX_LAG_MS):
             self.group.throttle.on_behind(self.context.now_ns, "expiry", examined / KEYS_PER_WRITE)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
+from comity.node.clients.command_info import CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
@@ -61,7 +62,7 @@ class DirectReplica(KeyedReplica, Protocol):
 
     def submit(self, request: ClientRequest) -> None: ...
 
-    def key_size(self, key: bytes) -> int: ...
+    def accessed_bytes(self, key: bytes, info: CommandInfo, args: list[bytes]) -> int: ...
 
     def min_read_token(self) -> bytes: ...
 

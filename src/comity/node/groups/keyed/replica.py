@@ -57,6 +57,7 @@ from comity.replica.core import SharedBuffer
 from comity.replica.upkeep import CollectingCore
 from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY
+from comity.store.crdt.paged import PAGED
 from comity.store.leaderless import scan
 from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
 from comity.store.leaderless.registers import padded_length
@@ -232,7 +233,7 @@ class KeyedReplica(KeyedReplicaBase):
         if self.cold.missing(keys):
             return size  # `_on_keys_loaded` corrects this.
         for key in keys:
-            size += self.key_size(key)
+            size += self.accessed_bytes(key, route, args)
         # Large keys are processed one after another. Only MGET keeps a large reply for each.
         return size if len(keys) == 1 or route.name == "mget" else min(size, self.bounds.register_bytes)
 
@@ -240,8 +241,16 @@ class KeyedReplica(KeyedReplicaBase):
         return bool(self.cold.missing([key]))
 
     def key_size(self, key: bytes) -> int:
-        """Return the size of the key's stored record on this replica, or 0 if there is none."""
-        return len(self.machine.get(CLIENT + key) or b"")
+        """Return the size of the key's value on this replica, or 0 if there is none."""
+        cell = self.machine.get(CLIENT + key) or b""
+        return len(cell) + self.semantics.paged_bytes(cell)
+
+    def accessed_bytes(self, key: bytes, info: CommandInfo, args: list[bytes]) -> int:
+        """Return how much of `key_size` a command may read or write."""
+        cell = self.machine.get(CLIENT + key) or b""
+        if cell[:1] != PAGED:
+            return len(cell)
+        return len(cell) + self.semantics.paged_bytes(cell, len(args) if "fast" in info.command.flags else 0)
 
     def submit(self, request: ClientRequest) -> None:
         """Start a batch of commands, or hold it until the node has capacity."""
@@ -737,7 +746,8 @@ class KeyedReplica(KeyedReplicaBase):
         return self.machine.applied, self.machine.digest(self._client_value)
 
     def _client_value(self, cell: bytes) -> bytes | None:
-        return self.core.client_value(cell)
+        value = self.core.client_value(cell)
+        return None if value is None else self.semantics.comparable(value)
 
     def status(self) -> dict[str, Any]:
         view = self.core.current

@@ -1,0 +1,138 @@
+"""Gossip and quorum data of the last release opens whole, and converges through an upgrade under writes."""
+
+from __future__ import annotations
+
+import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import pytest
+from tests.releases.old_sources import LAST, LAST_FORMAT, ROOT
+from tests.releases.stored_data import format_in_force
+from tests.support.real_nodes import Nodes
+from tests.support.waiting import until
+from tools.fixtures import workload
+from tools.fixtures.connections import SocketConnection, error_code
+
+from comity.formats.versions import SUPPORTED
+
+SIZE = 60
+REGISTERS = ("quorum", "siblings")
+SHORT_LOG = ("OPTION", "max_message_bytes", "1500", "OPTION", "max_log_bytes", "1500")
+"""With this, a node that was down needs a state transfer."""
+
+
+def connect(node):
+    return closing(SocketConnection(node.port))
+
+
+class Window:
+    """Data in which each step adds an element to every collection, and removes the oldest of `SIZE`."""
+
+    def __init__(self):
+        self.steps = 0
+
+    def step(self, connection):
+        new, old = str(self.steps), str(self.steps - SIZE)
+        commands = [f"SADD gossip:set {new}", f"SREM gossip:set {old}", "HINCRBY gossip:hash steps 1"]
+        commands += [f"HSET gossip:hash {new} v{new}", f"HDEL gossip:hash {old}", "INCR gossip:steps"]
+        commands += [f"ZADD gossip:zset {new} {new}", f"ZREM gossip:zset {old}"]
+        assert not any(map(error_code, connection.pipeline([each.split() for each in commands])))
+        for keyspace in REGISTERS:
+            connection.require("SET", f"{keyspace}:{new}", new)
+            connection.require("DEL", f"{keyspace}:{old}")
+        self.steps += 1
+
+    @contextmanager
+    def writing_at(self, node):
+        stop = threading.Event()
+
+        def write():
+            with connect(node) as connection:
+                while not stop.wait(0.15):
+                    self.step(connection)
+                self.step(connection)
+
+        with ThreadPoolExecutor(1) as pool:
+            writer = pool.submit(write)
+            try:
+                yield
+            finally:
+                stop.set()
+                writer.result()
+
+    def check(self, connection):
+        call, live = connection.require, list(map(str, range(self.steps - SIZE, self.steps)))
+        assert call("GET", "gossip:steps") == str(self.steps)
+        assert set(call("SMEMBERS", "gossip:set")) == set(live)
+        assert call("ZRANGE", "gossip:zset", "0", "-1") == live
+        fields = call("HGETALL", "gossip:hash")
+        expected = {"steps": str(self.steps)} | {each: f"v{each}" for each in live}
+        assert dict(zip(fields[::2], fields[1::2], strict=True)) == expected
+        assert call("PEXPIRETIME", "gossip:hash") == workload.YEAR_2100_MS
+        assert set(call("SMEMBERS", "gossip:idle")) == set(map(str, range(500)))
+        for keyspace in REGISTERS:
+            values = connection.pipeline([("GET", f"{keyspace}:{each}") for each in range(self.steps)])
+            assert values == [None] * (self.steps - SIZE) + live
+        return True
+
+
+@pytest.mark.slow
+def test_gossip_and_quorum_data_converges_through_upgrade_rollback_and_finalize(tmp_path):
+    archive = subprocess.run(["git", "archive", LAST, "src"], cwd=ROOT, capture_output=True, check=True)
+    subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
+    released = {"PYTHONPATH": str(tmp_path / "src"), "PYTHONDONTWRITEBYTECODE": ""}
+    nodes = one, two, three = Nodes(tmp_path, 3).all
+    window = Window()
+
+    def has_all_data(node):
+        with connect(node) as connection:
+            return window.check(connection)
+
+    def converge():
+        until("the data", lambda: all(map(has_all_data, nodes)), retry_on=AssertionError, pause_s=0.3)
+
+    def restart(node, environment, writer):
+        with window.writing_at(writer):
+            node.kill()
+            target = window.steps + 8
+            until("writes that the node misses", lambda: window.steps >= target)
+            node.environment = environment
+            node.start().ready()
+        converge()
+
+    def have_equal_digests(keyspace):
+        return len({node.call("COMITY.DIGEST", keyspace)[1] for node in nodes}) == 1
+
+    try:
+        for node in nodes:
+            node.environment = released
+            node.start()
+        for node in nodes:
+            node.ready()
+        with connect(one) as connection:
+            until("the last release's format", lambda: format_in_force(connection) == LAST_FORMAT)
+            workload.create_keyspaces(connection, REGISTERS)
+            connection.require("KEYSPACE", "CREATE", "gossip", "REPLICATION", "gossip", *SHORT_LOG)
+            connection.require("SADD", "gossip:idle", *map(str, range(500)))
+            for _ in range(SIZE):
+                window.step(connection)
+            connection.require("PEXPIREAT", "gossip:hash", str(workload.YEAR_2100_MS))
+        converge()
+        assert one.stop() == 0  # This version opens the flushed records of this node, and the WAL of others.
+        restart(one, {}, two)
+        restart(two, {}, one)
+        restart(one, released, two)
+        restart(three, {}, one)
+        restart(one, {}, three)
+        with window.writing_at(two), connect(two) as connection:
+            until("the finalization", lambda: connection.call("COMITY.FINALIZE") == SUPPORTED.newest)
+            until("the newest format", lambda: format_in_force(connection) == SUPPORTED.newest)
+        converge()
+        restart(two, {}, three)
+        until("equal replicas", lambda: all(map(have_equal_digests, ("gossip", *REGISTERS))), pause_s=0.3)
+        assert "gossip.transfer" in two.output()
+    finally:
+        for node in nodes:
+            node.kill()
