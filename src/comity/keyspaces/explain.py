@@ -31,6 +31,12 @@ ACL_BEHAVIOUR = {
     "A": "a node that cannot reach the metadata group keeps using its last known ACLs",
 }
 """How ACLs behave during a network partition, by the keyspace's CAP class."""
+ORDER = (
+    "shards replicate independently, so levels below linearizable order the writes of other clients only "
+    "within a shard. A pipeline takes effect in order within a shard; at eventual, for each key. Give "
+    "related keys one hash tag"
+)
+"""The scope of the guarantees about order, which is the same in every mode."""
 
 
 def explain(
@@ -188,6 +194,7 @@ def as_text(explained: Mapping[str, Any]) -> str:
         lines += _format_row("tolerates", _fault_tolerance_text(explained))
     lines += _format_row("data loss", _data_loss_text(explained))
     lines += _format_row("stale reads", explained["staleness"])
+    lines += _format_row("order", ORDER)
     lines += _format_row("during a network partition", "")
     for side in ("minority", "majority"):
         text = explained[side]

@@ -473,7 +473,7 @@ class Components:
             self.write_commands,
             readers,
             SearchCommands(*common, control, searches, self.recorder),
-            SessionCommands(*common, upcalls.dispatch),
+            SessionCommands(*common, control, upcalls.dispatch),
             self.pubsub,
             self.scripts,
             KeyspaceCommands(

@@ -288,6 +288,7 @@ class Connection(msgspec.Struct, eq=False):
             or self.pushes_after_reply
             or self.tracing.span
             or self.tracing.parent
+            or self.session.awaited_index
             or self.is_uncounted
             or self.on_output
             or self.deferred

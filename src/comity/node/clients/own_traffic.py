@@ -9,8 +9,8 @@ from comity.node.clients.connection import Connection
 from comity.version import ASK_FOR_ERRORS, TOOL_LIBRARY
 
 TOOL_LIB_NAME = TOOL_LIBRARY.encode()
-"""Any client can claim this name, so it affects only traces, the dashboard and `comity-outage`, and never
-MONITOR, SLOWLOG or the audit log.
+"""Any client can claim this name, so it affects only traces, the dashboard, `comity-outage` and the order of
+the client's own pipelines, and never MONITOR, SLOWLOG or the audit log.
 """
 APPLICATION, HANDSHAKE, TOOL = "", "handshake", "comity"
 """The senders of a command."""
@@ -44,6 +44,11 @@ def note_request_id(connection: Connection, args: Sequence[bytes]) -> None:
         connection.ask_for_errors()
 
 
+def is_tool(connection: Connection) -> bool:
+    """Return whether a client has introduced itself as one of comity's tools."""
+    return connection.options.library.get(b"LIB-NAME") == TOOL_LIB_NAME
+
+
 def sender_of(connection: Connection, args: Sequence[bytes]) -> str:
     """Return who sent a command. `args` may be empty if the command is not known any more."""
     name = args[0].upper() if args else b""
@@ -51,10 +56,6 @@ def sender_of(connection: Connection, args: Sequence[bytes]) -> str:
         name == b"CLIENT" and args[1:] and args[1].upper() in HANDSHAKE_SUBCOMMANDS
     ):
         return HANDSHAKE
-    if (
-        connection.is_uncounted
-        or name in _TOOL_COMMANDS
-        or connection.options.library.get(b"LIB-NAME") == TOOL_LIB_NAME
-    ):
+    if connection.is_uncounted or name in _TOOL_COMMANDS or is_tool(connection):
         return TOOL
     return APPLICATION

@@ -57,6 +57,12 @@ class Session(msgspec.Struct, eq=False):
     """In the session of a commit of scripts, the claims of those that have tickets."""
     has_spanning_script: bool = False
     """Whether a replica has returned the client's next script, because it needs other groups too."""
+    awaited_index: int = 0
+    """If the session comes from a node that routes keys differently, the index that the metadata log had
+    there. See `KeyRouter.is_behind`.
+    """
+    is_one_command: bool = False
+    """Whether the commands are the parts of a multi-key command, and so have no order."""
 
     def fork(self) -> Session:
         """Return the session for a part of a command. It shares the positions, so the part advances them."""

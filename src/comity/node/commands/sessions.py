@@ -9,13 +9,16 @@ from dataclasses import dataclass
 from typing import Protocol, runtime_checkable
 
 import msgspec
+from xxhash import xxh3_64_digest
 
 from comity.formats import resp
 from comity.node.clients.command_info import LOCAL
 from comity.node.clients.connection import Connection
-from comity.node.clients.session import LEVELS
+from comity.node.clients.session import LEVELS, Session
+from comity.node.control.metadata_group import MetadataGroup
 from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.local import LocalReplica
+from comity.node.runtime.errors import HELD
 from comity.replica import KeyedProtocol
 from comity.store.command import METADATA_ACCESS, ONE_KEY
 from comity.store.leaderless.registers import client_data
@@ -24,6 +27,10 @@ MAX_QUORUM = 1000
 MAX_TOKEN_BYTES = 64 << 10
 TOKEN_INDEX_BYTES = 8
 """The size of a log-replicated group's session token, which is a log index."""
+ROUTES_ENTRY = 0xFFFF_FFFF
+"""In an exported token, the key of the entry that says how the node routed keys. No group has this ID, so
+earlier releases ignore the entry.
+"""
 UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
 
 
@@ -39,8 +46,11 @@ class SiblingCore(Protocol):
 class SessionCommands(Commands):
     """The handlers of COMITY.AT, COMITY.CONSISTENCY, COMITY.QUORUM, COMITY.SESSION and COMITY.SIBLINGS."""
 
+    metadata: MetadataGroup
     dispatch: Callable[[Connection], None]
     """Executes the commands in a connection's queue."""
+    _routes_digest: tuple[int, bytes] = (-1, b"")
+    """The last catalogue version for which `_routes_entry` has computed a digest, and that digest."""
 
     def __post_init__(self) -> None:
         self.declare(
@@ -131,11 +141,7 @@ class SessionCommands(Commands):
     def _session(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.SESSION [token]: export the connection's session token, or merge another into it."""
         if len(args) == 1:
-            connection.session.settle_retired_replica()
-            for number, group in self.router.replicas.items():
-                if number not in self.router.proxies:
-                    group.advance_session(connection.session)
-            return resp.bulk(base64.urlsafe_b64encode(msgspec.msgpack.encode(connection.session.tokens)))
+            return resp.bulk(self._export(connection.session))
         if len(args) != 2:
             return resp.error("ERR wrong number of arguments for 'comity.session' command")
         if len(args[1]) > MAX_TOKEN_BYTES:
@@ -145,13 +151,45 @@ class SessionCommands(Commands):
             tokens = msgspec.msgpack.decode(data, type=dict[int, bytes])
         except (binascii.Error, msgspec.MsgspecError):
             return resp.error("ERR invalid session token; get one with COMITY.SESSION")
-        joined = connection.session.tokens.copy()
+        return self._resume(connection.session, tokens)
+
+    def _routes_entry(self, tokens: dict[int, bytes]) -> bytes:
+        """Return a digest of the owners and default levels of all keys, after the metadata log's position in
+        `tokens`. A node with the same digest can serve the session without reaching that position.
+        """
+        catalogue = self.metadata.catalogue
+        if self._routes_digest[0] != self.metadata.version:
+            levels = {name: group.level for name, group in catalogue.keyspaces.items()}
+            swaps = sorted(catalogue.swap_epochs.items())
+            routes = (catalogue.numbers, catalogue.shard_maps(), catalogue.dropped_with_keys, swaps, levels)
+            digest = xxh3_64_digest(msgspec.msgpack.encode(routes, order="deterministic"))
+            self._routes_digest = self.metadata.version, digest
+        return tokens.get(0, b"") + self._routes_digest[1]
+
+    def _export(self, session: Session) -> bytes:
+        session.settle_retired_replica()
+        for number, group in self.router.replicas.items():
+            if number not in self.router.proxies:
+                group.advance_session(session)
+        tokens = session.tokens
+        if not self.router.is_behind(session):
+            tokens = {**tokens, ROUTES_ENTRY: self._routes_entry(tokens)}
+        return base64.urlsafe_b64encode(msgspec.msgpack.encode(tokens))
+
+    def _resume(self, session: Session, tokens: dict[int, bytes]) -> bytes:
+        """Merge a decoded token into a session, and return the reply."""
+        other = Session()
+        if tokens.pop(ROUTES_ENTRY, b"") != self._routes_entry(tokens):
+            other.awaited_index = int.from_bytes(tokens.get(0, b""), "big")
+        may_lack_groups = self.router.is_behind(other)
+        joined, must_wait = session.tokens.copy(), False
         for number, token in tokens.items():
             known = self.router.replicas.get(number) or self.router.proxies.get(number)
             before = joined.get(number, b"")
             if known is None:
-                if not self.router.ready:
-                    joined[number] = token  # The node is starting and may not know this group yet.
+                if may_lack_groups:  # Otherwise the group is gone, and `GroupSpec.floor` covers its writes.
+                    must_wait |= before not in (b"", token)  # Only the group's protocol can merge them.
+                    joined[number] = token
                 continue
             if known.has_log and len(token) != TOKEN_INDEX_BYTES:
                 return resp.error("ERR the session token belongs to another cluster")
@@ -167,7 +205,10 @@ class SessionCommands(Commands):
                     "to a new connection, or connect to a replica"
                 )
             joined[number] = known.join_tokens(before, token)
-        connection.session.tokens = joined
+        session.awaited_index = max(session.awaited_index, other.awaited_index)
+        if must_wait or (may_lack_groups and len(msgspec.msgpack.encode(joined)) > MAX_TOKEN_BYTES):
+            return HELD
+        session.tokens = joined
         return resp.OK
 
 

@@ -16,7 +16,7 @@ from comity.formats import resp
 from comity.formats.skipped_requests import SkippedRequest
 from comity.formats.versions import WITH_TRANSACTIONS
 from comity.node.auth.acl import AWAITS_LEASE
-from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo
+from comity.node.clients.command_info import ADDS, LOCAL, LOG, READ, CommandInfo, without_once
 from comity.node.clients.connection import NO_GROUP, REROUTED, Connection
 from comity.node.clients.own_traffic import note_own_client, note_request_id
 from comity.node.clients.request import ClientRequest, Executor
@@ -135,6 +135,8 @@ class Dispatcher:
                 where = "toplevel" if connection.multi.commands is None else "multi"
                 error = self.access.reject(connection, info, args, denied, where)
                 connection.multi.on_rejected()
+            elif connection.session.awaited_index and self._needs_newer_routes(connection, info, args):
+                error = HELD
             elif not table.exists and databases.needs_database(connection, info, args):
                 if connection.outstanding:
                     return None  # The earlier command may be the one that defines the database.
@@ -239,6 +241,24 @@ class Dispatcher:
             elif error is DISK_STALLED and connection.address:
                 self.clients.close(connection)  # A Sentinel client looks for the leader when it reconnects.
         return None
+
+    def _needs_newer_routes(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
+        """Return whether a command must wait until this node has the catalogue that its session has seen.
+
+        A linearizable command need not, because a group that has given up its keys rejects it.
+        """
+        level = connection.session.level
+        if not self.router.is_behind(connection.session) or level in (LINEARIZABLE, EVENTUAL):
+            return False
+        if connection.multi.commands is not None:
+            return without_once(args)[0].upper() == b"EXEC"
+        if info.single_key and info.kind != LOCAL:
+            group = self.router.tables[connection.database].route_command(info, args)
+            is_fixed = group in self.router.byzantine_replicas.values()
+            # A default of `eventual` is no exception, because the missed change may have raised it.
+            return not (is_fixed or group.closed_reason or (level or group.level) == LINEARIZABLE)
+        uses_keys = info.accesses_data(args) or info.first_key > 0 or info.runs_script or info.is_search
+        return uses_keys and info.name != "comity.at"  # Its inner command is checked at its own level.
 
     def _needs_stalled_group(self, connection: Connection, info: CommandInfo, args: list[bytes]) -> bool:
         """Return whether a command would wait for a group in which a request has just timed out."""

@@ -295,6 +295,7 @@ class ScatterGather(GroupHandle):
                 continue
             commands = [[name, *chosen, *rest]] if group.has_log else [[name, key, *rest] for key in chosen]
             parts.append(self.sub_request(request, group, commands, positions))
+            parts[-1].connection.session.is_one_command = True
         return parts
 
     def _split_by_range(self, request: ClientRequest) -> list[SubRequest]:

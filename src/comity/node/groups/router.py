@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from comity.formats.keyspace_names import key_prefix
 from comity.keyspaces.options import AnyProtocol
+from comity.node.clients.session import Session
 from comity.node.groups.base import (
     PROXY_KEY_BIT,
     ActiveGroup,
@@ -161,6 +162,16 @@ class KeyRouter:
             if replica := self.replicas.get(number):
                 replica.apply_postponed()
         postponed.clear()
+
+    def is_behind(self, session: Session) -> bool:
+        """Return whether a session may have seen keys in groups to which this node does not route yet."""
+        if session.awaited_index and 0 in self.replicas:
+            machine = self.default.machine
+            is_adopted = machine.catalogue[0] == self._context.catalogue_version
+            if machine.applied < session.awaited_index or not is_adopted:
+                return True
+        session.awaited_index = 0
+        return False
 
     def log_replicas(self) -> list[LogReplicaBase]:
         """Return the local replicas of all log-replicated groups."""

@@ -56,8 +56,8 @@ def promise(options: GossipOptions, replicas: int) -> Guarantees:
             if alone
             else "reads usually lag by one network message. A replica requests a lost message again within "
             f"about {spelled(options.round_ns * 5 // 4)}. During a partition, the lag grows until the "
-            "partition heals. Writes become visible in causal order, and a session never reads older "
-            "data than it has already seen"
+            "partition heals. Writes become visible in causal order within a shard, and a session never "
+            "reads older data than it has already seen"
         ),
         minority=(
             "not applicable: the keyspace has only one replica"

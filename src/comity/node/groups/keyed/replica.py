@@ -20,6 +20,7 @@ from comity.formats.requests import SINGLE_BYTES
 from comity.keyspaces import command_support
 from comity.node.clients.command_info import LOG, CommandInfo
 from comity.node.clients.manager import ClientManager
+from comity.node.clients.own_traffic import is_tool
 from comity.node.clients.request import ClientRequest
 from comity.node.clients.session import Session
 from comity.node.groups.base import MAX_BATCH_COMMANDS, STALE_EPOCH
@@ -29,7 +30,7 @@ from comity.node.groups.keyed.cold_keys import ColdKeys
 from comity.node.groups.keyed.direct import DirectOperations
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
 from comity.node.groups.keyed.listings import Listings
-from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, ReplyMerger
+from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, Lane, ReplyMerger
 from comity.node.groups.keyed.write_throttle import WriteThrottle
 from comity.node.groups.local import KeyedReplicaBase
 from comity.node.runtime import messages
@@ -39,6 +40,8 @@ from comity.node.runtime.errors import INDETERMINATE, NO_QUORUM, OVERLOADED
 from comity.node.runtime.spans import SpanContext, parse_traceparent
 from comity.replica import (
     CAUSAL,
+    EVENTUAL,
+    LINEARIZABLE,
     NEVER,
     REASON_INVALID,
     REASON_OVERLOADED,
@@ -85,9 +88,7 @@ MAX_WAL_TRACE_PARENTS, MAX_TRACE_PARENT_AGE_NS = 100, 1_000_000_000
 """The maximum number and age of the traced writes whose spans wait for the next WAL record."""
 
 ORDERED_LEVELS = frozenset({SEQUENTIAL, CAUSAL, SESSION})
-"""The consistency levels at which a session's operations must take effect in order, even on
-different keys.
-"""
+"""The consistency levels whose guarantees depend on the order of a session's operations on different keys."""
 
 SINGLE_KEY_COMMANDS = {"mget": b"GET", "mset": b"SET"}
 """The single-key command that MGET and MSET are split into. Other multi-key commands keep their name when
@@ -313,7 +314,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.dirty_groups[self.key] = None
 
     def is_paced(self, kind: int, level: str) -> bool:
-        """Pace all pipelines but those whose operations run one at a time anyway."""
+        """Pace all pipelines but those whose operations always run one at a time anyway."""
         return not (level in ORDERED_LEVELS and self.semantics.kind == "register")
 
     def _may_begin(self, request: ClientRequest) -> bool:
@@ -342,11 +343,14 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.keyed_output_bytes += run.output_bytes + run.size
         # CRDT operations run locally and so are in order anyway. Register operations could overtake each
         # other.
-        owner.in_order = run.level in ORDERED_LEVELS and self.semantics.kind == "register"
+        is_local = self.semantics.kind != "register"
+        owner.in_order = not is_local and _orders_keys(run)
         for slot, (route, args, keys) in enumerate(run.validated):
             writes = "write" in route.command.flags
             if writes:
                 run.session.written[self.number, self.keyspace_name, owner.quorums[1]] = run.arrived_ns
+                if is_local and run.level == EVENTUAL and SESSION in self.guarantees.levels:
+                    owner.level = SESSION  # The write may wait for its token, so later reads must too.
             if len(keys) == 1:
                 self._start_or_queue_operation(KeyedSubRequest(owner, slot, keys[0], args, writes))
                 continue
@@ -371,15 +375,28 @@ class KeyedReplica(KeyedReplicaBase):
         finish first.
         """
         owner = part.batch
-        if owner.in_order or not self.protocol.atomic:
-            place = b"" if owner.in_order else part.key
-            waiting = owner.queued_by_key.get(place)
-            if waiting is not None:
-                waiting.append(part)
-                self.queued_operations += 1
+        if not owner.in_order and self.protocol.atomic and self.semantics.kind != "register":
+            self._execute(part)
+            return
+        lane = owner.lanes.setdefault(b"" if owner.in_order else part.key, Lane(part, deque()))
+        lane.waiting.append(part)
+        self.queued_operations += 1
+        self._advance(lane)
+
+    def _advance(self, lane: Lane) -> None:
+        """Start the next operations of a lane. An atomic protocol keeps consecutive writes, or consecutive
+        reads, of one key in order itself, so they start together.
+        """
+        while lane.waiting:
+            part, last = lane.waiting[0], lane.last_started
+            if lane.running and not (
+                self.protocol.atomic and (part.key, part.writes) == (last.key, last.writes)
+            ):
                 return
-            owner.queued_by_key[place] = deque()
-        self._execute(part)
+            lane.last_started = lane.waiting.popleft()
+            lane.running += 1
+            self.queued_operations -= 1
+            self._execute(part)
 
     def _execute(self, part: KeyedSubRequest) -> None:
         owner = part.batch
@@ -387,7 +404,7 @@ class KeyedReplica(KeyedReplicaBase):
             key=part.key,
             payload=self.semantics.payload(owner.client_request.protocol, [part.args], part.key),
             writes=part.writes,
-            level=owner.client_request.level,
+            level=owner.level or owner.client_request.level,
             token=owner.client_request.session.tokens.get(self.number) or self.min_read_token(),
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
@@ -537,15 +554,14 @@ class KeyedReplica(KeyedReplicaBase):
 
     def _finish_operation(self, part: KeyedSubRequest, answer: bytes) -> None:
         owner = part.batch
-        if owner.queued_by_key:
-            place = b"" if owner.in_order else part.key
-            waiting = owner.queued_by_key.get(place)
-            if waiting:
-                self.queued_operations -= 1
-                self._execute(waiting.popleft())
+        place = b"" if owner.in_order else part.key
+        if (lane := owner.lanes.get(place)) is not None:
+            lane.running -= 1
+            if lane.waiting:
+                self._advance(lane)
                 self.context.dirty_groups[self.key] = None
-            else:
-                owner.queued_by_key.pop(place, None)
+            elif not lane.running:
+                del owner.lanes[place]
         self._record_reply(part, answer)
 
     def _record_reply(self, part: KeyedSubRequest, answer: bytes) -> None:
@@ -677,8 +693,8 @@ class KeyedReplica(KeyedReplicaBase):
         if self.waiting_for_capacity.pop(owner.number, None) is not None:
             self._deliver(owner, [OVERLOADED] * owner.missing_replies)
             return
-        behind = [part for waiting in owner.queued_by_key.values() for part in waiting]
-        in_flight, owner.in_flight, owner.queued_by_key = owner.in_flight, {}, {}
+        behind = [part for lane in owner.lanes.values() for part in lane.waiting]
+        in_flight, owner.in_flight, owner.lanes = owner.in_flight, {}, {}
         self.queued_operations -= len(behind)
         for request, part in in_flight.items():
             self.deadlines.on_timeout(affects_reads=not part.writes)
@@ -779,6 +795,20 @@ class KeyedReplica(KeyedReplicaBase):
         assert len(self.core_callbacks) - self.internal_operations == in_flight, (
             "the operations in flight do not match those of the pending requests"
         )
+
+
+def _orders_keys(request: ClientRequest) -> bool:
+    """Return whether a request's operations must take effect in order even if their keys differ.
+
+    Migrations, evictions and tools such as `comity import` handle independent keys in bulk, and need not pay
+    a round trip for each.
+    """
+    if request.level != LINEARIZABLE:
+        return request.level in ORDERED_LEVELS
+    is_own = (
+        request.is_internal or request.finish is not None or any(map(is_tool, request.connection.origins()))
+    )
+    return not (is_own or request.session.is_one_command)
 
 
 def _throttled_keys(request: ClientRequest) -> int:

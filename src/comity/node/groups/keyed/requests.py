@@ -29,10 +29,10 @@ class KeyedRequest(msgspec.Struct, eq=False):
     """The size of the large replies that wait for the rest of the batch."""
     in_order: bool = False
     """Whether each operation waits for the previous one, even if their keys differ."""
-    queued_by_key: dict[bytes, deque[KeyedSubRequest]] = {}
-    """For each key with an operation in flight, the operations queued behind it. With `in_order` there is one
-    queue, under b"". Without it, operations are queued only if the protocol is not atomic.
-    """
+    level: str = ""
+    """The consistency level of the remaining operations, if it is not that of the request."""
+    lanes: dict[bytes, Lane] = {}
+    """The lane of each key with an operation in flight. With `in_order` there is one lane, under b""."""
     in_flight: dict[int, KeyedSubRequest] = {}
     """The operations in flight, by request ID."""
     fetch: Fetch | None = None
@@ -53,6 +53,14 @@ class KeyedSubRequest(msgspec.Struct, eq=False):
     key_position: int = 0
     """For a multi-key command, the position of this key among its keys."""
     trace: ActiveSpan | None = None
+
+
+class Lane(msgspec.Struct, eq=False):
+    """Operations of one request that must take effect in order."""
+
+    last_started: KeyedSubRequest
+    waiting: deque[KeyedSubRequest]
+    running: int = 0
 
 
 class ReplyMerger(msgspec.Struct, eq=False):
