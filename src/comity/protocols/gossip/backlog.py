@@ -96,6 +96,11 @@ class DeltaBacklog:
         """Give up all batches."""
         self._runs, self._first_used = {}, self._end
 
+    @property
+    def has_unneeded_blocks(self) -> bool:
+        """Whether blocks await their deletion."""
+        return self._first < self._first_used
+
     def on_round(self, now_ns: int) -> None:
         """Delete some of the blocks that no peer needs."""
         if now_ns >= self._needed_until_ns:

@@ -246,7 +246,7 @@ class GossipCore(RegisterCore):
         self.exchange.on_requests(now_ns, peer, message)
         peer.send_pull = peer.send_pull or (message.more and not self.incoming.pauses_delivery)
         if self.incoming.staged and not self.exchange.is_receiving():
-            self.incoming.give_up_if_stalled(now_ns, peer.reported_vector, behind=message.behind)
+            self.incoming.give_up_if_stalled(now_ns, peer, behind=message.behind)
         if message.behind:
             self.on_fell_behind(now_ns, peer)
         if message.batches or peer.reported_vector != self.vector:

@@ -115,6 +115,7 @@ class Exchange:
         return (
             not self.buffer.count
             and not self.states.collectable
+            and not self.logs.backlog.has_unneeded_blocks
             and self.states.scan_cursor < 0
             and self.membership.ready
             and self.membership.in_sync()

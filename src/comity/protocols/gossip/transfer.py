@@ -15,6 +15,7 @@ nothing if the source vanishes. Any other replica writes them straight to its ke
 from __future__ import annotations
 
 from comity.protocols.gossip.clock import Clock
+from comity.protocols.gossip.membership import Peer
 from comity.protocols.gossip.messages import Batch, Cells
 from comity.protocols.gossip.records import Bookkeeping, Transfer
 from comity.protocols.gossip.salvage import RETIRED
@@ -44,7 +45,8 @@ class IncomingState:
         """The peer from which the next chunk was requested, or 0."""
         self.deadline_ns = NEVER
         """When to request the chunk again, possibly from another peer."""
-        self._progress_ns = 0
+        self._progress_ns = self._round_trip_ns = 0
+        """When the staged transfer last advanced, and how long its first step took."""
         self._patience_ns = 2 * retry_ns
         """How long a staged transfer may stall. It grows with the time invested, and with each failure."""
 
@@ -93,7 +95,7 @@ class IncomingState:
         record.transfer = Transfer(0, None, {}, wipe=False)
         record.goal = pointwise_max(goal, self.metadata.stable)
         self.staging.save()
-        self._progress_ns = now_ns
+        self._progress_ns, self._round_trip_ns = now_ns, 0
         self._request_first_chunk(now_ns)
 
     def begin(self, now_ns: int, *, wipe: bool) -> None:
@@ -189,15 +191,19 @@ class IncomingState:
         return True
 
     def _on_progress(self, now_ns: int) -> None:
+        self._round_trip_ns = self._round_trip_ns or now_ns - self._progress_ns
         self._patience_ns = min(self._patience_ns + now_ns - self._progress_ns, MAX_PATIENCE_NS)
         self._progress_ns = now_ns
 
-    def give_up_if_stalled(self, now_ns: int, reported: Counts, *, behind: bool) -> None:
-        """Discard a stalled staged transfer if a peer cannot continue it, but has other writes for us.
+    def give_up_if_stalled(self, now_ns: int, peer: Peer, *, behind: bool) -> None:
+        """Discard a stalled staged transfer if `peer` cannot continue it, but has other writes for us.
 
-        `reported` is that peer's version vector, and `behind` whether it lacks the deltas that we pulled.
+        `behind` is whether it lacks the deltas that we pulled.
         """
-        staged, patience_ns = self.staged, self._patience_ns
+        staged, reported, patience_ns = self.staged, peer.reported_vector, self._patience_ns
+        if behind and peer.node == self.source and not self.receiving:
+            # Only wait until this cannot be the answer to a pull from before the last chunk.
+            patience_ns = min(patience_ns, self._min_retry_ns + 2 * self._round_trip_ns)
         if staged is None or now_ns < self._progress_ns + patience_ns:
             return
         if self.receiving:

@@ -125,3 +125,8 @@ def test_transfers_stay_causal_across_the_finalize(seed: int) -> None:
     run.cluster.may_stage = False
     run.cluster.after(700 * MS, lambda: setattr(run.cluster, "may_stage", True))
     run.verify()
+
+
+@pytest.mark.slow
+def test_transfer_restarts_soon_if_its_source_skips_ahead_by_a_transfer_of_its_own() -> None:
+    FaultRun(16, **PLANS["removals"], options=TINY, length_ms=1000).verify()

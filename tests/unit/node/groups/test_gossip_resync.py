@@ -1,0 +1,51 @@
+"""What clients and `/health` see at a node whose gossip replica needs a full resync."""
+
+from __future__ import annotations
+
+import pytest
+from tests.support.delayed_cluster import DelayedCluster
+from tests.support.settled_cluster import settled_cluster
+
+from comity.formats.versions import SUPPORTED
+from comity.node.groups import factory
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_finalized", [True, False])
+def test_node_serves_or_reports_that_it_cannot(is_finalized: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    if not is_finalized:
+        monkeypatch.setattr(factory, "WITH_STAGED_RESYNC", SUPPORTED.newest + 1)
+    cluster = DelayedCluster()
+    settled_cluster(cluster)
+    create = "KEYSPACE CREATE k REPLICATION gossip OPTION max_message_bytes 2000 OPTION max_log_bytes 2000"
+    assert cluster.call(1, tuple(create.split()), within_ms=5000) == b"+OK\r\n"
+    cluster.run(1000)
+    assert cluster.call(3, ("SADD", "k:set", "old")) == b":1\r\n"
+    cluster.kill(3)
+    for start in range(0, 1500, 50):
+        assert cluster.call(1, ("SADD", "k:set", *range(start, start + 50))) == b":50\r\n"
+        assert cluster.call(1, ("SET", f"k:{start}", bytes(4000))) == b"+OK\r\n"
+    cluster.distant = {3}
+    cluster.start(3)
+
+    def resync() -> object:
+        replicas = cluster.hosts[3].router.replicas.values()
+        return next((each.status()["resync"] for each in replicas if each.keyspace_name == "k"), "")
+
+    for _ in range(500):
+        if not resync():
+            cluster.run(10)
+    cluster.run(300)
+    assert resync() == "fetching"
+    is_healthy, text = cluster.hosts[3].health()
+    assert is_healthy == is_finalized, text
+    if is_finalized:
+        assert cluster.call(3, ("SADD", "k:set", "new"), ("SCARD", "k:set")) == b":1\r\n:2\r\n"
+    else:
+        assert "keyspace k is catching up" in text
+    for _ in range(5000):
+        if resync() == "fetching":
+            cluster.run(2)
+    assert cluster.call(3, ("SCARD", "k:set")) == b":%d\r\n" % (1501 + is_finalized)
+    assert cluster.call(3, ("KEYS", "k:*"), within_ms=2000).startswith(b"*31\r\n")
+    assert cluster.hosts[3].health()[0]
