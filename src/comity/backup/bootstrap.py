@@ -38,6 +38,7 @@ from comity.server.config import ServerConfig
 from comity.server.driver import AsyncioDriver
 from comity.server.node import Node
 from comity.store.commands.migration import as_element_commands, copy_commands
+from comity.store.commands.siblings import SET_SIBLINGS
 from comity.store.engines import layout
 from comity.store.persistence.meta import EMPTY, encode_meta
 from comity.system.limits import scaled_cache_bytes
@@ -205,20 +206,30 @@ def _write_initial_state(node: Node, image: Image, record: list[Line]) -> None:
     audit.close()
 
 
+def _copies(image: Image, keyspace: str) -> Iterator[tuple[int, int, list[list[bytes]]]]:
+    """Yield (group ID, number of visible keys, commands) for all keys. Those with siblings come last."""
+    for machine, key, cell in image.cells(keyspace):
+        has_siblings = key in image.siblings.get(machine.group, ())
+        yield machine.group, 1, [] if has_siblings else copy_commands(key, cell)
+    for group in image.shard_maps[keyspace].groups:
+        for key, values in image.siblings.get(group, {}).items():
+            yield group, 0, [[SET_SIBLINGS, key, *values]]
+
+
 def _restore_batches(image: Image, keyspace: str) -> Iterator[tuple[int, list[list[bytes]]]]:
     """Yield batches of the commands that recreate a keyspace's keys, as (number of keys, commands). All
     commands of a batch go to the same replication group.
     """
     commands: list[list[bytes]] = []
     keys, size, last = 0, 0, None
-    for machine, key, cell in image.cells(keyspace):
-        keys += 1
-        for args in copy_commands(key, cell):
-            if commands and (machine is not last or len(commands) >= BATCH_COMMANDS or size >= BATCH_BYTES):
+    for group, count, copy in _copies(image, keyspace):
+        keys += count
+        for args in copy:
+            if commands and (group != last or len(commands) >= BATCH_COMMANDS or size >= BATCH_BYTES):
                 yield keys, commands
                 commands, keys, size = [], 0, 0
             commands.append(args)
-            size, last = size + sum(map(len, args)), machine
+            size, last = size + sum(map(len, args)), group
     if commands:
         yield keys, commands
 

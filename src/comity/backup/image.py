@@ -17,6 +17,7 @@ from comity.node.groups.log.byzantine import decode_block_contents
 from comity.node.runtime.backup_messages import Group
 from comity.placement import WHOLE, Shards
 from comity.replica import Committed, EntryKind
+from comity.store.commands.siblings import split_siblings
 from comity.store.commands.two_phase import encode_decide
 from comity.store.engines.layout import HASH_BYTES, Cell
 from comity.store.machine.byzantine_machine import ByzantineStateMachine
@@ -84,6 +85,34 @@ class Image:
     matched_digests: int = 0
     adopt_external: bool = False
     """Whether a cluster restored from this image takes over the old cluster's data in external backends."""
+    siblings: dict[int, dict[bytes, list[bytes]]] = field(default_factory=dict)
+    """By group, all values of the keys that have several; see `split_siblings`. `machines` has the newest."""
+
+    def apply_copies(self, group: int, copies: Mapping[bytes, list[list[bytes]]]) -> None:
+        """Store keys that were read from a leaderless group."""
+        siblings, commands = self.siblings.setdefault(group, {}), []
+        for key, copy in copies.items():
+            newest, values = split_siblings(copy)
+            commands += newest
+            if values:
+                siblings[key] = values
+            else:
+                siblings.pop(key, None)
+        apply_commands(self.machines[group], commands)
+
+    def siblings_of(self, keyspace: str) -> dict[bytes, list[bytes]]:
+        """Return the `siblings` of a keyspace."""
+        groups = self.shard_maps[keyspace].groups if keyspace in self.shard_maps else ()
+        return {key: values for number in groups for key, values in self.siblings.get(number, {}).items()}
+
+    def dropped_siblings(self, keyspace: str) -> list[str]:
+        """Return a warning if a copy of a keyspace's `cells` lacks values."""
+        if not (siblings := self.siblings_of(keyspace)):
+            return []
+        return [
+            f"{self.label_of(keyspace)}: only the newest sibling is copied, for {len(siblings):,} of its "
+            f"keys, such as {repr(min(siblings)[:100])[1:]}"
+        ]
 
     @cached_property
     def catalogue(self) -> Catalogue:

@@ -20,7 +20,7 @@ from comity.backup.format import (
     PackName,
     RestorePoint,
 )
-from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
+from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, flush
 from comity.node.runtime.backup_messages import Position
 from comity.replica import Committed
 from comity.store.engines import Engine
@@ -73,7 +73,9 @@ class Replay:
             for (number, position), digest in self._expected_digests.items()
             if number in machines and position[1] > machines[number].applied
         }
-        self.image = Image({number: share.group for number, share in moment.groups.items()}, machines)
+        siblings = {number: each for number, each in self.image.siblings.items() if number in machines}
+        groups = {number: share.group for number, share in moment.groups.items()}
+        self.image = Image(groups, machines, siblings=siblings)
         self.bases = {number: share.base for number, share in moment.groups.items() if share.base}
         limits = StoreLimits(cache_bytes=self._cache_bytes // len(moment.groups))
         for number, base in self.bases.items():
@@ -155,7 +157,7 @@ class Replay:
                 self._expected_digests[piece.group, piece.position] = piece.digest
                 self._verify_digest(machine)
             case KeyedValues():
-                apply_commands(machine, [args for commands in piece.values.values() for args in commands])
+                self.image.apply_copies(piece.group, piece.values)
                 self._count_dirty_bytes(self._flush_bytes // 32)
             case Entries():
                 for entry in piece.entries:

@@ -46,9 +46,21 @@ def restored_cells(image: Image, keyspace: str, name: str) -> Iterator[tuple[byt
 
     With an empty `name`, the keys keep their names, as they do when they are restored as a database.
     """
-    old = len(key_prefix(keyspace))
     for _, key, cell in chain.from_iterable(map(image.cells, source_keyspaces(image, keyspace))):
-        yield b"%b:%b" % (name.encode(), key[old:]) if name else key, cell
+        yield _renamed(key, keyspace, name), cell
+
+
+def restored_siblings(image: Image, keyspace: str, name: str) -> dict[bytes, list[bytes]]:
+    """Return the `Image.siblings` that belong to the `restored_cells`."""
+    return {
+        _renamed(key, keyspace, name): values
+        for source in source_keyspaces(image, keyspace)
+        for key, values in image.siblings_of(source).items()
+    }
+
+
+def _renamed(key: bytes, keyspace: str, name: str) -> bytes:
+    return b"%b:%b" % (name.encode(), key[len(key_prefix(keyspace)) :]) if name else key
 
 
 def restore_commands(image: Image, keyspace: str, name: str) -> Iterator[list[list[bytes]]]:

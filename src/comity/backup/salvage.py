@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from comity.backup.errors import BackupError
-from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, apply_commands, flush
+from comity.backup.image import FLUSH_BYTES, NO_ORIGIN, Image, apply, flush
 from comity.keyspaces.catalogue import FIRST_GROUP_ID
 from comity.keyspaces.migrations import FROZEN
 from comity.node import DriverHooks, Host
@@ -114,7 +114,7 @@ def salvage(hosts: Sequence[Host], engine: Engine) -> tuple[Image, list[Salvaged
         if not replicas:
             lost = "ALL data: no survivor has a replica"
         elif group.holders:
-            image.machines[number] = _merge_keyed_replicas(number, replicas, engine)
+            _merge_keyed_replicas(image, number, replicas, engine)
             lost = f"writes that had not reached node {replicas[0].context.node}"
             lost += "; keys with no surviving replica" if group.holders < len(group.nodes) else ""
         else:
@@ -144,17 +144,19 @@ def _may_have_deleted_migrated_keys(image: Image, machine: StateMachine) -> bool
     return frozen or is_retired or (ahead and unprefixed is not None and machine.group in unprefixed.groups)
 
 
-def _merge_keyed_replicas(number: int, replicas: Sequence[Replica], engine: Engine) -> StateMachine:
-    """Combine the keys of a leaderless group's replicas into one new state machine."""
-    machine = StateMachine(number, engine, answers_for=NO_ORIGIN)
-    for replica in reversed(replicas):
-        assert isinstance(replica, KeyedReplica)
-        semantics = replica.semantics
+def _merge_keyed_replicas(image: Image, number: int, replicas: Sequence[Replica], engine: Engine) -> None:
+    """Combine the keys of a leaderless group's replicas into one new state machine of the image."""
+    machine = image.machines[number] = StateMachine(number, engine, answers_for=NO_ORIGIN)
+    keyed = [replica for replica in replicas if isinstance(replica, KeyedReplica)]
+    for replica in reversed(keyed):
         for _, name, cell in replica.machine.peek_walk():
             if name[:1] == CLIENT:
-                reply = semantics.read([[EXPORT_KEY, name[1:]]], name[1:], replica.core.client_value(cell))
-                apply_commands(machine, decode_give_reply(reply))
+                key, value, more = name[1:], replica.core.client_value(cell), []
+                if replica.siblings:
+                    values = replica.siblings.core.merged_values(each.machine.peek(name) for each in keyed)
+                    value, more = values[0], replica.siblings.copy_commands(key, values)
+                reply = replica.semantics.read([[EXPORT_KEY, key]], key, value)
+                image.apply_copies(number, {key: decode_give_reply(reply) + more})
             if machine.dirty_bytes() > FLUSH_BYTES:
                 flush(machine)
     flush(machine)
-    return machine

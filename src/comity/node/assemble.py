@@ -49,6 +49,7 @@ from comity.node.commands.scrub import ScrubCommands
 from comity.node.commands.sentinel import SentinelCommands
 from comity.node.commands.server import ServerCommands
 from comity.node.commands.sessions import SessionCommands
+from comity.node.commands.siblings import SiblingCommands
 from comity.node.commands.signed import SignedCommands
 from comity.node.commands.statistics import Statistics
 from comity.node.commands.swapdb import SwapCommand
@@ -474,6 +475,7 @@ class Components:
             readers,
             SearchCommands(*common, control, searches, self.recorder),
             SessionCommands(*common, control, upcalls.dispatch),
+            SiblingCommands(*common),
             self.pubsub,
             self.scripts,
             KeyspaceCommands(
@@ -566,7 +568,7 @@ class Components:
             ),
             messages.KIND_NOT_A_MEMBER: decoding_handler(messages.NotAMember, self.peers.on_not_a_member),
             messages.KIND_DISK_STALL: decoding_handler(messages.DiskStall, self.stalls.on_notice),
-            messages.KIND_RELAY: decoding_handler(messages.Relay, proxy_server.on_relay),
+            messages.KIND_RELAY: decoding_handler(messages.RelayWithContexts, proxy_server.on_relay),
             messages.KIND_REPORT: decoding_handler(messages.NodeReport, keyspaces.controller.on_report),
             messages.KIND_DIRTY_KEYS_REQUEST: decoding_handler(
                 messages.DirtyKeysRequest, keyspaces.dirty_key_feeds.on_request

@@ -35,6 +35,7 @@ WARNINGS = frozenset(
         "repair waits",
         "replicas differ",
         "scrub found damage",
+        "siblings dropped",
         "peer lost",
         "peer message refused",
         "peer refused the link",

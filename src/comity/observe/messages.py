@@ -84,6 +84,7 @@ MESSAGES = {
         "Ignoring the configured member list; this node uses its stored membership"
     ),
     "move begins anew": "Migration restarted",
+    "siblings dropped": "The migration drops the older of concurrent values",
     "move given up": "Migration aborted",
     "move is over": "Migration finished",
     "move opened again": "Migration resumed client commands",

@@ -87,6 +87,23 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     token: bytes = b""
     read_quorum: int = 0
     write_quorum: int = 0
+    is_strict: bool = False
+    """Whether only the key's own replicas count, even if quorums are sloppy."""
+    context: bytes = b""
+    """With siblings: which versions of the key the session has read, from an earlier `SiblingsAnswered`."""
+    reads_siblings: bool = False
+    """With siblings: whether the client sees all values, and not only the newest."""
+    siblings: tuple[bytes | None, ...] = ()
+    """With siblings: the values to write in place of the payload's, newest first. None is a tombstone."""
+
+
+class SiblingsAnswered(Answered, frozen=True):
+    """The outcome of a successful operation in a keyspace that keeps concurrent values."""
+
+    context: bytes = b""
+    """The operation's context, extended by what it has read or written."""
+    siblings: tuple[bytes | None, ...] = ()
+    """The values that a read has found, newest first. None is a tombstone."""
 
 
 class RegisterSemantics(Protocol):

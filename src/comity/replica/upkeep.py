@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from typing import Protocol, runtime_checkable
 
 from comity.replica.effects import NodeId
@@ -40,6 +40,22 @@ class TrimmingCore(Protocol):
         """Replace each value of `key` by its unexpired part, which `remainder` computes, without changing its
         version.
         """
+
+
+@runtime_checkable
+class SiblingCore(Protocol):
+    """A replication core that can keep the concurrent values (siblings) of a key."""
+
+    @property
+    def keeps_siblings(self) -> bool:
+        """Whether its options tell it to."""
+
+    @property
+    def empty_context(self) -> bytes:
+        """The context of a write that supersedes nothing."""
+
+    def merged_values(self, cells: Iterable[bytes | None]) -> tuple[bytes | None, ...]:
+        """Return the values that remain of several replicas' records of a key, newest first."""
 
 
 @runtime_checkable

@@ -30,6 +30,7 @@ from comity.store.commands import (
     ranges,
     session_export,
     settlement,
+    siblings,
     sorting,
     transactions,
     transfers,
@@ -95,6 +96,7 @@ INTERNAL: Mapping[bytes, Command] = MappingProxyType(
             *session_export.COMMANDS,
             *settlement.COMMANDS,
             *shard_search.COMMANDS,
+            *siblings.COMMANDS,
             *transfers.COMMANDS,
             *two_phase.COMMANDS,
         )

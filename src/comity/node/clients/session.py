@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 import msgspec
+from xxhash import xxh3_128_digest
 
 from comity.node.clients.ticket import Ticket
 from comity.replica import CAUSAL, EVENTUAL, LINEARIZABLE, SEQUENTIAL, SESSION
@@ -25,6 +26,15 @@ Written = dict[tuple[int, str, int], int]
 A group without a log has the requested write quorum in place of the term, and the time of the write in place
 of the index.
 """
+
+Contexts = dict[bytes, tuple[int, bytes]]
+"""Which siblings a connection has read: the group's ID and the core's context, by `context_id`."""
+MAX_CONTEXTS = 1024
+
+
+def context_id(keyspace: str, key: bytes) -> bytes:
+    """Return a short name for a key, which a reshard does not change."""
+    return xxh3_128_digest(b"%a%b" % (keyspace, key))
 
 
 class RetiredReplica(Protocol):
@@ -49,6 +59,8 @@ class Session(msgspec.Struct, eq=False):
     """
     written: Written = {}
     """The positions of the connection's writes, for WAIT."""
+    contexts: Contexts = {}
+    """The contexts of the keys that were used last in keyspaces with siblings, oldest first."""
     retired_replica: RetiredReplica | None = None
     """The replica that still owes this connection replies, although it no longer serves its group."""
     ticket: Ticket | None = None
@@ -66,7 +78,17 @@ class Session(msgspec.Struct, eq=False):
 
     def fork(self) -> Session:
         """Return the session for a part of a command. It shares the positions, so the part advances them."""
-        return Session(self.level, self.read_quorum, self.write_quorum, self.tokens, self.written)
+        return Session(
+            self.level, self.read_quorum, self.write_quorum, self.tokens, self.written, self.contexts
+        )
+
+    def remember_contexts(self, contexts: Contexts) -> None:
+        """Add or replace contexts, and forget the oldest beyond `MAX_CONTEXTS`."""
+        for name, context in contexts.items():
+            self.contexts.pop(name, None)
+            self.contexts[name] = context
+        while len(self.contexts) > MAX_CONTEXTS:
+            del self.contexts[next(iter(self.contexts))]
 
     def use_ticket(self, ticket: Ticket) -> None:
         """Have the replies to this sender's writes recorded under a ticket."""

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from comity.formats.versions import WITH_DISTANT_BACKUPS
+from comity.formats.versions import WITH_DISTANT_BACKUPS, WITH_SIBLING_CONTEXTS
 from comity.node.groups.backup_barrier import WriteBarrier
 from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.keyed.replica import KeyedReplica
@@ -27,6 +27,7 @@ from comity.node.runtime.errors import FORMAT_TOO_OLD
 from comity.node.runtime.timers import Timer
 from comity.replica import LINEARIZABLE, NEVER, Answered, Outcome
 from comity.store.commands.migration import decode_give_reply
+from comity.store.commands.siblings import split_siblings
 from comity.store.errors import CommandError, StoreError
 from comity.store.leaderless.keyed_store import CLIENT, MAX_BACKUP_TRACKING_BYTES
 from comity.store.limits import KEY_OVERHEAD_BYTES
@@ -293,6 +294,8 @@ class BackupSession:
             del keys[key]
             if isinstance(outcome, Answered) and outcome.reply[:1] == b"$" and bytes_left > 0:
                 found[key] = decode_give_reply(outcome.reply)
+                if self.context.format < WITH_SIBLING_CONTEXTS:
+                    found[key] = split_siblings(found[key])[0]
                 bytes_left -= len(outcome.reply)
             if not keys:
                 self._end_read(reading)

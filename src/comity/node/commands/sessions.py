@@ -6,7 +6,6 @@ import base64
 import binascii
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Protocol, runtime_checkable
 
 import msgspec
 from xxhash import xxh3_64_digest
@@ -20,8 +19,6 @@ from comity.node.dispatch.local import CLIENT_FLAGS, Commands, NodeCommand
 from comity.node.groups.local import LocalReplica
 from comity.node.runtime.errors import HELD
 from comity.replica import KeyedProtocol
-from comity.store.command import METADATA_ACCESS, ONE_KEY
-from comity.store.leaderless.registers import client_data
 
 MAX_QUORUM = 1000
 MAX_TOKEN_BYTES = 64 << 10
@@ -34,17 +31,9 @@ earlier releases ignore the entry.
 UNKNOWN_LEVEL = f"ERR unknown consistency level; use one of {', '.join(LEVELS)}"
 
 
-@runtime_checkable
-class SiblingCore(Protocol):
-    """A replication core that stores concurrent values (siblings) of a key."""
-
-    def siblings(self, key: bytes) -> tuple[tuple[bytes, ...], object]:
-        """Return this replica's concurrent values of a key, newest first, and their causal context."""
-
-
 @dataclass(eq=False)
 class SessionCommands(Commands):
-    """The handlers of COMITY.AT, COMITY.CONSISTENCY, COMITY.QUORUM, COMITY.SESSION and COMITY.SIBLINGS."""
+    """The handlers of COMITY.AT, COMITY.CONSISTENCY, COMITY.QUORUM and COMITY.SESSION."""
 
     metadata: MetadataGroup
     dispatch: Callable[[Connection], None]
@@ -64,9 +53,6 @@ class SessionCommands(Commands):
             NodeCommand("COMITY.QUORUM [read write]", -1, f"{CLIENT_FLAGS} fast", self._quorum, "comity",
                 "7.0.0",
                 "Get or set this connection's quorum sizes in quorum keyspaces; 0 uses the keyspace's"),
-            NodeCommand("COMITY.SIBLINGS key", 2, f"{CLIENT_FLAGS} fast", self._siblings, "comity", "7.0.0",
-                "Return the concurrent values of a key that this replica knows", key=ONE_KEY,
-                access=METADATA_ACCESS),
             NodeCommand("COMITY.SESSION [token]", -1, f"{CLIENT_FLAGS} fast", self._session, "comity",
                 "7.0.0", "Return this connection's session token, or resume a session from a token"),
         )  # fmt: skip
@@ -113,20 +99,6 @@ class SessionCommands(Commands):
             return resp.error(f"ERR a quorum must be a number of replicas from 0 to {MAX_QUORUM}")
         connection.session.read_quorum, connection.session.write_quorum = found
         return resp.OK
-
-    def _siblings(self, connection: Connection, args: list[bytes]) -> bytes:
-        """Handle COMITY.SIBLINGS key: return the concurrent values of a key on the local replica."""
-        group = self.router.tables[connection.database].route_key(args[1])
-        if group.closed_reason:
-            return resp.error(group.closed_reason)
-        core: object = group.core if isinstance(group, LocalReplica) else None
-        if not isinstance(core, SiblingCore):
-            return resp.error(
-                f"ERR keyspace '{group.keyspace_name}' ({group.protocol.name}) has no siblings on "
-                "this node; use a replica of a quorum keyspace with OPTION conflicts siblings"
-            )
-        values, _ = core.siblings(args[1])
-        return resp.array([resp.bulk(client_data(value)) for value in values])
 
     def _consistency(self, connection: Connection, args: list[bytes]) -> bytes:
         """Handle COMITY.CONSISTENCY [level]: get or set the connection's consistency level."""

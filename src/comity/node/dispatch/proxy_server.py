@@ -86,7 +86,7 @@ class ProxyServer(Commands):
         self._reported_ns = context.now_ns
         self._timer.set(context.now_ns + self._notice_interval_ns if self._unanswered else NEVER)
 
-    def on_relay(self, peer: int, number: int, relay: messages.Relay) -> None:
+    def on_relay(self, peer: int, number: int, relay: messages.RelayWithContexts) -> None:
         """Execute a peer's proxied commands. The replies are sent back in one message when all are ready."""
         if relay.importing and not are_valid_group_commands(relay.commands):
             raise msgspec.ValidationError("a migration cannot contain these commands")
@@ -96,6 +96,8 @@ class ProxyServer(Commands):
             self.router.apply_postponed()
         relayed = ProxiedRequest(peer, number, relay)
         connection = self._create_connection(relayed)
+        if relay.contexts:
+            connection.session.remember_contexts(relay.contexts)
         if relay.commands:
             self._unanswered[relayed] = self.context.now_ns
             self._timer.advance(self.context.now_ns + self._notice_interval_ns)
@@ -263,6 +265,10 @@ class ProxyServer(Commands):
             ticket is not None and ticket.is_refused,
             ticket is not None and ticket.spans_groups,
         )
+        if connection.session.contexts:
+            answer = messages.RelayedWithContexts(
+                **msgspec.structs.asdict(answer), contexts=connection.session.contexts
+            )
         self.context.send(relayed.peer, number, messages.KIND_RELAYED, messages.encode(answer))
 
     def _is_script(self, args: list[bytes]) -> bool:

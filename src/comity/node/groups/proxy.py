@@ -12,11 +12,13 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
+from msgspec.structs import asdict
+
 from comity.keyspaces.options import AnyProtocol
 from comity.node.clients.command_info import LOG, READ, CommandInfo
 from comity.node.clients.manager import ClientManager
 from comity.node.clients.request import ClientRequest
-from comity.node.clients.session import Session
+from comity.node.clients.session import Contexts, Session, context_id
 from comity.node.groups.base import MAX_BATCH_COMMANDS, PROXY_KEY_BIT, STALE_EPOCH, GroupHandle, RemoteGroup
 from comity.node.groups.copies import UNKNOWN_TERM
 from comity.node.groups.idempotency import InflightRequest, ProxyRequestIds
@@ -39,6 +41,7 @@ from comity.node.runtime.errors import (
     TIMEOUT_PREFIXES,
 )
 from comity.replica import EVENTUAL, LINEARIZABLE, NEVER, SESSION, KeyedProtocol, View
+from comity.store.command_table import keys_of
 from comity.store.commands.settlement import SETTLE, settled_replies
 from comity.store.sessions.tickets import NO_ROOM
 
@@ -165,8 +168,15 @@ class GroupProxy(RemoteGroup):
             inflight.swap_epoch,
             inflight.ticket,
         )
+        if run.session.contexts and not self.has_log:
+            relay = messages.RelayWithContexts(**asdict(relay), contexts=self._contexts_of(run))
         context.send(inflight.target, self.number, messages.KIND_RELAY, messages.encode(relay))
         context.dirty_groups[self.key] = None
+
+    def _contexts_of(self, request: ClientRequest) -> Contexts:
+        known = request.session.contexts
+        keys = (key for route, args, _ in request.validated for key in keys_of(route.command, args))
+        return {name: known[name] for key in keys if (name := context_id(self.keyspace_name, key)) in known}
 
     # -- failover
 
@@ -319,10 +329,12 @@ class GroupProxy(RemoteGroup):
             return True
         if kind != messages.KIND_RELAYED:
             return False
-        relayed = messages.decode(messages.Relayed, body)
+        relayed = messages.decode(messages.RelayedWithContexts, body)
         inflight = self.requests.get(relayed.request)
         if relayed.incarnation != self.context.incarnation or inflight is None:
             return True
+        if relayed.contexts:
+            inflight.client_request.session.remember_contexts(relayed.contexts)
         self._on_replies(inflight, relayed)
         return True
 

@@ -333,6 +333,18 @@ class Relayed(msgspec.Struct, frozen=True, array_like=True):
     """Whether the first `MOVED` is for a script that the sender must run itself. Since cluster format 11."""
 
 
+class RelayWithContexts(Relay, frozen=True):
+    """A `Relay` with the `Session.contexts` of its keys. Since cluster format 11."""
+
+    contexts: dict[bytes, tuple[int, bytes]] = {}
+
+
+class RelayedWithContexts(Relayed, frozen=True):
+    """A `Relayed` with the new `Session.contexts` of its keys. Since cluster format 11."""
+
+    contexts: dict[bytes, tuple[int, bytes]] = {}
+
+
 class RelaysAdvancing(msgspec.Struct, frozen=True, array_like=True):
     """The IDs of unanswered `Relay` requests that wait in a queue which advances. Since cluster format 11."""
 
@@ -829,7 +841,7 @@ _decoders: dict[type[msgspec.Struct], msgspec.msgpack.Decoder[Any]] = {
     kind: msgspec.msgpack.Decoder(kind)
     for kind in (
         *(Forward, NotLeader, NodeReport, Relay, Relayed, NotAMember, Publication, Script, AuditHead),
-        RelaysAdvancing,
+        *(RelaysAdvancing, RelayWithContexts, RelayedWithContexts),
         *(SnapshotReplies, KnownScripts),
         *(ScriptStatus, ScriptKill),
         *(KeyClaims, OutcomeQuery, OutcomeReport),

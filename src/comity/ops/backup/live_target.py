@@ -13,13 +13,14 @@ import redis
 
 from comity.backup.errors import BackupError
 from comity.backup.image import Image
-from comity.backup.restore_online import definition_of, index_commands, restored_cells
+from comity.backup.restore_online import definition_of, index_commands, restored_cells, restored_siblings
 from comity.formats.keyspace_names import database_keyspace, key_prefix
 from comity.keyspaces.catalogue import DestructiveEvent, KeyspaceError, check_name
 from comity.keyspaces.indexes import DUPLICATE_INDEX
 from comity.ops.backup.common import ProgressBar
 from comity.ops.backup.differences import Difference, differing, live_keys, write
 from comity.ops.backup.events import interference_text, recorded_events
+from comity.ops.backup.siblings import restore_siblings
 from comity.ops.errors import CommandError
 from comity.ops.node_status import NoNodeReachableError, keyspaces_by_database, query_members
 from comity.ops.redis_connection import execute
@@ -100,6 +101,7 @@ class LiveTarget:
             cluster.read_keyspaces()
             watch = partial(self._require_no_event, cluster, target, last_event)
             count = self._copy(cluster, image, keyspace, bar, watch)
+            notes += restore_siblings(self.url, self.database, restored_siblings(image, keyspace, self.name))
             notes += self._copy_indexes(cluster, image, keyspace)
             watch()
             return {target: count}, notes

@@ -548,4 +548,5 @@ def _notes(found: EventImage, event: DestructiveEvent, parts: list[Part]) -> lis
         if any(share and share.group.holders for share in shares):
             notes.append(f"{part.label} is leaderless: its keys were read at {format_time(point.at_ms)} UTC")
             notes += restore_notes(part.keyspace, [*filter(None, shares)])
+            notes += image.dropped_siblings(part.keyspace)
     return notes

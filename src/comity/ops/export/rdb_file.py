@@ -75,6 +75,7 @@ class RdbFile:
             for home, definition in indexes.all_indexes(self._image.catalogue)
             if home in self._keyspaces
         ]
+        found += [text for name in self._keyspaces for text in self._image.dropped_siblings(name)]
         if self._ambiguous_stream is not None:
             name, version = ("Valkey", "9.1") if self._flavor.is_valkey else ("Redis", "8.8")
             is_old = self._flavor.is_old

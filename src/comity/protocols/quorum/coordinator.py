@@ -16,11 +16,12 @@ from collections import deque
 from collections.abc import Callable, Iterable
 
 from comity.protocols.quorum.arithmetic import SIBLINGS, Quorums
+from comity.protocols.quorum.lanes import Lanes
 from comity.protocols.quorum.messages import Ask, Store
 from comity.protocols.quorum.phases import NOT_STARTED, PendingOperation, Phase, Phases, RequiredQuorum
 from comity.protocols.quorum.repairs import Repair, Repairs
 from comity.protocols.quorum.replica import Replica
-from comity.protocols.quorum.versions import EMPTY_COPY, MAX_STAMP, Copy, decode_copy, encode_copy
+from comity.protocols.quorum.versions import EMPTY_COPY, MAX_STAMP, Copy, Siblings, decode_copy, encode_copy
 from comity.replica import (
     EVENTUAL,
     LINEARIZABLE,
@@ -38,6 +39,7 @@ from comity.replica import (
     RequestId,
     Unknown,
 )
+from comity.replica.keyed import SiblingsAnswered
 from comity.replica.resends import Resends
 
 TOKEN_BYTES = 8
@@ -64,6 +66,10 @@ class Coordinator:
         self.phases = Phases(self.options, self.report)
         """The client operations that this node is coordinating, with their current phases."""
         self.repairs = Repairs(self.copies)
+        resolver = copies.resolver
+        self.lanes = (
+            Lanes(self.node, resolver, self.timestamps.next) if isinstance(resolver, Siblings) else None
+        )
         self.local_replies: deque[tuple[int, int, bytes | None, bool]] = deque()
         """This node's responses to its own queries and stores, as (turn number, phase number, encoded copy,
         whether it answers a query). Like a peer's response, each counts toward a quorum only once that turn's
@@ -77,7 +83,7 @@ class Coordinator:
         refusal = self.validate(operation)
         seen = int.from_bytes(operation.token, "big")
         pending = PendingOperation(request, operation, seen, now_ns, NOT_STARTED)
-        if refusal is None and operation.writes:
+        if refusal is None and operation.writes and not operation.siblings:
             # Evaluate the write against an absent key. A write that depends on the old value cannot be atomic
             # here, so it is allowed only if it creates nothing, as with DEL.
             now_ms = self.timestamps.wall_ms()
@@ -85,6 +91,9 @@ class Coordinator:
             pending.removes = not self.semantics.blind(operation.payload)
             if pending.removes and pending.value is not None:
                 refusal = NOT_ATOMIC
+            elif pending.value is None and pending.answer[:1] == b"-":
+                self.succeed(pending)  # The command is invalid, so its lack of a value is not a delete.
+                return
         if refusal is not None:
             self.report.count("refused")
             self.reply(request, refusal)
@@ -110,6 +119,8 @@ class Coordinator:
                     "the token's timestamp is far ahead of this node's clock: check the clocks of the nodes"
                 )
                 return Refused(REASON_INVALID, detail)
+        if operation.context and self.copies.decode_peer_copy(self.node, None, operation.context) is None:
+            return Refused(REASON_INVALID, "the token is not from a quorum keyspace: start a new session")
         if level not in {LINEARIZABLE, SESSION, EVENTUAL}:
             return Refused(
                 REASON_INVALID,
@@ -124,7 +135,12 @@ class Coordinator:
         self.phases.end(pending)
         self.report.count("writes" if pending.writing else "reads")
         token = pending.token.to_bytes(TOKEN_BYTES, "big") if pending.token else b""
-        self.reply(pending.request, Answered(pending.answer, token))
+        if self.lanes is None:
+            self.reply(pending.request, Answered(pending.answer, token))
+        else:
+            self.reply(
+                pending.request, SiblingsAnswered(pending.answer, token, pending.context, pending.siblings)
+            )
 
     def abandon(self, request: RequestId) -> Refused | Unknown:
         """Time out a request. Its outcome is unknown if its write was sent, and a definite failure
@@ -162,12 +178,14 @@ class Coordinator:
         """Return True if a write must query a read quorum first.
 
         A linearizable write needs the highest tag (ABD), a delete needs the old value for its reply, and a
-        write with siblings needs a causal context if this node is not a replica of the key.
+        write with siblings needs the key's versions unless this node is a replica in each membership.
         """
         operation = pending.operation
         if operation.level == LINEARIZABLE or pending.removes:
             return True
-        return self.options.conflicts == SIBLINGS and self.node not in self.placement.replicas(operation.key)
+        return self.lanes is not None and any(
+            self.node not in nodes for nodes, _ in self.preference_lists(operation.key)
+        )
 
     def required_reads(self, quorums: Quorums, operation: KeyOperation) -> int:
         """Return the read quorum of an operation. Above the eventual level it always overlaps every write
@@ -203,9 +221,44 @@ class Coordinator:
         copy = self.copies.decode_peer_copy(node, None, cell)
         if copy is None:
             return
-        phase.answers[place] = copy
+        if phase.fallbacks:
+            self.count_sloppy_answer(pending, node, place, copy)
+        else:
+            phase.answers[place] = copy
         if phase.complete():
             self.on_query_complete(now_ns, pending, phase)
+
+    def count_sloppy_answer(self, pending: PendingOperation, node: NodeId, place: NodeId, copy: Copy) -> None:
+        """Count a response for the replica `place`. A fallback node without a hint does not know whether the
+        key exists, so it only fills up a quorum that `is_informed`.
+        """
+        phase = pending.phase
+        if copy.entries:
+            phase.answers[place] = self.copies.merge(phase.answers.get(place) or EMPTY_COPY, copy)
+        elif node == place:
+            phase.answers.setdefault(place, copy)
+        elif node not in phase.blanks:
+            phase.blanks += (node,)
+        if self.is_informed(pending):
+            for other in phase.blanks:
+                phase.answers.setdefault(phase.fallbacks[other], EMPTY_COPY)
+
+    def is_informed(self, pending: PendingOperation) -> bool:
+        """Return True if a query has found a hint, or heard from a replica that is not still being filled.
+
+        A write needs neither once it suspects all those replicas.
+        """
+        phase = pending.phase
+        replicas = phase.parts[-1].nodes
+        if any(node in replicas or held != EMPTY_COPY for node, held in phase.answers.items()):
+            return True
+        return pending.operation.writes and all(node in self.handoff.suspected for node in replicas)
+
+    def must_write_tombstone(self, pending: PendingOperation, copy: Copy) -> bool:
+        """Return True if a delete that has found no value must be stored all the same: an eventual query may
+        have missed the value, and a tombstone may hide older siblings.
+        """
+        return pending.operation.level == EVENTUAL or not copy.removed
 
     def on_query_complete(self, now_ns: int, pending: PendingOperation, phase: Phase) -> None:
         """Merge the copies from a read quorum, then finish the read or start the write."""
@@ -220,7 +273,11 @@ class Coordinator:
             now_ms = self.timestamps.wall_ms()
             pending.value, pending.answer = self.semantics.change(operation.payload, copy.value, now_ms)
         # A delete that changes nothing is just a read.
-        if not operation.writes or (pending.removes and pending.value == copy.value):
+        if not operation.writes or (
+            pending.removes
+            and pending.value == copy.value
+            and not (pending.value is None and self.must_write_tombstone(pending, copy))
+        ):
             self.finish_read(now_ns, pending, phase, copy)
         elif pending.removes and pending.value is not None:
             # Given the actual value, the command turns out to be a read-modify-write.
@@ -233,6 +290,10 @@ class Coordinator:
     def finish_read(self, now_ns: int, pending: PendingOperation, phase: Phase, copy: Copy) -> None:
         """Complete a read, first writing its result back if the consistency level requires that."""
         pending.token = max(pending.token, copy.tag[0])
+        if self.lanes is not None and not pending.removes:
+            seen = copy if pending.operation.reads_siblings else copy.without_hidden_siblings()
+            context = self.copies.merge(self.session_context(pending) or EMPTY_COPY, seen.without_values())
+            pending.context, pending.siblings = encode_copy(context), copy.values
         if self.must_write_back(pending, phase, copy):
             self.report.count("write_backs")
             self.begin_store(now_ns, pending, copy, phase.replicas_with(copy))
@@ -272,11 +333,31 @@ class Coordinator:
         """Give the new value a version tag above that of `seen`, and start the store phase. From here on, a
         timeout leaves the outcome unknown.
         """
-        stamp = self.stamp_after(pending, seen)
+        if self.lanes is None:
+            stamp = self.stamp_after(pending, seen)
+            copy = self.copies.resolver.write(seen, self.node, stamp, pending.value)
+        else:
+            copy = self.write_sibling(self.lanes, pending, seen)
+            stamp = copy.tag[0]
         pending.writing = True
         pending.token = max(pending.token, stamp)
-        copy = self.copies.resolver.write(seen, self.node, stamp, pending.value)
         self.begin_store(now_ns, pending, copy, [])
+
+    def write_sibling(self, lanes: Lanes, pending: PendingOperation, held: Copy) -> Copy:
+        """Return the copy for a write that supersedes what its session has read, or else all of `held`."""
+        key, context = pending.operation.key, self.session_context(pending)
+        if context is None:
+            values = pending.operation.siblings or (pending.value,)
+            return lanes.replace(key, held, self.stamp_after(pending, held), values)
+        held = self.copies.merge(held, self.copies.get(key))
+        stamp = self.stamp_after(pending, held if held.tag > context.tag else context)
+        copy, context = lanes.add(key, held, context, stamp, pending.value)
+        pending.context = encode_copy(context)
+        return copy
+
+    def session_context(self, pending: PendingOperation) -> Copy | None:
+        """Return the versions of the key that the session has read, or None if it has not read the key."""
+        return decode_copy(pending.operation.context) if pending.operation.context else None
 
     def stamp_after(self, pending: PendingOperation, seen: Copy) -> int:
         """Allocate a timestamp above the tag of `seen` and above everything the session has seen."""
@@ -299,6 +380,10 @@ class Coordinator:
             RequiredQuorum(nodes, self.required_acks(q, operation))
             for nodes, q in self.preference_lists(operation.key)
         ]
+        if self.lanes is not None and pending.writing and self.node in self.placement.replicas(operation.key):
+            parts.append(
+                RequiredQuorum((self.node,), 1)
+            )  # After a crash, it must know which lanes are taken.
         phase = Phase(self.timestamps.next_id(), parts, encode_copy(copy), False, dict.fromkeys(holding))
         self.phases.begin(now_ns, pending, phase)
         self.send_phase(now_ns, pending)
@@ -339,7 +424,7 @@ class Coordinator:
             if node not in phase.answers:
                 if phase.resends is None or phase.resends.allow(now_ns, node):
                     self.send_request(now_ns, node, item)
-                if self.options.sloppy and node in suspected and node not in phase.fallbacks.values():
+                if node in suspected and self.needs_fallback(pending, node):
                     for other in self.placement.fallback_nodes(key):
                         if other not in suspected and other not in phase.fallbacks:
                             phase.fallbacks[other] = node
@@ -348,6 +433,12 @@ class Coordinator:
             resends = phase.resends if other in earlier_fallbacks else None
             if node not in phase.answers and (resends is None or resends.allow(now_ns, other)):
                 self.send_request(now_ns, other, self.phase_request(phase, key, node))
+
+    def needs_fallback(self, pending: PendingOperation, replica: NodeId) -> bool:
+        """Return True if a suspected replica may have a fallback node, and has none that is unsuspected."""
+        chosen = (node for node, place in pending.phase.fallbacks.items() if place == replica)
+        is_sloppy = self.options.sloppy and not pending.operation.is_strict
+        return is_sloppy and all(node in self.handoff.suspected for node in chosen)
 
     def phase_request(self, phase: Phase, key: bytes, hint: NodeId) -> Ask | Store:
         """Build a phase's query or store. A nonzero `hint` names the replica that the receiver substitutes
@@ -358,9 +449,12 @@ class Coordinator:
         return Store(phase.number, key, phase.store, hint)
 
     def retransmit(self, now_ns: int, pending: PendingOperation) -> None:
-        """Suspect the replicas that have not responded in time, and resend the phase to them."""
+        """Suspect the nodes that have not responded in time, and resend the phase to them."""
         for node in pending.phase.members():
             if node not in pending.phase.answers:
+                self.handoff.suspect(now_ns, node)
+        for node, place in pending.phase.fallbacks.items():
+            if place not in pending.phase.answers and node not in pending.phase.blanks:
                 self.handoff.suspect(now_ns, node)
         self.report.count("resends")
         if pending.phase.resends is None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
+from functools import reduce
 from typing import Any
 
 import msgspec
@@ -19,7 +20,7 @@ from comity.protocols.quorum.outbox import MessageOutbox
 from comity.protocols.quorum.placement import Placement
 from comity.protocols.quorum.replica import Replica
 from comity.protocols.quorum.timestamps import TimestampAllocator
-from comity.protocols.quorum.versions import Siblings, decode_copy
+from comity.protocols.quorum.versions import EMPTY_COPY, Siblings, decode_copy, encode_copy
 from comity.replica import (
     Cells,
     CoreContext,
@@ -46,6 +47,7 @@ class QuorumCore(RegisterCore):
     """
 
     protocol = "quorum"
+    empty_context = encode_copy(EMPTY_COPY)
 
     def __init__(
         self, context: CoreContext, options: QuorumOptions, cells: Cells, semantics: RegisterSemantics
@@ -62,6 +64,7 @@ class QuorumCore(RegisterCore):
         self.anti_entropy = AntiEntropy(context.stream("quorum rounds"), self.handoff, context.in_transit)
         self.replica = Replica(self.handoff)
         self.coordinator = Coordinator(self.replica, semantics, context.in_transit)
+        self.keeps_siblings = self.coordinator.lanes is not None
         self.last_turn_ns = 0
         self.handlers: dict[type, Handler] = {
             Turn: self.on_turn,
@@ -262,10 +265,13 @@ class QuorumCore(RegisterCore):
         return decode_copy(cell).tag
 
     def is_read_quorum(self, nodes: Collection[NodeId]) -> bool:
-        """Whether these nodes intersect every write quorum of every key, in each membership."""
+        """Whether these nodes intersect every write quorum of every key, in each membership. A sloppy
+        write quorum may have a single replica.
+        """
         sizes = self.placement.memberships
         return bool(sizes) and all(
-            sum(node not in nodes for node in members) < quorums.w for members, quorums in sizes
+            sum(node not in nodes for node in members) < (1 if self.options.sloppy else quorums.w)
+            for members, quorums in sizes
         )
 
     def values(self, cell: bytes) -> list[bytes]:
@@ -286,6 +292,10 @@ class QuorumCore(RegisterCore):
         """Return the local concurrent values of `key`, newest first, and their causal context."""
         copy = self.copies.get(key)
         return tuple(value for value in copy.values if value is not None), copy.context()
+
+    def merged_values(self, cells: Iterable[bytes | None]) -> tuple[bytes | None, ...]:
+        """Merge stored copies of a key, and return the values that remain, newest first."""
+        return reduce(self.copies.merge, map(decode_copy, cells), EMPTY_COPY).values
 
     def flaw(self) -> str:
         """Describe a violated invariant of this replica or its components, or return "" if all hold."""

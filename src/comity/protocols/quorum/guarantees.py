@@ -54,7 +54,7 @@ def promise(options: QuorumOptions, replicas: int) -> Guarantees:
             )
         ),
         holders=quorums.n,
-        loss=_loss(options, quorums, strongest),
+        loss=_loss(options, quorums, strongest, replicas),
         staleness=_staleness(options, quorums, strongest, replicas),
         minority=_minority(options, quorums, replicas, first),
         majority=_majority(options, quorums, first),
@@ -202,7 +202,7 @@ def _pacelc_reason(options: QuorumOptions, quorums: Quorums, strongest: str) -> 
     )
 
 
-def _loss(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
+def _loss(options: QuorumOptions, quorums: Quorums, strongest: str, replicas: int) -> str:
     """Explain when an acknowledged write can be lost."""
     disks = (
         f"an acknowledged write survives as long as fewer than {counted(quorums.w, 'replica')} of its key "
@@ -219,8 +219,14 @@ def _loss(options: QuorumOptions, quorums: Quorums, strongest: str) -> str:
     if options.conflicts == SIBLINGS:
         parts.append(
             f"up to {options.max_siblings} concurrent writes are kept as siblings, and beyond that the "
-            "oldest are dropped"
+            "oldest are dropped. A write supersedes the values that its connection has read, or all that "
+            "its node finds if the connection has not read the key recently"
         )
+        if quorums.n < replicas and strongest == EVENTUAL:
+            parts.append(
+                "a node that is not a replica of a key may overwrite an earlier write of its own, if it has "
+                "forgotten that write and its read quorum misses it"
+            )
     else:
         parts.append(
             "the concurrent write with the latest timestamp overwrites the others, even if they were "
@@ -257,10 +263,20 @@ def _minority(options: QuorumOptions, quorums: Quorums, replicas: int, first: Le
     if replicas == 1:
         return "not applicable: the keyspace has only one replica"
     nodes = "nodes of the keyspace" if options.sloppy else f"of a key's {quorums.n} replicas"
-    return (
+    text = (
         f"reads need {first.read_quorum} {nodes} and writes need {first.write_quorum}. Requests without a "
         "quorum fail at the request deadline"
     )
+    if options.sloppy and quorums.n < replicas:
+        text += ". So does a read that reaches neither a replica of its key nor a hint for it"
+    if first.read_quorum > first.write_quorum:
+        text += (
+            ". A write needs the read quorum too if it is linearizable, deletes, or makes a sibling at a "
+            "node that does not hold the key"
+        )
+    elif first.read_quorum < first.write_quorum and quorums.overlap and not options.sloppy:
+        text += ". Above the eventual level, a read needs the write quorum too, to write its result back"
+    return text
 
 
 def _majority(options: QuorumOptions, quorums: Quorums, first: LevelGuarantees) -> str:

@@ -47,6 +47,8 @@ class Phase(msgspec.Struct):
     """Number of retry intervals that have passed since the last transmission."""
     resends: Resends | None = None
     """Set at the first timeout."""
+    blanks: tuple[NodeId, ...] = ()
+    """Sloppy quorums: the fallback nodes that have answered a query without knowing the key."""
 
     def members(self) -> list[NodeId]:
         """Return the key's replicas in all memberships, without duplicates."""
@@ -114,6 +116,10 @@ class PendingOperation(msgspec.Struct):
     """The reply to send when the last phase completes."""
     writing: bool = False
     """Whether the write has been sent to replicas, and so may take effect even after a timeout."""
+    context: bytes = b""
+    """With siblings: the session's context for the key, once the operation has succeeded."""
+    siblings: tuple[bytes | None, ...] = ()
+    """With siblings: the values that a read has found."""
 
 
 class Phases:

@@ -6,7 +6,8 @@ that the node coordinated, and `values` holds its value unless a later write sup
 a tombstone.
 
 Tags serve as the dots of a dotted version vector, so a node's dots have gaps. That is sound because a
-coordinator's write supersedes all its earlier writes to the key, so only its last dot matters.
+coordinator's write supersedes all its earlier writes to the key, so only its last dot matters. Where it must
+not, the coordinator writes under another ID; see `lanes.py`.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ Tag = tuple[int, int]
 ZERO_TAG: Tag = (0, 0)
 MAX_STAMP = 1 << 62
 """Upper bound on timestamps, which a correct clock reaches in 2116."""
-MAX_ENTRIES = 1024
-"""Limit on the entries of a decoded copy, which has at most one per coordinating node."""
+MAX_ENTRIES = 1 << 20
+"""Limit on the entries of a decoded copy, which has at most one per lane of each coordinating node."""
 MAX_TOTAL_SIBLING_BYTES = 32 << 20
 """Limit on a key's total sibling size, because a copy is sent whole. The newest sibling is always kept."""
 
@@ -91,6 +92,17 @@ class Copy(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def without_values(self) -> Copy:
         """Return the copy with only its tags, which is all that a writer needs."""
         return Copy(tuple((node, stamp, ()) for node, stamp, _ in self.entries))
+
+    def without_hidden_siblings(self) -> Copy:
+        """Return the copy without the entries of the values that a reader of `value` does not see."""
+        tag = self.tag
+        return Copy(
+            tuple(
+                (node, stamp, values)
+                for node, stamp, values in self.entries
+                if values in ((), (None,)) or (stamp, node) == tag
+            )
+        )
 
     def digest(self, key: bytes) -> int:
         """Return a 64-bit digest for the Merkle tree. Tags are unique, so the values need not be hashed."""

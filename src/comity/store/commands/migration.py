@@ -193,7 +193,12 @@ def import_part(ctx: CommandContext, args: list[bytes]) -> bytes:
 
 def export_key(ctx: CommandContext, args: list[bytes]) -> bytes:
     """COMITY.GIVE key: return the commands that recreate the key in another group."""
-    return bulk(_encode(copy_commands(args[1], ctx.cell(args[1]))))
+    return encode_give_reply(copy_commands(args[1], ctx.cell(args[1])))
+
+
+def encode_give_reply(commands: list[list[bytes]]) -> bytes:
+    """Encode commands as a reply to COMITY.GIVE."""
+    return bulk(_encode(commands))
 
 
 def decode_give_reply(reply: bytes) -> list[list[bytes]]:

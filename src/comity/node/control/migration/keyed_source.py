@@ -342,7 +342,7 @@ class KeyedSource(MigrationSource):
             if level == EVENTUAL and group.protocol.semantics != "lattice"
             else 0
         )
-        group.export_key(key, partial(self._on_read, key), self.session_token, quorum)
+        group.export_key(key, partial(self._on_read, key), self.session_token, quorum, self.wait_for_all)
 
     def _on_read(self, key: bytes, outcome: Outcome) -> None:
         if self._reads_in_flight.pop(key):

@@ -31,6 +31,7 @@ from comity.node.control.migration.external_source import ExternalSource
 from comity.node.control.migration.keyed_source import DirtyKeyFeeds, KeyedSource
 from comity.node.control.migration.log_source import KeyCopies, LogSource, MigrationSource
 from comity.node.control.migration.pacing import Pacing
+from comity.node.control.migration.siblings import SiblingCopies
 from comity.node.control.migration.targets import UnusedTargets
 from comity.node.control.migration.verify import CopyVerifier
 from comity.node.groups.base import GroupHandle
@@ -119,6 +120,7 @@ class MigrationWorker:
         self.source = source
         self.keyspace_name = name
         self.migration = migration
+        self.siblings = SiblingCopies(self.context, migration.desired.replication, migration.desired.options)
         self.stage_done = False
         """Whether this worker has finished the current stage."""
         self.error = self.fatal_error = ""
@@ -294,6 +296,8 @@ class MigrationWorker:
             )
         else:
             self.stage_done = frozen and not changed
+            if self.stage_done:
+                self.siblings.report(self.keyspace_name)
         if changed:
             self.deadline_ns = 0
 
@@ -314,6 +318,8 @@ class MigrationWorker:
         if self._targets_take_patches():
             self.source.enable_patches(self.inflight_keys)
         found = dict(self.source.next_batch(self.pacing.batch_keys))
+        if isinstance(self.source, KeyedSource):
+            found = {key: self.siblings.adapt(key, commands) for key, commands in found.items()}
         parts: defaultdict[int, KeyCopies] = defaultdict(list)
         for target, copy in zip(after.groups_of(found), found.items(), strict=True):
             if self.inflight_keys and copy[0] in self.inflight_keys:

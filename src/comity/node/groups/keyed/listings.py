@@ -1,7 +1,8 @@
 """Runs KEYS, SCAN, DBSIZE and RANDOMKEY in a leaderless keyspace.
 
 A `paxos` or `quorum` replica may lack acknowledged writes, so a listing merges the pages of enough replicas
-to intersect every write quorum. At consistency level `eventual`, the replicas that respond promptly suffice.
+to intersect every write quorum. At consistency level `eventual`, the replicas that respond promptly suffice,
+if every key has one of them.
 A `gossip` replica lists only its own keys, once it has caught up with the client's session.
 """
 
@@ -151,11 +152,17 @@ class Listings:
             return True
         return self._versioned_core.is_read_quorum(walk.pages)
 
+    def _covers_every_key(self, walk: KeyWalk) -> bool:
+        """Return whether some replica of each key has responded."""
+        view, holders = self.group.core.current, self.group.guarantees.replication_factor
+        nodes = view.outgoing or view.nodes
+        return bool(walk.pages) and (holders >= len(nodes) or len(nodes - walk.pages.keys()) < holders)
+
     def _merge_if_complete(self, walk: KeyWalk) -> None:
         """Merge the replicas' pages and advance `walk`, if enough replicas have responded."""
         if not self._has_enough_pages(walk):
             waits = any(node not in walk.pages and node not in self._unresponsive for node in self._peers())
-            if waits or not walk.pages or walk.client_request.level != EVENTUAL:
+            if waits or not self._covers_every_key(walk) or walk.client_request.level != EVENTUAL:
                 return
         reply = walk.on_page(*merge_pages(walk.pages.values(), self.context.wall_ms))
         walk.page_request_id, walk.pages, walk.last_progress_ns = 0, {}, self.context.now_ns

@@ -31,6 +31,7 @@ from comity.node.groups.keyed.direct import DirectOperations
 from comity.node.groups.keyed.expiry import ExpiryReclaimer
 from comity.node.groups.keyed.listings import Listings
 from comity.node.groups.keyed.requests import KeyedRequest, KeyedSubRequest, Lane, ReplyMerger
+from comity.node.groups.keyed.siblings import SiblingOperations
 from comity.node.groups.keyed.write_throttle import WriteThrottle
 from comity.node.groups.local import KeyedReplicaBase
 from comity.node.runtime import messages
@@ -57,9 +58,10 @@ from comity.replica import (
     View,
 )
 from comity.replica.core import SharedBuffer
-from comity.replica.upkeep import CollectingCore
+from comity.replica.upkeep import CollectingCore, SiblingCore
 from comity.store.command_table import keys_of, wrong_arity
 from comity.store.commands.migration import EXPORT_KEY
+from comity.store.commands.siblings import SET_SIBLINGS
 from comity.store.crdt.paged import PAGED
 from comity.store.leaderless import scan
 from comity.store.leaderless.keyed_store import CLIENT, KeyedStore
@@ -161,6 +163,9 @@ class KeyedReplica(KeyedReplicaBase):
         self.key_listings = Listings(self)
         self.reclaimer = ExpiryReclaimer(self)
         self.direct = DirectOperations(self)
+        self.siblings = (
+            SiblingOperations(self, core) if isinstance(core, SiblingCore) and core.keeps_siblings else None
+        )
         self.cold = ColdKeys(context, machine.cache, self.deadlines)
 
     # -- commands
@@ -190,6 +195,8 @@ class KeyedReplica(KeyedReplicaBase):
         """Return the error reply if this keyspace does not support the command, else None."""
         if route.name == "mset" and len(args) % 2 == 0:
             return wrong_arity(route.command)
+        if self.siblings and args[0] == SET_SIBLINGS:
+            return None
         error = self.semantics.size_limit_error(args, keys, self.has_key)
         if error and not (request.is_internal and self._may_import(error, args)):
             return error
@@ -300,7 +307,7 @@ class KeyedReplica(KeyedReplicaBase):
         self.context.dirty_groups[self.key] = None
 
     def accepts_all(self, info: CommandInfo, commands: list[list[bytes]]) -> bool:
-        return not self.context.has_slow_disk and self.direct.accepts(info, commands)
+        return not (self.context.has_slow_disk or self.siblings) and self.direct.accepts(info, commands)
 
     def has_room_for(self, count: int) -> bool:
         return (
@@ -409,6 +416,8 @@ class KeyedReplica(KeyedReplicaBase):
             read_quorum=owner.quorums[0],
             write_quorum=owner.quorums[1],
         )
+        if self.siblings:
+            operation = self.siblings.prepare(part, operation)
         request = self.context.next_request_id()
         self.core_callbacks[request] = partial(self.on_outcome, request, part)
         owner.in_flight[request] = part
@@ -510,7 +519,12 @@ class KeyedReplica(KeyedReplicaBase):
         return self._rejection_reply(outcome) if isinstance(outcome, Refused) else INDETERMINATE
 
     def export_key(
-        self, key: bytes, then: Callable[[Outcome], None], token: bytes = b"", quorum: int = 0
+        self,
+        key: bytes,
+        then: Callable[[Outcome], None],
+        token: bytes = b"",
+        quorum: int = 0,
+        is_strict: bool = False,
     ) -> None:
         """Read a key at the strongest consistency level, and pass `then` the outcome: the commands that
         recreate the key in another group.
@@ -522,7 +536,10 @@ class KeyedReplica(KeyedReplicaBase):
             level=self.guarantees.levels[0],
             token=token or self.min_read_token(),
             read_quorum=quorum,
+            is_strict=is_strict,
         )
+        if self.siblings:
+            then = partial(self.siblings.on_exported, key, then)
         self.execute_internal(operation, then)
 
     def on_outcome(self, request: int, part: KeyedSubRequest, outcome: Outcome) -> None:
@@ -531,6 +548,8 @@ class KeyedReplica(KeyedReplicaBase):
         del owner.in_flight[request]
         if part.trace is not None:
             self.context.tracer.end(part.trace)
+        if self.siblings:
+            outcome = self.siblings.finish(part, outcome)
         if isinstance(outcome, Answered):
             self.deadlines.on_progress(owner.client_request.arrived_ns)
             if outcome.token:

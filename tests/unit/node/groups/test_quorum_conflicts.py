@@ -1,0 +1,176 @@
+"""Siblings and sloppy quorums, as clients see them."""
+
+from __future__ import annotations
+
+from itertools import count
+
+import pytest
+from tests.support.backup_cluster import BackupHarness
+from tests.support.memory_cluster import Cluster
+from tests.support.replies import parse_reply
+
+from comity.backup.bootstrap import _restore_batches
+from comity.backup.salvage import _merge_keyed_replicas
+from comity.formats.versions import Formats
+from comity.node.clients import session
+from comity.node.groups.internal_requests import new_session, submit
+from comity.ops.export.rdb_file import Flavor, RdbFile
+from comity.ops.export.snapshot import take_snapshot
+from comity.protocols.quorum import preference
+from comity.replica import SeededRng
+from comity.store.engines.memory import MemoryEngine
+
+SIBLINGS = "OPTION conflicts siblings"
+SLOPPY = "OPTION n 2 OPTION r 1 OPTION w 2 OPTION sloppy true"
+
+
+def client(cluster, node=1):
+    connection = cluster.connect(node)
+
+    def call(text):
+        cluster.send(node, connection, tuple(text.split()))
+        for _ in range(2000):
+            if reply := cluster.received(node, connection):
+                return parse_reply(reply, encoding="utf-8")
+            cluster.run(10)
+        raise AssertionError(f"no reply to {text}")
+
+    return call
+
+
+def start(options, **more):
+    cluster = Cluster(**more)
+    cluster.elect()
+    change(cluster, f"CREATE k REPLICATION quorum {options}")
+    return cluster
+
+
+def change(cluster, text):
+    assert client(cluster)(f"KEYSPACE {text}") == "OK"
+    cluster.run(2000)
+    assert not cluster.hosts[1].metadata_group.catalogue.migrations
+
+
+def write_concurrently(cluster, *commands):
+    clients = [client(cluster) for _ in commands]
+    for each, command in zip(clients, commands, strict=True):
+        each(f"GET {command.split()[1]}")
+    for each, command in zip(clients, commands, strict=True):
+        assert each(command) in ("OK", 1)
+
+
+def key_on(nodes, *first):
+    return next(f"k:{at}" for at in count() if preference(b"k:%d" % at, nodes)[: len(first)] == first)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("options", ["", "OPTION n 1", SLOPPY, "REPLICAS 1 PARTITION hash SHARDS 3"])
+def test_write_supersedes_exactly_what_its_connection_has_read(options):
+    cluster, random, keys = start(f"{options} {SIBLINGS}"), SeededRng(1, "siblings"), ["k:a", "k:b", "k:c"]
+    clients = [(client(cluster, 1 + at % 3), {}) for at in range(6)]
+    model = {key: [] for key in keys}
+    for step in range(300):
+        (call, seen), key, kind = random.pick(clients), random.pick(keys), random.below(8)
+        if kind == 0:
+            assert call(f"COMITY.SIBLINGS {key}") == model[key]
+            seen.setdefault(key, set()).update(model[key])
+        elif kind == 1:
+            seen.setdefault(key, set()).add(call(f"GET {key}"))
+        elif kind == 2:
+            for each, value in zip(keys, call(f"MGET {' '.join(keys)}"), strict=True):
+                seen.setdefault(each, set()).add(value)
+        elif kind == 3:
+            call(f"EXISTS {key}")
+        else:
+            assert call(f"SET {key} {step}") == "OK"
+            model[key] = [str(step), *(each for each in model[key] if each not in seen.get(key, model[key]))]
+            seen.get(key, set()).add(str(step))
+    assert max(map(len, model.values())) > 2
+
+
+def test_contexts_and_siblings_are_bounded(monkeypatch):
+    monkeypatch.setattr(session, "MAX_CONTEXTS", 2)
+    cluster = start(f"{SIBLINGS} OPTION max_siblings 2", count=1)
+    call = client(cluster)
+    call("MGET k:a k:b k:c")
+    write_concurrently(cluster, "SET k:a 1", "SET k:a 2", "SET k:a 3")
+    assert client(cluster)("COMITY.SIBLINGS k:a") == ["3", "2"]
+    call("SET k:a 4")
+    assert call("COMITY.SIBLINGS k:a") == ["4"]
+
+
+def test_writes_have_no_context_before_the_upgrade():
+    cluster = start(SIBLINGS, count=1, formats=Formats(1, 10))
+    write_concurrently(cluster, "SET k:a 1", "SET k:a 2")
+    assert client(cluster)("COMITY.SIBLINGS k:a") == ["2"]
+
+
+def test_delete_removes_a_sibling_behind_a_tombstone():
+    cluster = start(SIBLINGS, count=1)
+    write_concurrently(cluster, "SET k:a 1", "DEL k:a")
+    call = client(cluster)
+    assert call("COMITY.SIBLINGS k:a") == ["1"]
+    call("DEL k:a")
+    assert call("COMITY.SIBLINGS k:a") == []
+
+
+@pytest.mark.slow
+def test_reshard_keeps_siblings_and_a_change_of_mode_reports_them():
+    cluster = start(f"REPLICAS 2 {SIBLINGS}")
+    call, late = client(cluster), client(cluster)
+    late("GET k:a")
+    write_concurrently(cluster, "SET k:a 1", "SET k:a 2", "SET k:b 1", "DEL k:b")
+    change(cluster, "ALTER k PARTITION hash SHARDS 3")
+    late("SET k:a 3")
+    assert call("COMITY.SIBLINGS k:a") == ["3", "2", "1"]
+    assert (call("COMITY.SIBLINGS k:b"), call("GET k:b")) == (["1"], None)
+    change(cluster, "ALTER k REPLICATION raft")
+    assert call("MGET k:a k:b") == ["3", None]
+    assert sum(fields["values"] for _, event, fields in cluster.notes if event == "siblings dropped") == 3
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_salvaged", [False, True])
+def test_restore_keeps_siblings_and_an_export_reports_them(tmp_path, is_salvaged):
+    cluster, restored = start(SIBLINGS), start(SIBLINGS, count=1)
+    write_concurrently(cluster, "SET k:a 1", "SET k:a 2", "SET k:b 1", "DEL k:b", "SET k:c 1", "SET k:c 2")
+    backup = BackupHarness(cluster)
+    backup.moment()
+    backup.do("SET", "k:c", 3)
+    image = backup.image(backup.moment())
+    if is_salvaged:
+        image.siblings.clear()
+        replicas = [host.router.tables[0].route_key(b"k:a") for host in cluster.hosts.values()]
+        _merge_keyed_replicas(image, replicas[0].number, replicas, MemoryEngine())
+    group = restored.hosts[1].router.tables[0].route_key(b"k:a")
+    for _, commands in _restore_batches(image, "k"):
+        assert not submit(group, commands, lambda _: None, new_session(group.context))
+        restored.turn(1)
+    restored.run(10)
+    assert [client(restored)(f"COMITY.SIBLINGS k:{key}") for key in "abc"] == [["2", "1"], ["1"], ["3"]]
+    with take_snapshot(backup.other_reader(), ["1"], tmp_path, lambda: None) as taken:
+        assert "2 of its keys, such as 'k:a'" in RdbFile(taken, next(iter(Flavor))).warnings()[0]
+
+
+def test_invalid_set_keeps_the_key():
+    call = client(start("", count=1))
+    call("SET k:a 1")
+    assert "invalid expire time" in str(call("SET k:a 2 EX 0"))
+    assert call("COMITY.SIBLINGS k:a") == ["1"]
+
+
+@pytest.mark.slow
+def test_fallback_node_does_not_make_a_key_absent():
+    nodes = (1, 2, 3, 4, 5)
+    cluster = start(f"REPLICAS 5 {SLOPPY}", count=5)
+    call, near, far = client(cluster), key_on(nodes, 4, 2, 1), key_on(nodes, 4, 5)
+    assert call(f"MSET {near} v {far} v") == "OK"
+    cluster.cut = {(a, b) for a in nodes for b in nodes if (a > 3) != (b > 3)}
+    assert call(f"SET {key_on(nodes, 4, 1, 5)} v") == "OK", "a silent fallback node is replaced"
+    assert (call(f"GET {near}"), call(f"DEL {near}")) == ("v", 1)
+    for command in (f"GET {far}", f"EXISTS {far}", f"COMITY.SIBLINGS {far}", "KEYS k:*"):
+        assert str(client(cluster)(command)).startswith("CLUSTERDOWN")
+    assert (call(f"DEL {far}"), call(f"GET {far}")) == (0, None)
+    cluster.cut = set()
+    cluster.run(2000)
+    assert client(cluster, 4)(f"MGET {near} {far}") == [None, None]
