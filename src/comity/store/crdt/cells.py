@@ -89,6 +89,11 @@ def has_elements(state: bytes) -> bool:
     return state[0] in _MSGPACK_MAP_MARKERS
 
 
+def large_cell_count(state: bytes) -> int:
+    """Return the number of cells in an encoded state without decoding it, or 0 if there are fewer than 16."""
+    return min(len(state), int.from_bytes(state[1 : _MAP_HEADERS.get(state[0], 1)]))
+
+
 def has_own_cell(state: bytes) -> bool:
     """Return True if an encoded state has CRDT state for the key itself (string, counter or expiry time),
     rather than only for elements. That part sorts first, so nothing is decoded.

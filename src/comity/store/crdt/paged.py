@@ -166,7 +166,6 @@ class PagedCells(Mapping[bytes, Entries]):
         header.edits += 1
         if OWN_CELL_NAME in delta:
             header.own = cell.encode(cell.join(header.own_cell, delta[OWN_CELL_NAME]))
-        self.rows.expect(len(delta))
         arrived = {_place_of(name): entries for name, entries in delta.items() if name != OWN_CELL_NAME}
         known = self._index.trees[0].lookup(sorted(arrived))
         stored: dict[bytes, bytes] = {}

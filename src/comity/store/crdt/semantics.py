@@ -25,6 +25,8 @@ MAX_TOMBSTONES = 8
 """A live key may keep this many tombstones, because collecting them rewrites its whole state."""
 MAX_INLINE_BYTES = 1024
 """A collection with a larger encoded state is paged."""
+CELL_COST = 10
+"""Writing or merging a cell takes about as long as this many elements of a keyspace with a log."""
 _OWN_CELL_ONLY = frozenset({cells.OWN_CELL_NAME})
 
 Payload = tuple[int, Sequence[list[bytes]]]
@@ -100,6 +102,7 @@ class CrdtSemantics:
             return (self._encode({cells.OWN_CELL_NAME: entries}) if entries else None), OK
         changes = _changes(found, node, counter, stamp, now_ms)
         if isinstance(payload, tuple):
+            self._expect(sum(map(len, payload[1])))
             held_bytes = None if self._may_page() else len(state or b"")
             reply = self._run(changes, payload, held_bytes, writable=True)
         elif isinstance(payload, Marker):
@@ -131,6 +134,11 @@ class CrdtSemantics:
             self.made_deadline = True
         return reply
 
+    def _expect(self, cell_count: int) -> None:
+        """Announce long work, so that it causes no election in the node's other keyspaces."""
+        if self._rows is not None:
+            self._rows.expect(CELL_COST * cell_count)
+
     def _decode(self, state: bytes | None) -> cells.Cells:
         """Decode a state through the cache. The result must not be modified."""
         if state is None:
@@ -139,6 +147,8 @@ class CrdtSemantics:
         if found is None:
             if state[:1] == PAGED:
                 return self._paged(header_of(state))
+            if len(state) > MAX_CACHED_STATE_BYTES:
+                self._expect(cells.large_cell_count(state))
             found = cells.decode(state)
             self._cache_state(state, found)
         return found

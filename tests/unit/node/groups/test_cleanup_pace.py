@@ -134,7 +134,7 @@ def test_gossip_tombstones_do_not_pile_up_when_every_turn_adds_many():
         for key in [b"c:%d.%d" % (turn, number) for number in range(10)]:
             states.tombstones[key] = None
             states.queue_if_collectable(key)
-        states.collect_tombstones(1)
+        states.collect_tombstones(1, {}, {})
         assert len(states.tombstones) < 10
 
 
