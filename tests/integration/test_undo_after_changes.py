@@ -289,3 +289,18 @@ def test_restore_as_a_database_fails_if_that_is_flushed_or_swapped_meanwhile(ope
         with change, pytest.raises(CommandError, match="only partly restored") as raised:
             LiveTarget(operator.url, "", 9).restore(*source)
     assert ("run FLUSHDB" in str(raised.value)) == (command == "FLUSHALL")
+
+
+@pytest.mark.slow
+def test_restore_under_a_new_name_keeps_siblings(operator):
+    operator.run("KEYSPACE CREATE k REPLICATION quorum OPTION conflicts siblings")
+    operator.run("MGET k:a k:b")
+    with operator.lock:
+        operator.backup.do("MSET", "k:a", 1, "k:b", 1)
+    operator.run("SET k:a 2 EX 1000", "DEL k:b")
+    with operator.lock:
+        image = operator.backup.image(operator.backup.moment())
+    assert LiveTarget(operator.url, "old", 0).restore(image, "k", no_bar) == ({"old": 1}, [])
+    assert operator.run("COMITY.SIBLINGS old:a") == [b"2", b"1"]
+    assert operator.run("TTL old:a") > 0
+    assert (operator.run("COMITY.SIBLINGS old:b"), operator.run("GET old:b")) == ([b"1"], None)

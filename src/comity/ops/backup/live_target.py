@@ -101,7 +101,7 @@ class LiveTarget:
             cluster.read_keyspaces()
             watch = partial(self._require_no_event, cluster, target, last_event)
             count = self._copy(cluster, image, keyspace, bar, watch)
-            notes += restore_siblings(self.url, self.database, restored_siblings(image, keyspace, self.name))
+            notes += restore_siblings(cluster, restored_siblings(image, keyspace, self.name))
             notes += self._copy_indexes(cluster, image, keyspace)
             watch()
             return {target: count}, notes

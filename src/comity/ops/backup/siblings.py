@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from contextlib import ExitStack
-from typing import Any
+from contextlib import ExitStack, closing
 
-import redis
-
-from comity.ops.node_status import query_members
-from comity.ops.redis_connection import connect
+from comity.client.errors import reply_code
+from comity.ops.transfer.connection import BulkConnection, is_error
+from comity.ops.transfer.pins import REPLACED, TargetReplacedError
+from comity.ops.transfer.target import Target
 from comity.store.leaderless.registers import client_data, expires_ms
 
 
-def restore_siblings(url: str, database: int, siblings: Mapping[bytes, list[bytes]]) -> list[str]:
+def restore_siblings(target: Target, siblings: Mapping[bytes, list[bytes]]) -> list[str]:
     """Complete keys whose newest value has been restored, and return any warnings. Raises `redis.RedisError`.
 
     One node takes all writes, so that their timestamps are in order.
     """
     if not siblings:
         return []
-    address = next(each.redis for each in query_members(url) if each.status)
     with ExitStack() as stack:
         count = max(map(len, siblings.values()))
-        clients = [stack.enter_context(connect(address, as_text=False)) for _ in range(count)]
-        for client in clients:
-            client.connection_pool.connection_kwargs["db"] = database
-        failed = [key for key, values in siblings.items() if not _restore_key(clients, key, values)]
+        clients = [stack.enter_context(closing(target.take_connection())) for _ in range(count)]
+        failed = [
+            key
+            for key, values in siblings.items()
+            if not _restore_key(clients, target.only_database, key, values)
+        ]
     if not failed:
         return []
     return [
@@ -34,19 +34,18 @@ def restore_siblings(url: str, database: int, siblings: Mapping[bytes, list[byte
     ]
 
 
-def _restore_key(clients: Sequence[Any], key: bytes, values: list[bytes]) -> bool:
+def _restore_key(clients: Sequence[BulkConnection], database: int, key: bytes, values: list[bytes]) -> bool:
     """Have one client for each value read the key, and then write. Return whether the values were kept."""
     writers = clients[: len(values)]
-    try:
-        seen = {each for client in writers for each in client.execute_command("COMITY.SIBLINGS", key)}
-    except redis.ResponseError:  # The database has another replication mode.
-        return False
-    if not seen <= set(map(client_data, values)):  # An application has written the key since.
-        return False
+    for client in writers:
+        seen = client.call(b"COMITY.SIBLINGS", key)
+        if is_error(seen) or not set(seen) <= set(map(client_data, values)):
+            return False  # The database has another mode, or an application has written the key since.
     for client, value in zip(writers, reversed(values), strict=True):
-        if value:
-            client.set(key, client_data(value), pxat=expires_ms(value) or None)
-        else:
-            client.delete(key)
+        expiry = (b"PXAT", b"%d" % expires_ms(value)) if expires_ms(value) else ()
+        command = (b"SET", key, client_data(value), *expiry) if value else (b"DEL", key)
+        if is_error(reply := client.call(*command)):
+            raise TargetReplacedError(database) if reply_code(reply) == REPLACED else reply
     lasting = {client_data(value) for value in values if value and not expires_ms(value)}
-    return lasting <= set(writers[-1].execute_command("COMITY.SIBLINGS", key))
+    seen = writers[-1].call(b"COMITY.SIBLINGS", key)
+    return not is_error(seen) and lasting <= set(seen)

@@ -14,7 +14,7 @@ import redis
 
 from comity.formats.errors import FormatError
 from comity.formats.resp import as_mapping
-from comity.ops.transfer.connection import Command, is_error
+from comity.ops.transfer.connection import BulkConnection, Command, is_error
 from comity.ops.transfer.equality import Expected, ValueReader
 from comity.ops.transfer.evictions import CLOCK_MARGIN_MS, EvictionCheck
 from comity.ops.transfer.gossip_replicas import SCAN_KEYS, GossipReplicas
@@ -121,6 +121,11 @@ class Target:
         """Pin `only_database` now, instead of on first use. Return whether the cluster supports that."""
         self._database_error(self.only_database)
         return bool(self._links.pins.identities)
+
+    def take_connection(self) -> BulkConnection:
+        """Return a pinned connection to `only_database` that nothing else uses. The caller must close it."""
+        self.flush()
+        return self._links.take_connection(self.only_database)
 
     def check_unpinned(self) -> None:
         """Raise `TargetReplacedError` if a database without a pin has been swapped."""

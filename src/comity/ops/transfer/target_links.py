@@ -308,6 +308,12 @@ class TargetLinks:
             self._seeds.append(self._seeds.pop(0))
         raise errors[0]
 
+    def take_connection(self, database: int) -> BulkConnection:
+        """Hand over the idle connection to the first master. The caller must close it."""
+        self._refresh()
+        self._connection(address := self.servers.masters[0], database)
+        return self._connections.pop((address, database))
+
     def _connection(self, address: Address, database: int) -> BulkConnection:
         """Return a connection. A new one to Redis first kills those to the same server that were lost."""
         if (address, database) in self._connections:

@@ -116,7 +116,7 @@ def test_delete_removes_a_sibling_behind_a_tombstone():
 
 @pytest.mark.slow
 def test_reshard_keeps_siblings_and_a_change_of_mode_reports_them():
-    cluster = start(f"REPLICAS 2 {SIBLINGS}")
+    cluster = start(f"REPLICAS 2 {SIBLINGS} OPTION max_siblings 8")
     call, late = client(cluster), client(cluster)
     late("GET k:a")
     write_concurrently(cluster, "SET k:a 1", "SET k:a 2", "SET k:b 1", "DEL k:b")
