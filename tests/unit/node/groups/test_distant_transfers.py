@@ -9,6 +9,8 @@ from tests.support.memory_client import OK, Client
 from tests.support.narrow_cluster import NarrowCluster
 from tests.support.settled_cluster import settled_cluster
 
+from comity.version import TOOL_LIBRARY
+
 pytestmark = pytest.mark.slow
 
 ROUND_TRIP_MS = 60
@@ -19,15 +21,23 @@ class NarrowByzantineCluster(NarrowCluster, byzantine_cluster.ByzantineCluster):
     """Four Byzantine replicas on shaped links."""
 
 
+def connect_as_importer(cluster):
+    """Return a connection whose pipelines write their keys in parallel."""
+    client = Client(cluster, 1)
+    assert client(f"CLIENT SETINFO LIB-NAME {TOOL_LIBRARY}") == OK
+    return client
+
+
 def fill(cluster, keys):
+    client = connect_as_importer(cluster)
     for start in range(0, keys, 50):
-        commands = [("SET", f"vault:{number}", VALUE) for number in range(start, start + 50)]
-        assert cluster.call(1, *commands, within_ms=3000).startswith(b"+OK")
+        commands = [f"SET vault:{number} {VALUE}" for number in range(start, start + 50)]
+        assert client.pipeline(*commands) == [OK] * 50
 
 
 def write_until(cluster, is_done, max_round_trips):
     """Write 8 KB in each round trip until a condition holds."""
-    connection, numbers = cluster.connect(1), count()
+    connection, numbers = connect_as_importer(cluster).connection, count()
     for _ in range(max_round_trips):
         cluster.send(1, connection, *[("SET", f"vault:{next(numbers)}", VALUE.upper()) for _ in range(8)])
         cluster.run(ROUND_TRIP_MS)
