@@ -99,7 +99,9 @@ def problems(mode: str, seed: int, repeats: int) -> Iterator[str]:
     advised = set()
     for words in generated(SeededRng(seed, mode), repeats):
         reply = tested(words)
-        if not REJECTED.match(reply):
+        if mode == ENGINE and words[0].startswith("BF.") and b"is too large: the limits are" in reply:
+            yield from bad_advice(words, reply)  # A large filter exceeds the simulated backend's 64 KiB.
+        elif not REJECTED.match(reply):
             if found := mismatch(encoded(words), reply, reference(words), ordered=mode != "gossip"):
                 yield str(found)
             if words[0] in refused and reply[:1] != b"-":
