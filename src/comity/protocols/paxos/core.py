@@ -33,6 +33,7 @@ from comity.protocols.paxos.messages import (
 from comity.protocols.paxos.options import PaxosOptions
 from comity.protocols.paxos.outbox import LearnTimer, Outbox, RequestHandler, answer_each
 from comity.protocols.paxos.proposer_table import ProposerTable
+from comity.protocols.paxos.read_repair import ReadRepair
 from comity.protocols.paxos.reading import QuorumRead, Reads
 from comity.protocols.paxos.reconfiguration import KeyMigration, Reconfigurer, WipeTimer
 from comity.protocols.paxos.registers import decode_register
@@ -104,6 +105,7 @@ class PaxosCore(RegisterCore):
             common, self.acceptors, self.outbox, self.collector, self.reconfigurer, semantics
         )
         self.reads = Reads(self.proposers)
+        self.read_repair = ReadRepair(self.reads)
         self.highest_peer_epoch = 0
         """The highest epoch seen from a peer that was ahead of this replica's view."""
         answerers |= {
@@ -127,6 +129,7 @@ class PaxosCore(RegisterCore):
         self.timer_handlers: dict[type, Callable[[int, Any], None]] = {
             Slot: self.proposers.on_timer,
             QuorumRead: self.reads.on_timer,
+            ReadRepair: self.read_repair.on_timer,
             Collection: self.collector.on_timer,
             KeyMigration: self.reconfigurer.on_timer,
             LearnTimer: self.outbox.flush_chosen,
@@ -227,6 +230,7 @@ class PaxosCore(RegisterCore):
             self.reply(request, refusal)
         elif not operation.writes and (answered := self.reads.read_locally(operation)):
             self.reply(request, answered)
+            self.read_repair.on_local_read(now_ns, operation.key)
         elif len(pendings) >= self.options.max_waiting:
             self.report.count("refused")
             detail = f"{len(pendings)} requests are already pending on this node"

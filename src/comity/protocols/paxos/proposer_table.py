@@ -350,7 +350,7 @@ class ProposerTable:
 
     def succeed(self, key: bytes, pending: PendingOperation, reply: bytes, ballot: Ballot) -> None:
         """Complete a client operation, or a key migration, with a result from the chosen `ballot`."""
-        if pending.abandoned:
+        if pending.abandoned or pending.is_repair:
             return
         if pending.operation is None:
             self.reconfigurer.key_moved(key)

@@ -142,7 +142,7 @@ class Reads:
         """Answer the waiting reads from a chosen value.
 
         Reads beyond `max_round_bytes` of replies are queued again. A read that changes the value, by expiring
-        it, goes through a Paxos round.
+        it, goes through a Paxos round. So does a repair that finds another value than the local one.
         """
         self.report.count("quorum_reads", len(reading.operations))
         key = reading.request.key
@@ -153,6 +153,10 @@ class Reads:
         room = self.options.max_round_bytes
         for pending in reading.operations:
             operation = pending.operation
+            if pending.is_repair and decode_register(self.acceptors.load(key).value).value != register.value:
+                self.report.count("repairs")
+                self.proposers.enqueue(now_ns, key, pending)
+                continue
             if pending.abandoned or operation is None:
                 self.proposers.succeed(key, pending, b"", ballot)
                 continue
@@ -242,9 +246,10 @@ class Reads:
     def session_may_read(self, key: bytes, token: bytes, ballot: Ballot) -> bool:
         """Return True if `ballot` is known to be chosen and is no older than the session has seen.
 
-        A value that is only accepted may still be lost, or reappear in a different order.
+        A value that is only accepted may still be lost, or reappear in a different order. An absent key
+        may have been copied by a migration that this replica missed, which no token shows.
         """
         seen = ballot_seen(token, key)
         if seen is None or ballot < seen:
             return False
-        return ballot == NONE or self.acceptors.known_chosen.get(key) == ballot
+        return self.acceptors.known_chosen.get(key) == ballot

@@ -38,6 +38,8 @@ class PendingOperation(msgspec.Struct, eq=False):
     epoch: int = 0
     abandoned: bool = False
     """Whether the operation was given up, so that later rounds skip it."""
+    is_repair: bool = False
+    """Whether it is no migration, but a check of the local value by `ReadRepair`."""
 
 
 class Attempt(msgspec.Struct, eq=False):
