@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from comity.keyspaces.options import guarantees_of
+from comity.formats.versions import SUPPORTED
+from comity.keyspaces.options import guarantees_of, is_log_replicated
 from comity.protocols.quorum.placement import preference
+from comity.replica import EVENTUAL, LINEARIZABLE
 from comity.replica.guarantees import ANYWHERE, KNOWN, QUORUM, STAND_INS, Guarantees
 from comity.simulator.runtime.cluster import Cluster
 from comity.simulator.sim_profiles import NAME
@@ -15,19 +17,24 @@ class Shard(NamedTuple):
     """The shard of a key: its group, what EXPLAIN says of it, its nodes, and those that store the key."""
 
     number: int
+    mode: str
+    has_siblings: bool
     guarantees: Guarantees
     nodes: tuple[int, ...]
     holders: tuple[int, ...]
 
-    def must_serve(self, side: set[int], level: str, *, writes: bool) -> bool:
-        """Return whether a request must succeed where only the nodes of `side` can be reached."""
+    def must_serve(self, node: int, side: set[int], level: str, *, writes: bool) -> bool:
+        """Return whether a request must succeed at a node that can reach only the nodes of `side`."""
         service = self.guarantees.at(level)
         place = service.writes if writes else service.reads
         present = len(side.intersection(self.nodes if place == STAND_INS else self.holders))
-        if place == STAND_INS and not writes and side.isdisjoint(self.holders):
+        # In a quorum keyspace, a write may have to read first, and a read may have to write its result back.
+        asks = not writes or level == LINEARIZABLE or (self.has_siblings and node not in self.holders)
+        stores = writes or level != EVENTUAL
+        if not writes and side.isdisjoint(self.holders):
             return False
         if place in (QUORUM, KNOWN, STAND_INS):
-            return present >= (service.write_quorum if writes else service.read_quorum)
+            return present >= max(asks * service.read_quorum, stores * service.write_quorum)
         return present > (0 if place == ANYWHERE else len(self.holders) // 2)
 
 
@@ -43,7 +50,27 @@ def shard_of(cluster: Cluster, key: str) -> Shard:
         mode, options, nodes = group.replication, group.options, group.nodes
     guarantees = guarantees_of(cluster.protocols[mode], options, len(nodes))
     assert guarantees is not None
-    return Shard(number, guarantees, nodes, preference(key.encode(), nodes)[: guarantees.holders or None])
+    return Shard(
+        number,
+        mode,
+        options.get("conflicts") == "siblings",
+        guarantees,
+        nodes,
+        preference(key.encode(), nodes)[: guarantees.holders or None],
+    )
+
+
+def serves_alone(cluster: Cluster, node: int, shard: Shard) -> bool:
+    """Return whether a running node must serve a shard without a majority of the metadata group.
+
+    After a restart, the catalogue's log-replicated groups wait for that majority. So do all groups until an
+    upgrade is finalized.
+    """
+    host = cluster.processes[node].host
+    assert host is not None
+    has_log = is_log_replicated(cluster.protocols[shard.mode]) and not cluster.trial.chartered
+    may_wait = has_log or host.context.format < SUPPORTED.newest
+    return node in shard.nodes and (host.router.ready or not may_wait)
 
 
 def sides_of(cluster: Cluster) -> dict[int, set[int]]:

@@ -27,6 +27,8 @@ class Ledger:
     calls: list[Call] = field(default_factory=list)
     rests_ns: list[int] = field(default_factory=list)
     """The times by which all replicas must have had all acknowledged writes."""
+    copies_ns: list[int] = field(default_factory=list)
+    """The starts of migrations whose copies a replica may miss, so that it is stale until the next rest."""
     stale_levels: set[str] = field(default_factory=set)
 
     def allow(self, guarantees: Guarantees) -> None:
@@ -63,7 +65,9 @@ class Ledger:
         is_fresh = self.stale_levels.isdisjoint((first.level, second.level))
         if is_fresh and (second.name in READS or not self.max_siblings):
             return first.replied_ns < second.sent_ns
-        return any(first.replied_ns < rest_ns <= second.sent_ns for rest_ns in self.rests_ns)
+        copies_ns = [each for each in self.copies_ns if each < second.sent_ns and second.name in READS]
+        written_ns = max([first.replied_ns, *copies_ns])
+        return any(written_ns < rest_ns <= second.sent_ns for rest_ns in self.rests_ns)
 
     def _wrong_value(self, read: Call, writes: list[Call], calls: list[Call]) -> str:
         seen = [write for write in writes if self._precedes(write, read)]

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from comity.keyspaces.options import levels_of
 from comity.protocols import load
-from comity.replica import LINEARIZABLE, SeededRng
+from comity.replica import LINEARIZABLE, SESSION, SeededRng
 from comity.simulator.faults.injector import random_fault, random_settings
 from comity.simulator.generated.generator import Features, Generator
 from comity.simulator.generated.steps import Command, Pipeline, Step, command
@@ -21,7 +21,7 @@ ROUND_MS = 1_000
 """A round's share of the case's time, in which its faults begin. The round itself takes what it needs."""
 LASTING_MS = 3_600_000
 """The duration of a fault that lasts until its round ends."""
-STRING_KEYS = 10
+STRING_KEYS = tuple(f"{PREFIX}string{number}" for number in range(12))
 _BRIEF_FAULTS = (
     *("crash", "crash-in-turn", "crash-all", "restart", "pause", "isolate", "split", "one-way"),
     *("freeze-links", "slow-link", "slow-disk", "full-disk"),
@@ -48,6 +48,7 @@ def mode_case(seed: int, mode: str, duration_ms: int = 8_000, mixed: bool | None
         options=draw_options(SeededRng(seed, f"{mode} options"), mode),
         replicas=nodes if is_chartered else stream.pick((3, nodes)),
         earlier=tuple(range(1, nodes + 1)) if upgrades else (),
+        thresholds={"store.crdt.semantics.MAX_INLINE_BYTES": 0} if mode == "gossip" and seed % 2 else {},
         bounds={"request_deadline_ns": 1000 * MILLISECOND_NS},
     )
     return _Planner(Case(seed=seed, protocol=mode, nodes=nodes, settings=settings)).plan(duration_ms)
@@ -63,6 +64,7 @@ class _Planner:
         levels = levels_of(load()[case.protocol], case.settings.options, case.settings.replicas)
         self._default_level, shared = stream.pick(levels), stream.pick(levels)
         self._levels = (shared, shared, stream.pick((shared, levels[0])), stream.pick(levels))
+        self._session_level = SESSION if SESSION in levels else shared
         self._has_siblings = case.settings.options.get("conflicts") == "siblings"
         drawn = Features.draw(stream)
         features = Features(drawn.types, 1, (f"{PREFIX}any:",), ttls=True, invalid=drawn.invalid)
@@ -73,7 +75,7 @@ class _Planner:
 
     def plan(self, duration_ms: int) -> Case:
         stream = self._stream
-        fill = Pipeline(tuple(self._set(f"{PREFIX}string{number}") for number in range(STRING_KEYS)))
+        fill = Pipeline(tuple(map(self._set, STRING_KEYS)))
         self._round(
             self._extra(1, fill), setup=() if self._trial.chartered else (self._definition("CREATE"),)
         )
@@ -106,7 +108,9 @@ class _Planner:
                 self._fault("crash", node, after_ms=stream.below(50))
         if stream.chance(0.5):
             self._fault("crash", survivor, after_ms=stream.between(50, 300), duration_ms=30)
-        self._round()
+        keys = stream.shuffled(STRING_KEYS)
+        deletes = Pipeline(tuple(command("DEL", key) for key in keys[:4]))
+        self._round(self._extra(survivor, command("GET", keys[0]), deletes))
 
     def _second_failure(self) -> None:
         """One side of a partition takes many writes, and a node fails while the other side catches up."""
@@ -136,8 +140,11 @@ class _Planner:
 
     def _missed_change(self) -> None:
         """The keyspace changes while a node is cut off, and clients then visit that node."""
-        self._fault("banish", self._stream.pick(self._nodes[1:]))
-        self._round(setup=(self._alteration(),), moving=1.0)
+        absent, key = self._stream.pick(self._nodes[1:]), self._stream.pick(STRING_KEYS)
+        self._fault("banish", absent)
+        steps = (self._set(key), command("GET", key))
+        visitor = Session(node=absent - 1, steps=steps, moves=True, level=self._session_level)
+        self._round(visitor, setup=(self._alteration(),), moving=0.6)
 
     def _upgrade(self) -> None:
         first, *others = self._stream.shuffled(self._nodes)
@@ -210,14 +217,14 @@ class _Planner:
 
     def _steps(self, level: str) -> list[Step]:
         stream = self._stream
-        if self._has_siblings and stream.chance(0.3):
+        if self._has_siblings and stream.chance(0.4):
             cart = f"{CART}{len(self._rounds)}"
             return [command("GET", cart), self._set(cart)]
         if stream.chance(0.4):
             return self._register_steps(level)
         if self._trial.counters and stream.chance(0.45):
             return self._element_steps()
-        key = f"{PREFIX}string{stream.below(STRING_KEYS)}"
+        key = stream.pick(STRING_KEYS)
         read, write = command("GET", key), stream.pick((self._set(key), command("DEL", key)))
         return [Pipeline((self._set(key), write, read))] if stream.chance(0.25) else [write, read]
 

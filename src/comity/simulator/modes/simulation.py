@@ -19,8 +19,8 @@ from comity.protocols.quorum.options import QuorumOptions
 from comity.replica import LINEARIZABLE, SeededRng
 from comity.simulator.byzantine.simulation import ByzantineSimulation
 from comity.simulator.errors import Violation, ViolationFound
-from comity.simulator.generated.steps import Pipeline, Step, command, wire
-from comity.simulator.modes.availability import Shard, shard_of, sides_of
+from comity.simulator.generated.steps import Command, Pipeline, Step, command, wire
+from comity.simulator.modes.availability import Shard, serves_alone, shard_of, sides_of
 from comity.simulator.modes.calls import CART, PREFIX, Call, registers_of
 from comity.simulator.modes.checks import SIBLINGS, Ledger, record_history
 from comity.simulator.modes.client import SessionClient
@@ -85,6 +85,8 @@ class ModeSimulation(Simulation):
         changes_keyspace = any(words[0] == b"KEYSPACE" for step in steps for words in wire(step))
         if plan.setup:
             self._rest()
+        if changes_keyspace and self._layouts[0][PROBE_KEYS[0]].guarantees.converges_on_read:
+            self.ledger.copies_ns.append(self.world.now_ns)
         is_calm = self._is_at_rest and not (faults or changes_keyspace)
         self._is_at_rest, first_call = False, len(self.ledger.calls)
         end_ns = self._inject(faults, plan.at_ms)
@@ -166,14 +168,15 @@ class ModeSimulation(Simulation):
         self.cluster.healed, self.cluster.network.loss = True, 0.0
         for process in self.cluster.processes.values():
             process.crash_in_turn = False
-        sides, owed = sides_of(self.cluster), []
+        sides = sides_of(self.cluster)
+        owed: list[tuple[int, str, Step]] = []
         guarantees = self._layouts[-1][PROBE_KEYS[0]].guarantees
         for node, side in sides.items():
             for level in guarantees.levels:
                 for writes in (False, True):
                     shard = self._layouts[-1][key := self._stream.pick(PROBE_KEYS)]
-                    can_route = node in shard.nodes or 2 * len(side) > self.case.nodes
-                    if can_route and shard.must_serve(side, level, writes=writes):
+                    can_route = 2 * len(side) > self.case.nodes or serves_alone(self.cluster, node, shard)
+                    if can_route and shard.must_serve(node, side, level, writes=writes):
                         words = ("SET", key, f"p{self._rounds}-{len(owed)}") if writes else ("GET", key)
                         owed.append((node, level, command(*words)))
         end_ns = self.world.now_ns + GRACE_NS + guarantees.failover_ns
@@ -209,6 +212,8 @@ class ModeSimulation(Simulation):
             return
         self._wait_until(self._rest_blocker)
         guarantees = shard_of(self.cluster, PREFIX).guarantees
+        if guarantees.converges_on_read and (reads := self._all_reads()):
+            self._ask([(node, guarantees.levels[-1], Pipeline(reads)) for node in self.cluster.processes])
         # Where no digests show convergence, only its promised time does, which is approximate.
         is_timed = self.ledger.calls and not self.cluster.trial.converges
         self.world.run_until(
@@ -223,10 +228,12 @@ class ModeSimulation(Simulation):
         self._read_everything(guarantees.levels)
         self._is_at_rest = True
 
-    def _read_everything(self, levels: Sequence[str]) -> None:
+    def _all_reads(self) -> tuple[Command, ...]:
         written = [(call, *_READ_AFTER[call.name]) for call in self.ledger.calls if call.name in _READ_AFTER]
-        reads = tuple(dict.fromkeys(command(name, *call.words[1:count]) for call, name, count in written))
-        if not reads:
+        return tuple(dict.fromkeys(command(name, *call.words[1:count]) for call, name, count in written))
+
+    def _read_everything(self, levels: tuple[str, ...]) -> None:
+        if not (reads := self._all_reads()):
             return
         calls = []
         for node in self.cluster.processes:
