@@ -72,6 +72,7 @@ DOWN: Series = dict.fromkeys(HEALTHY) | {"up": 0, "scrape_duration_seconds": 10}
 BUSY: Series = {"comity_processor_lacked_seconds_total": lambda t: 0.4 * t}
 SKEWED: Series = {LOAD_ON_ORDERS: lambda t: 9 * t}
 A, ORDERS = "instance='a'", "keyspace='orders'"
+READ_ONLY: Series = {f"comity_keyspace_writable {ORDERS}": 0}
 
 CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     # The changes on node a, the changes on the other nodes, and the labels of each alert that must fire.
@@ -81,6 +82,9 @@ CASES: dict[str, tuple[Series, Series, dict[str, str]]] = {
     "no leader": ({ORDERS_SERVED: 0}, {ORDERS_SERVED: 0}, {"KeyspaceUnserved": ORDERS}),
     "only replica down": (DOWN, {ORDERS_SERVED: None}, {"NodeAway": A, "KeyspaceUnserved": ORDERS}),
     "only replica not scraped yet": ({ORDERS_SERVED: None}, {ORDERS_SERVED: None}, {}),
+    "unreadable": ({f"comity_keyspace_readable {ORDERS}": 0}, {}, {"KeyspaceUnavailable": f"{A},{ORDERS}"}),
+    "unwritable": (READ_ONLY, {}, {"KeyspaceUnavailable": f"{A},{ORDERS}"}),
+    "read-only on purpose": (READ_ONLY | {"comity_writes_blocked": 1}, READ_ONLY | {"comity_standby": 1}, {}),
     "slow disk": ({FAST_SYNCS: lambda t: 0.8 * t}, {}, {"SlowDisk": A}),
     "brief disk stall": ({FAST_SYNCS: lambda t: t - 5 * (t > 200)}, {}, {}),
     "few slow fsyncs of many": ({SYNCS: lambda t: 1000 * t, FAST_SYNCS: lambda t: 999 * t}, {}, {}),

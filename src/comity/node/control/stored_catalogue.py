@@ -1,7 +1,7 @@
 """Lets a node that restarts without a majority serve its keyspaces that have no log.
 
 Such a node is as safe as one that was cut off while it ran, provided that it has forgotten nothing that it
-told the others. So a node syncs each catalogue change that concerns those keyspaces, and reports no freeze
+has confirmed. So a node syncs each catalogue change that concerns those keyspaces, and reports no freeze
 before that. A migration waits for the report of each replica, or fences it off.
 
 A log stays closed: after a crash, its replica cannot tell which of its entries are committed.

@@ -27,8 +27,8 @@ from comity.node.runtime.config import HostConfig
 from comity.node.runtime.context import NodeContext
 from comity.node.runtime.errors import LOADING_ERROR
 from comity.observe.availability import Availability
-from comity.replica import LINEARIZABLE
-from comity.replica.guarantees import ANYWHERE, MAJORITY, PRIMARY, QUORUM
+from comity.replica import EVENTUAL, LINEARIZABLE
+from comity.replica.guarantees import ANYWHERE, MAJORITY, PRIMARY, QUORUM, STAND_INS
 
 _DISK_REJECTS = "the disk is full or failing"
 _LEADER_UNREACHABLE = "the leader is unreachable"
@@ -148,11 +148,11 @@ class Readiness:
         return ""
 
     def _replica_obstacle(self, group: GroupHandle, writes: bool) -> str:
-        place, quorum = _requirement(group, writes)
+        place, _ = _requirement(group, writes)
         if isinstance(group, GroupProxy):
             if place == PRIMARY and not self.peers.is_in_service(group.preferred_leader):
                 return _LEADER_UNREACHABLE
-            return self._missing_quorum(group, group.replica_nodes, place, quorum)
+            return self._missing_quorum(group, group.replica_nodes, writes)
         if not isinstance(group, LocalReplica):
             return "the node has no replica"
         if place == ANYWHERE and group.has_log and not (group.leader or group.is_damaged):
@@ -167,15 +167,19 @@ class Readiness:
             return ""
         if group.leader and not self.peers.is_in_service(group.leader):
             return _LEADER_UNREACHABLE
-        obstacle = self._missing_quorum(group, group.view.nodes, place, quorum)
+        obstacle = self._missing_quorum(group, group.view.nodes, writes)
         if group.keyed and group.view.outgoing:
-            return obstacle or self._missing_quorum(group, group.view.outgoing, place, quorum)
+            return obstacle or self._missing_quorum(group, group.view.outgoing, writes)
         return obstacle
 
-    def _missing_quorum(self, group: GroupHandle, nodes: Sequence[int], place: str, quorum: int) -> str:
+    def _missing_quorum(self, group: GroupHandle, nodes: Sequence[int], writes: bool) -> str:
+        place, quorum = _requirement(group, writes)
+        non_holders = max(0, len(nodes) - group.guarantees.replication_factor)
         needed = max(1, min(quorum, len(nodes)))
         if place == QUORUM:  # The nodes that do not store a key cannot answer for it.
-            needed += max(0, len(nodes) - group.guarantees.replication_factor)
+            needed += non_holders
+        elif place == STAND_INS and not writes:  # A read must reach one node that stores the key.
+            needed = max(needed, non_holders + 1)
         reached = sum(map(self.peers.is_in_service, nodes))
         return (
             ""
@@ -191,7 +195,8 @@ def _requirement(group: GroupHandle, writes: bool) -> tuple[str, int]:
         return MAJORITY, group.guarantees.write_quorum
     service = promise.at(group.level)
     if not writes:
-        # A read lease of a log needs the same replicas as a write.
-        return service.reads, service.write_quorum if service.reads == MAJORITY else service.read_quorum
+        # A log's read lease, and the write-back of a quorum read, need the same replicas as a write.
+        is_like_write = service.reads == MAJORITY or (service.reads == QUORUM and group.level != EVENTUAL)
+        return service.reads, max(service.read_quorum, service.write_quorum if is_like_write else 0)
     reads_first = not group.has_log and group.level == LINEARIZABLE
     return service.writes, max(service.write_quorum, service.read_quorum if reads_first else 0)

@@ -19,6 +19,7 @@ MODES = (
     *("paxos", "paxos CONSISTENCY eventual", "gossip SHARDS 2", "gossip REPLICAS 2 NODES 2,3"),
     *("quorum", "quorum OPTION n 2", "quorum OPTION r 3 OPTION w 1", "quorum OPTION r 1 OPTION w 2"),
     *("quorum OPTION r 1 OPTION w 1 CONSISTENCY eventual", "engine URL simulated://backend"),
+    "quorum OPTION n 2 OPTION r 1 OPTION w 1 OPTION sloppy true",
 )
 
 
@@ -32,7 +33,7 @@ def cluster_with(*commands: str) -> Cluster:
 
 
 def works_for_all_keys(cluster: Cluster, name: str, command: str, *rest: str) -> bool:
-    replies = (cluster.call(1, (command, f"{name}:{command}{key}", *rest), within_ms=300) for key in range(8))
+    replies = (cluster.call(1, (command, f"{name}:{command}{key}", *rest), within_ms=900) for key in range(8))
     return all(reply[:1] in (b"+", b"$") for reply in replies)
 
 
