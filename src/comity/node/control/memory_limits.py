@@ -98,7 +98,9 @@ class MemoryLimits:
         for eviction in self._log_shard_evictions:
             if eviction.replica.is_leader and eviction.excess_bytes() > 0:
                 self.context.dirty_groups[eviction.replica.key] = None
-        waits_ns = [each.poll(now_ns, reachable) for each in self._leaderless_evictions.values()]
+        # A limit in the stored catalogue may have been lifted while this node was down.
+        evictions = self._leaderless_evictions if self.router.ready else {}
+        waits_ns = [each.poll(now_ns, reachable) for each in evictions.values()]
         self.deadline_ns = now_ns + min(waits_ns, default=PAUSE_NS)
 
     def _are_limits_current(self) -> bool:

@@ -12,6 +12,7 @@ from tests.conformance.tables import WORKS
 from tests.support.memory_cluster import Cluster
 from tests.support.settled_cluster import settled_cluster
 
+from comity.node.groups.disk_jobs import StorageJobs
 from comity.node.groups.log.replica import LogReplica
 from comity.node.groups.memory_budget import EMPTY_KEYSPACE_BYTES, MemoryBudget
 from comity.node.groups.peers import Peers
@@ -184,6 +185,7 @@ def test_restarted_nodes_do_not_evict_while_they_replay_a_limit_that_was_lifted(
     db = cache(mode, 1)
     cluster, apply = db.cluster, LogReplica.apply
     limited = cluster.hosts[1].context.catalogue_version
+    monkeypatch.setattr(StorageJobs, "sync_soon", lambda _: None)  # The crash comes before the sync.
     db("CONFIG SET @maxmemory 0")
     fill(db, "key", 30)
 

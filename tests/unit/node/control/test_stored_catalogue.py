@@ -152,6 +152,18 @@ def test_backend_rejects_a_node_that_missed_a_migration() -> None:
         assert site.ask(3, command).startswith(b"-TRYAGAIN")
 
 
+def test_lone_node_does_not_evict_for_a_limit_that_may_have_been_lifted() -> None:
+    site = Site().create("gossip")
+    assert site.ask(3, "CONFIG SET k:maxmemory 100kb k:maxmemory-policy allkeys-lru") == OK
+    site.run(100)
+    site.restart_alone()
+    keys = [f"k:{number}" for number in range(20)]
+    for key in keys:
+        assert site.ask(3, f"SET {key} {'v' * 10_000}") == OK
+    site.run(3000)
+    assert site.ask(3, f"EXISTS {' '.join(keys)}") == b":20\r\n"
+
+
 def test_stored_users_apply() -> None:
     site = Site().create("gossip")
     for rules in ("reader on >secret ~k:* +get +set", "reader -set"):
