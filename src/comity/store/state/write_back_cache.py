@@ -301,6 +301,7 @@ class WriteBackCache:
             step()
             below = engine_key[skip:]
             while place is not None and place < below:
+                step()
                 cell = self._unflushed_cell(place[8:])
                 if cell is not None and cell[0] is not None:
                     yield place, cell
