@@ -215,6 +215,7 @@ def test_every_mutant_has_a_fault_run_or_is_exempt() -> None:
     the simulator.
     """
     expected = {each.name for each in MUTANTS if each.protocol not in ("raft", "engine") and not each.lies}
+    expected -= {each.name for each in MUTANTS if each.generated}  # These need whole nodes.
     assert expected - set(CAUGHT_BY) == {
         "paxos-skips-prepare",
         "primary-backup-loses-without-bound",

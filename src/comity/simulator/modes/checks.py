@@ -105,7 +105,7 @@ class Ledger:
 
 def _may_have_seen(write: Call, other: Call, calls: list[Call]) -> bool:
     """Return whether `other` can be in the context of `write`. Without a read, that is the replica's."""
-    if write.session == other.session and other.outcome == "ok" == write.outcome:
+    if write.connection == other.connection:
         return other.number < write.number
     reads = [
         call
@@ -114,7 +114,7 @@ def _may_have_seen(write: Call, other: Call, calls: list[Call]) -> bool:
         and call.number < write.number
         and (call.name, call.outcome) == ("GET", "ok")
     ]
-    return not reads or other.sent_ns < reads[-1].replied_ns
+    return not reads or any(read.reply == _value_of(other) for read in reads)
 
 
 def _affects(call: Call, read: Call) -> bool:

@@ -71,7 +71,7 @@ class _Planner:
         self._any_command = Generator(stream, features)
         self._rounds: list[Round] = []
         self._faults: list[Fault] = []
-        self._values = 0
+        self._values = self._shards = 0
 
     def plan(self, duration_ms: int) -> Case:
         stream = self._stream
@@ -116,10 +116,10 @@ class _Planner:
         """One side of a partition takes many writes, and a node fails while the other side catches up."""
         stream = self._stream
         absent, other, *_ = stream.shuffled(self._nodes)
-        writer = stream.pick((absent, other))
+        writer = stream.pick((absent, absent, other))
         self._fault("isolate", absent)
-        writes = tuple(self._set(f"{PREFIX}large{number}", padding=900) for number in range(12))
-        self._round(self._extra(writer, Pipeline(writes[:6]), Pipeline(writes[6:])))
+        writes = tuple(self._set(f"{PREFIX}large{number}", padding=1500) for number in range(16))
+        self._round(self._extra(writer, Pipeline(writes[:8]), Pipeline(writes[8:])))
         victim = stream.pick((writer, writer, stream.pick(self._nodes)))
         self._fault(stream.pick(("crash", "isolate")), victim, after_ms=stream.between(10, 200))
         self._round()
@@ -174,16 +174,22 @@ class _Planner:
         settings = self._case.settings
         trial = replace(self._trial, level=self._default_level)
         words = trial.create_command(NAME, settings.options, settings.replicas)[2:]
-        return command("KEYSPACE", verb, *words, "SHARDS", self._stream.pick((1, 1, 2, 3)))
+        return command("KEYSPACE", verb, *words, *self._reshard())
+
+    def _reshard(self) -> tuple[str, int]:
+        self._shards = self._stream.pick([count for count in (1, 1, 2, 3) if count != self._shards])
+        return "SHARDS", self._shards
 
     def _alteration(self) -> Command:
         stream = self._stream
-        changes: list[tuple[str, object]] = [("SHARDS", stream.between(2, 3))] * 2
-        changes.append(("REPLICAS", stream.between(3, len(self._nodes))))
+        if stream.chance(0.25):
+            return self._definition("ALTER")
+        changes: list[tuple[object, ...]] = [(), ()]
+        if len(self._nodes) > 3:
+            changes += [("REPLICAS", 3), ("REPLICAS", 4)]
         if not self._has_siblings:  # No other mode can hold them.
             changes.append(("REPLICATION", "raft"))
-        change = command("KEYSPACE", "ALTER", NAME, *stream.pick(changes))
-        return self._definition("ALTER") if stream.chance(0.25) else change
+        return command("KEYSPACE", "ALTER", NAME, *(stream.pick(changes) or self._reshard()))
 
     # -- clients
 
@@ -217,7 +223,8 @@ class _Planner:
 
     def _steps(self, level: str) -> list[Step]:
         stream = self._stream
-        if self._has_siblings and stream.chance(0.4):
+        # Connections have no causal context until an upgrade is finalized.
+        if self._has_siblings and not self._case.settings.earlier and stream.chance(0.4):
             cart = f"{CART}{len(self._rounds)}"
             return [command("GET", cart), self._set(cart)]
         if stream.chance(0.4):

@@ -4,7 +4,7 @@ A guarantee counts as verified when thousands of seeds pass and every mutant is 
 bug, the methods that it replaces during one simulation, and the faults that expose it. A protocol's mutants
 are in the module named after it; those of the node are in `node`, of migrations in `moving`, of
 cross-shard transactions in `transactions`, and those that the generated workload finds in `atomicity`,
-`change_feed`, `expiry` and `search`.
+`change_feed`, `expiry`, `promises` and `search`.
 """
 
 from comity.simulator.mutants import (
@@ -25,6 +25,7 @@ from comity.simulator.mutants import (
     overload,
     paxos,
     primary_backup,
+    promises,
     quiet,
     quorum,
     raft,
@@ -66,6 +67,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *gossip.MUTANTS,
     *byzantine.MUTANTS,
     *engine.MUTANTS,
+    *promises.MUTANTS,
 )
 INCLUDED: dict[str, Mutant] = {}
 """Mutants of external protocols, registered by `plugins.include`."""

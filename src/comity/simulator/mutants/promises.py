@@ -1,0 +1,58 @@
+"""Mutants that break a promise of EXPLAIN. The generated workload of their mode has to find them."""
+
+from __future__ import annotations
+
+from comity.node.groups.router import KeyRouter
+from comity.protocols.gossip.core import GossipCore
+from comity.protocols.quorum.coordinator import Coordinator
+from comity.protocols.quorum.phases import PendingOperation
+from comity.simulator.mutants.mutation import Mutant, always
+
+_is_informed = Coordinator.is_informed
+
+
+def informed_if_writing(self: Coordinator, pending: PendingOperation) -> bool:
+    """Let a delete take the word of a fallback node that does not know the key."""
+    return pending.operation.writes or _is_informed(self, pending)
+
+
+MUTANTS = (
+    Mutant(
+        name="gossip-stops-serving-for-resync",
+        wrong="a replica gives up its state for a full resync, and stays dead if the source fails",
+        rule="even a single replica stays available",
+        replacements=(
+            (GossipCore, "can_stage", always(False)),
+            (GossipCore, "salvage_if_abandoned", always(None)),
+        ),
+        protocol="gossip",
+        generated=True,
+    ),
+    Mutant(
+        name="quorum-sloppy-delete-skipped",
+        wrong="a delete writes nothing if the nodes that answer do not know the key",
+        rule="an acknowledged delete removes the key",
+        replacements=(
+            (Coordinator, "must_write_tombstone", always(False)),
+            (Coordinator, "is_informed", informed_if_writing),
+        ),
+        protocol="quorum",
+        generated=True,
+    ),
+    Mutant(
+        name="quorum-write-replaces-unread-sibling",
+        wrong="a write takes the replica's causal context in place of its client's",
+        rule="a write supersedes only the siblings that its connection has read",
+        replacements=((Coordinator, "session_context", always(None)),),
+        protocol="quorum",
+        generated=True,
+    ),
+    Mutant(
+        name="paxos-token-of-unknown-shard-ignored",
+        wrong="a node that has missed a migration serves a session that has seen the new shards",
+        rule="read your writes (Terry 1994)",
+        replacements=((KeyRouter, "is_behind", always(False)),),
+        protocol="paxos",
+        generated=True,
+    ),
+)

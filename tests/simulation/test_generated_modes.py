@@ -1,0 +1,38 @@
+"""Under generated clients, faults and operators, each mode keeps the guarantees that EXPLAIN prints."""
+
+from __future__ import annotations
+
+import msgspec
+import pytest
+
+from comity.protocols import load
+from comity.replica import SeededRng
+from comity.simulator.campaign import Plan
+from comity.simulator.generate import run_case
+from comity.simulator.modes.options import draw_options
+from comity.simulator.modes.plan import MODES, mode_case
+from comity.simulator.settings import decode_case, encode_case
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("mode", MODES)
+def test_mode_keeps_its_guarantees(mode: str, seed: int) -> None:
+    result = run_case(Plan(protocol=mode, generated="only").case(seed))
+    assert result.violation is None
+    assert result.faults
+    assert result.operations["ok"] > 100
+    assert not result.unknown_keys
+
+
+@pytest.mark.slow
+def test_saved_case_replays_with_the_same_trace() -> None:
+    case = mode_case(2, "gossip", duration_ms=2000)
+    assert run_case(decode_case(encode_case(case))) == run_case(case)
+
+
+@pytest.mark.parametrize("mode", MODES)
+def test_every_option_varies(mode: str) -> None:
+    drawn = [draw_options(SeededRng(seed, "options"), mode) for seed in range(40)]
+    for field in msgspec.structs.fields(load()[mode].options):
+        assert any(each.get(field.name, field.default) != field.default for each in drawn), field.name
