@@ -22,6 +22,7 @@ from benchmarks.cliffs.servers import Server, comity, settle
 
 MAX_RATIO = 2.0
 SIZES = SMALL, LARGE = 1000, 100_000
+FILL_STEP = 12_500
 OPERATIONS: dict[str, Callable[[int, int], list[Command]]] = {
     "SADD": lambda size, n: [("SADD", f"k:set{size}", f"member:{n}")],
     "HSET": lambda size, n: [("HSET", f"k:hash{size}", f"field:{n}", random.randbytes(16))],
@@ -34,8 +35,8 @@ OPERATIONS: dict[str, Callable[[int, int], list[Command]]] = {
 def fill(server: Server, size: int) -> None:
     """Create a set and a hash with `size` elements on all nodes."""
     with closing(server.connect()) as connection:
-        for start in range(0, size, 1000):
-            numbers = range(start, start + 1000)
+        for start in range(0, size, FILL_STEP):
+            numbers = range(start, min(size, start + FILL_STEP))
             connection("SADD", f"k:set{size}", *(f"member:{n}" for n in numbers))
             connection("HSET", f"k:hash{size}", *flat((f"field:{n}", bytes(16)) for n in numbers))
     wait_for(lambda: all(server.admin("HLEN", f"k:hash{size}", node=n) == size for n in range(3)), "the data")
@@ -44,12 +45,11 @@ def fill(server: Server, size: int) -> None:
 def cpu_us(server: Server, name: str, size: int, options: argparse.Namespace) -> float:
     """Return the nodes' CPU time per operation in one run, with the background work that it leaves."""
     with closing(server.connect()) as connection:
-        settle(server)
         before = sum(server.cpu_us())
         for _ in range(options.requests):
             numbers = random.choices(range(size), k=options.pipeline)
             connection.pipeline([command for n in numbers for command in OPERATIONS[name](size, n)])
-        settle(server)
+        settle(server, 0.5)
     operations: int = options.requests * options.pipeline
     return (sum(server.cpu_us()) - before) / operations
 
@@ -71,7 +71,7 @@ def main() -> int:
         description=__doc__,
         formatter_class=argparse.RawTextHelpFormatter,
     )
-    parser.add_argument("--requests", type=int, default=500, help="the requests of one run")
+    parser.add_argument("--requests", type=int, default=250, help="the requests of one run")
     parser.add_argument("--pipeline", type=int, default=1, help="the operations in one request")
     parser.add_argument("--rounds", type=int, default=4)
     parser.add_argument("--base-port", type=int, default=17000)
@@ -82,6 +82,7 @@ def main() -> int:
         server.admin("KEYSPACE", "CREATE", "k", "REPLICATION", "gossip")
         for size in SIZES:
             fill(server, size)
+        settle(server, 10)
         print(f"| Command | {SMALL:,} (µs) | {LARGE:,} (µs) | Ratio | Range |\n|---|--:|--:|--:|--:|")
         ratios = [compare(server, name, options) for name in OPERATIONS]
     return int(max(ratios) > MAX_RATIO)

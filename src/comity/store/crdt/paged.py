@@ -35,6 +35,9 @@ PAGED = b"\xc1"
 SLICE_BYTES = 3
 """The elements whose hashes begin with the same bytes, this many, form a slice. It is transferred whole."""
 
+MAX_BATCH_SPREAD = 4
+"""Entries that lie further apart than this on average are faster to store one by one."""
+
 _Edit = tuple[bytes, bytes | None, bytes | None]
 """An element's `member_key`, and its value before and after an edit. None means that it is absent."""
 
@@ -91,7 +94,11 @@ def _update(tree: Tree, changed: Mapping[bytes, Any]) -> None:
     """Store entries in a tree, and remove those whose value is None."""
     tree.remove_all([key for key, value in changed.items() if value is None])
     keys = sorted([key for key, value in changed.items() if value is not None])
-    tree.put_sorted(keys, [changed[key] for key in keys] if tree.has_values else [])
+    if len(keys) * MAX_BATCH_SPREAD >= len(tree):
+        tree.put_sorted(keys, [changed[key] for key in keys] if tree.has_values else [])
+    else:
+        for key in keys:
+            tree.put(key, changed[key])
 
 
 class PagedCells(Mapping[bytes, Entries]):
