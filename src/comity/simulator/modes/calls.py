@@ -13,6 +13,8 @@ PREFIX = f"{NAME}:"
 COUNTER = f"{PREFIX}counter"
 CART = f"{PREFIX}cart"
 """The prefix of the keys that clients read and then write, to make siblings."""
+CAUSE, EFFECT = PREFIX + "{pair}cause", PREFIX + "{pair}effect"
+"""Two keys of one shard. A pipeline writes them in this order, and other clients read them in reverse."""
 FIELDS = ("a", "b", "c")
 READS = ("GET", "HGET", "SISMEMBER")
 

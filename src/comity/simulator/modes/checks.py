@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from comity.checkers import Recorder
 from comity.replica import EVENTUAL, LINEARIZABLE, Guarantees
 from comity.simulator.errors import ViolationFound
-from comity.simulator.modes.calls import COUNTER, PREFIX, READS, Call
+from comity.simulator.modes.calls import CAUSE, COUNTER, EFFECT, PREFIX, READS, Call
 
 SIBLINGS = "COMITY.SIBLINGS"
 
@@ -71,6 +71,9 @@ class Ledger:
 
     def _wrong_value(self, read: Call, writes: list[Call], calls: list[Call]) -> str:
         seen = [write for write in writes if self._precedes(write, read)]
+        if read.key == CAUSE:
+            effects = self._effects_seen_before(read)
+            seen += [write for write in writes if any(self._precedes(write, each) for each in effects)]
         value = read.reply or None
         if value is None and not seen:
             return ""
@@ -80,6 +83,11 @@ class Ledger:
             if not missed:
                 return ""
         return f"misses {missed[-1]}" if missed else "returns what no earlier command has written"
+
+    def _effects_seen_before(self, read: Call) -> list[Call]:
+        calls = [call for call in self.calls if call.key == EFFECT]
+        values = {call.reply for call in calls if call.name == "GET" and self._precedes(call, read)}
+        return [call for call in calls if call.name == "SET" and _value_of(call) in values]
 
     def _replaces(self, write: Call, earlier: Call, calls: list[Call]) -> bool:
         """Return whether `write` must hide `earlier` from a read.

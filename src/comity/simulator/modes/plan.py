@@ -10,7 +10,7 @@ from comity.replica import LINEARIZABLE, SESSION, SeededRng
 from comity.simulator.faults.injector import random_fault, random_settings
 from comity.simulator.generated.generator import Features, Generator
 from comity.simulator.generated.steps import Command, Pipeline, Step, command
-from comity.simulator.modes.calls import CART, COUNTER, FIELDS, PREFIX, registers_of
+from comity.simulator.modes.calls import CART, CAUSE, COUNTER, EFFECT, FIELDS, PREFIX, registers_of
 from comity.simulator.modes.options import draw_options
 from comity.simulator.settings import Case, Fault, Round, Session
 from comity.simulator.sim_profiles import NAME, trial_of
@@ -64,6 +64,7 @@ class _Planner:
         levels = levels_of(load()[case.protocol], case.settings.options, case.settings.replicas)
         self._default_level, shared = stream.pick(levels), stream.pick(levels)
         self._levels = (shared, shared, stream.pick((shared, levels[0])), stream.pick(levels))
+        self._strongest_level = levels[0]
         self._session_level = SESSION if SESSION in levels else shared
         self._has_siblings = case.settings.options.get("conflicts") == "siblings"
         drawn = Features.draw(stream)
@@ -87,6 +88,7 @@ class _Planner:
             stream.pick(episodes)()
             if stream.chance(0.4):
                 self._round()
+        self._pipeline_race()
         return replace(
             self._case,
             duration_ms=len(self._rounds) * ROUND_MS,
@@ -145,6 +147,17 @@ class _Planner:
         steps = (self._set(key), command("GET", key))
         visitor = Session(node=absent - 1, steps=steps, moves=True, level=self._session_level)
         self._round(visitor, setup=(self._alteration(),), moving=0.6)
+
+    def _pipeline_race(self) -> None:
+        writes = tuple(
+            Pipeline(tuple(map(self._set, (CAUSE, CAUSE, CAUSE, CAUSE, EFFECT)))) for _ in range(2)
+        )
+        reads = (command("GET", EFFECT), command("GET", CAUSE)) * 6
+        sessions = tuple(
+            Session(node=self._stream.pick(self._nodes), steps=steps, level=self._strongest_level)
+            for steps in (writes, reads)
+        )
+        self._rounds.append(Round(at_ms=len(self._rounds) * ROUND_MS, sessions=sessions))
 
     def _upgrade(self) -> None:
         first, *others = self._stream.shuffled(self._nodes)
