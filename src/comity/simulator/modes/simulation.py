@@ -200,11 +200,13 @@ class ModeSimulation(Simulation):
         links = self.cluster.network.links.values()
         if any(link.wanted and not link.up for link in links):
             return "a link is down"
+        versions = set()
         for node, process in self.cluster.processes.items():
             host = process.host
             if host is None or not host.router.ready or host.context.stopping or host.disk.problems:
                 return f"node {node} does not serve clients"
-        return self._convergence_blocker()
+            versions.add(host.context.catalogue_version)
+        return "the nodes have different catalogues" if len(versions) > 1 else self._convergence_blocker()
 
     def _rest(self) -> None:
         """Wait until the replicas must agree, and read all data at every node."""
