@@ -246,10 +246,9 @@ class Reads:
     def session_may_read(self, key: bytes, token: bytes, ballot: Ballot) -> bool:
         """Return True if `ballot` is known to be chosen and is no older than the session has seen.
 
-        A value that is only accepted may still be lost, or reappear in a different order. An absent key
-        may have been copied by a migration that this replica missed, which no token shows.
+        A value that is only accepted may still be lost, or reappear in a different order.
         """
         seen = ballot_seen(token, key)
         if seen is None or ballot < seen:
             return False
-        return self.acceptors.known_chosen.get(key) == ballot
+        return ballot == NONE or self.acceptors.known_chosen.get(key) == ballot

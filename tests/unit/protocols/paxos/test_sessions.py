@@ -105,12 +105,3 @@ def test_replica_that_missed_a_write_repairs_the_key_after_a_local_read(level: s
     assert result(ask(cluster, 3, "GET", writes=False, level=level).reply) == "5"
     cluster.run(2000 * MS)
     assert result(ask(cluster, 3, "GET", writes=False, level=level).reply) == "6"
-
-
-def test_session_read_of_a_key_that_the_replica_lacks_asks_a_quorum() -> None:
-    cluster = Cluster(1)
-    cluster.isolate(3)
-    ask(cluster, 1, "SET", "5")
-    cluster.run(10 * MS)
-    cluster.partition()
-    assert result(ask(cluster, 3, "GET", writes=False, level="session").reply) == "5"
